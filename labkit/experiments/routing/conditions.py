@@ -1,4 +1,4 @@
-"""How replicas are while routes to them are compared: one has half of its CPU time, or data that is too old."""
+"""The conditions imposed on one replica while routes are compared: throttled to half its CPU time, or lagging."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 
 _PERIOD_S = 0.02
-_CATCHUP_S = 60.0
+_CATCHUP_TIMEOUT_S = 60.0
 
 
 @contextlib.contextmanager
 def condition(name: Condition, cluster: Cluster, node: Node, max_lag_bytes: int) -> Iterator[None]:
-    """Keep a replica in that condition within the with-block. Raises ClusterError."""
+    """Keep a replica in the named condition during the with-block. Raises ClusterError."""
     if name == "slowed":
         with slowed(node):
             yield
@@ -34,45 +34,45 @@ def condition(name: Condition, cluster: Cluster, node: Node, max_lag_bytes: int)
 
 @contextlib.contextmanager
 def slowed(node: Node) -> Iterator[None]:
-    """Its server stands still for 10 of every 20 ms, as the kernel does to a container that has used up its share."""
+    """Pause the node's server for 10 of every 20 ms, as the kernel throttles a container that exceeds its CPU quota."""
     pid = node.control.describe().get("pid")
     if not isinstance(pid, int):
-        raise ClusterError("it does not run, so it cannot be slowed", node=node.name)
-    ending = threading.Event()
+        raise ClusterError("the server is not running, so it cannot be slowed", node=node.name)
+    stop_event = threading.Event()
 
-    def take_turns() -> None:
+    def throttle() -> None:
         try:
-            while not ending.is_set():
-                members = _signal(pid, signal.SIGSTOP)
+            while not stop_event.is_set():
+                pids = _signal_server(pid, signal.SIGSTOP)
                 time.sleep(_PERIOD_S / 2)
-                _signal(pid, signal.SIGCONT, members)
+                _signal_server(pid, signal.SIGCONT, pids)
                 time.sleep(_PERIOD_S / 2)
         finally:
-            _signal(pid, signal.SIGCONT)
+            _signal_server(pid, signal.SIGCONT)
 
-    thread = threading.Thread(target=take_turns, name="labkit-slow", daemon=True)
+    thread = threading.Thread(target=throttle, name="labkit-slow", daemon=True)
     thread.start()
     try:
         yield
     finally:
-        ending.set()
+        stop_event.set()
         thread.join()
 
 
-def _signal(pid: int, number: signal.Signals, also: list[int] | None = None) -> list[int]:
-    """Send it to a server's processes, and to those that it had before."""
-    members = [pid]
+def _signal_server(pid: int, number: signal.Signals, also: list[int] | None = None) -> list[int]:
+    """Signal the postmaster, its children and the PIDs in `also`. Return the postmaster's and children's PIDs."""
+    pids = [pid]
     with contextlib.suppress(OSError):
-        members += procfs.children(pid)
-    for member in dict.fromkeys([*members, *(also or ())]):
+        pids += procfs.children(pid)
+    for target in dict.fromkeys([*pids, *(also or ())]):
         with contextlib.suppress(ProcessLookupError):
-            os.kill(member, number)
-    return members
+            os.kill(target, number)
+    return pids
 
 
 @contextlib.contextmanager
 def behind(cluster: Cluster, node: Node, lag_bytes: int) -> Iterator[None]:
-    """It goes on answering, from data that so much WAL has changed since; afterwards it catches up."""
+    """Pause replay on a replica and write `lag_bytes` of WAL, so that its reads are stale. It catches up on exit."""
     with node.session() as connection:
         connection.execute("SELECT pg_wal_replay_pause()")
     try:
@@ -83,4 +83,4 @@ def behind(cluster: Cluster, node: Node, lag_bytes: int) -> Iterator[None]:
     finally:
         with node.session() as connection:
             connection.execute("SELECT pg_wal_replay_resume()")
-    cluster.wait_for_catchup(_CATCHUP_S)
+    cluster.wait_for_catchup(_CATCHUP_TIMEOUT_S)

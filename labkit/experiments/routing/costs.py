@@ -1,4 +1,4 @@
-"""What each route costs in normal operation: throughput, latency, CPU, and how even the load is. Pure."""
+"""Each route's throughput, latency, CPU use and load distribution in normal operation, computed from a stored run."""
 
 from __future__ import annotations
 
@@ -19,79 +19,84 @@ from labkit.analysis.statistics import compare
 from labkit.results.checkers.comparisons import IN_TURN
 from labkit.results.store import Run
 
-_RELATIVE = ("relative", "relative_low", "relative_high")
-_DIRECT = {names.LIBPQ, *get_args(names.Policy), *map(names.watched, get_args(names.Policy))}
+_RELATIVE_COLUMNS = ("relative", "relative_low", "relative_high")
+_CLIENT_SIDE_ROUTES = {names.LIBPQ, *get_args(names.Policy), *map(names.watched, get_args(names.Policy))}
 
 
 def is_balancer(route: str) -> bool:
-    """Whether a balancer chooses on this route; also one that only the labkit which made the run has."""
-    return route not in _DIRECT
+    """Return whether a route uses a balancer, including one that only the labkit version that recorded it knows."""
+    return route not in _CLIENT_SIDE_ROUTES
 
 
 @once_a_run
 def costs(run: Run) -> pd.DataFrame:
-    """One row per workload, with the condition of its replicas, and route, over all rounds, in the order they ran.
+    """Return one row per workload, replica condition and route, over all rounds, in the order in which they ran.
 
-    workload, condition, route: str. rounds: int. requests_per_s, p50_ms, p99_ms, p999_ms: float. relative,
-    relative_low, relative_high: float, requests/s against round-robin in the same rounds, a share with its 95 %
-    interval; 0 without one for round-robin itself. client_us, balancer_us, servers_us: float, CPU per right answer, NaN
-    if not known; cpu_us: their sum. unfit: float, share of the answers that came from the replica which was slowed or
-    behind, the last one. fairness: float, Jain's index of the replicas' answers: 1 if all gave as many, 1/n if one gave
-    them all (R. Jain, D. Chiu, W. Hawe, "A Quantitative Measure of Fairness", 1984). held: float, connections that the
-    replicas had at a time, the mean; NaN if they were not sampled.
+    Columns:
+        workload, condition, route: str. rounds: int. requests_per_s, p50_ms, p99_ms, p999_ms: float.
+        relative, relative_low, relative_high: the relative change in requests/s against round-robin in the same rounds,
+            with its 95 % confidence interval. Round-robin itself has 0 and no interval.
+        client_us, balancer_us, servers_us: CPU per correct response, NaN if unknown. cpu_us: their sum.
+        unfit: the share of responses from the last replica, which is the slowed or lagging one.
+        fairness: Jain's index of the responses per replica, 1 if all served equally many and 1/n if one served all (R.
+            Jain, D. Chiu, W. Hawe, "A Quantitative Measure of Fairness", 1984).
+        held: the mean number of open connections on the replicas, NaN if they were not sampled.
     """
     compared = {(row.workload, row.arm): row for row in each(compare.arms(run, ["requests_per_s"]))}
     usage, rows = frames.resources(run), []
     connections = usage[usage["metric"].str.startswith("connections_")]
     for workload, route, blocks in groups(run):
-        facts, found = blocks[0].facts, compared.get((workload, route))
+        facts, comparison = blocks[0].facts, compared.get((workload, route))
         p50, p99, p999 = percentiles(blocks, {"latency": (50, 99, 99.9)})["latency"]
-        mine = connections[(connections["workload"] == workload) & (connections["arm"] == route)]
-        nodes = _replicas(run)
-        held = mine[mine["node"].isin(nodes)].groupby(["node", "second"])["value"].sum().groupby("node").mean()
-        answers = _answers(run, blocks)
-        given = np.array([answers[node] for node in nodes], dtype=float)
+        samples = connections[(connections["workload"] == workload) & (connections["arm"] == route)]
+        nodes = _replica_names(run)
+        held = samples[samples["node"].isin(nodes)].groupby(["node", "second"])["value"].sum().groupby("node").mean()
+        responses = _responses_by_node(run, blocks)
+        counts = np.array([responses[node] for node in nodes], dtype=float)
         rows.append(
             {"workload": workload, "condition": facts.phase, "route": route, "rounds": len(blocks)}
             | {"requests_per_s": sum(b.answers for b in blocks) / sum(b.measured_s for b in blocks)}
             | {"p50_ms": p50, "p99_ms": p99, "p999_ms": p999}
-            | {name: getattr(found, name) if found else _itself(route, name) for name in _RELATIVE}
-            | _cpu(run, blocks)
-            | {"unfit": given[-1] / given.sum() if given.sum() else np.nan}
-            | {"fairness": given.sum() ** 2 / (len(given) * (given**2).sum()) if given.sum() else np.nan}
+            | {
+                name: getattr(comparison, name) if comparison else _baseline_value(route, name)
+                for name in _RELATIVE_COLUMNS
+            }
+            | _cpu_per_response(run, blocks)
+            | {"unfit": counts[-1] / counts.sum() if counts.sum() else np.nan}
+            | {"fairness": counts.sum() ** 2 / (len(counts) * (counts**2).sum()) if counts.sum() else np.nan}
             | {"held": float(held.sum()) if len(held) else np.nan}
         )
     return pd.DataFrame(rows)
 
 
-def _itself(route: str, name: str) -> float:
+def _baseline_value(route: str, name: str) -> float:
     return 0.0 if route == IN_TURN and name == "relative" else np.nan
 
 
-def _replicas(run: Run) -> list[str]:
+def _replica_names(run: Run) -> list[str]:
     return [node.name for node in run.record.nodes if node.role == "replica"]
 
 
-def _answers(run: Run, blocks: Sequence[MeasuredBlock]) -> Counter[str]:
-    """Node -> right answers in the measured parts."""
-    found: Counter[str] = Counter()
+def _responses_by_node(run: Run, blocks: Sequence[MeasuredBlock]) -> Counter[str]:
+    """Count the correct responses per node within the measured part of the blocks."""
+    counts: Counter[str] = Counter()
     for block in blocks:
         facts = block.facts
         for rows in run.batches("ops", ["node", "start_ns", "latency_ns", "outcome"], facts.block):
             inside = facts.came(rows["start_ns"], rows["latency_ns"]) & (rows["outcome"] == "ok")
-            found.update({str(node): int(many) for node, many in rows.loc[inside, "node"].value_counts().items()})
-    return found
+            counts.update({str(node): int(n) for node, n in rows.loc[inside, "node"].value_counts().items()})
+    return counts
 
 
-def _cpu(run: Run, blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
-    """Microseconds of CPU per right answer, of each party; a balancer that was not on the way has no part."""
-    account, answers = account_of(run, [block.facts for block in blocks]), sum(block.answers for block in blocks)
-    if account is None or not answers:
+def _cpu_per_response(run: Run, blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
+    """Return the CPU microseconds per correct response of client, balancer and servers. An unused balancer counts 0."""
+    account, responses = account_of(run, [block.facts for block in blocks]), sum(block.answers for block in blocks)
+    if account is None or not responses:
         return dict.fromkeys(("client_us", "balancer_us", "servers_us", "cpu_us"), np.nan)
-    each_us = 1e6 * sum(block.measured_s for block in blocks) / answers
-    found = {
-        "client_us": account.generator * each_us,
-        "balancer_us": (account.service or 0.0) * each_us if is_balancer(blocks[0].facts.arm) else 0.0,
-        "servers_us": sum(account.servers.values()) * each_us if account.servers else np.nan,
+    us_per_core = 1e6 * sum(block.measured_s for block in blocks) / responses
+    parts = {
+        "client_us": account.generator * us_per_core,
+        "balancer_us": (account.service or 0.0) * us_per_core if is_balancer(blocks[0].facts.arm) else 0.0,
+        "servers_us": sum(account.servers.values()) * us_per_core if account.servers else np.nan,
     }
-    return found | {"cpu_us": sum(found.values())}
+    return parts | {"cpu_us": sum(parts.values())}

@@ -1,4 +1,4 @@
-"""Who should choose the replica? Every route in normal operation, and through failures."""
+"""Runs the routing experiment: measures every route in normal operation, then during failures."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from labkit.results.store import Run
 
 
 def routing(parameters: Routing) -> Run:
-    """Compare who chooses the replica: a policy of the load generator, libpq, or a balancer.
+    """Compare ways of choosing the replica for a read: load generator policies, libpq, and balancers.
 
-    What is not installed is left out by name. With `run_id` nothing is driven: the recorded run is returned. Raises
-    LabkitError; the run is then marked failed and keeps what was measured.
+    Routes whose balancer is not installed are skipped and listed in the run. With `run_id`, nothing is executed and the
+    recorded run is returned. Raises LabkitError; the run is then marked failed and keeps its measurements.
     """
     p = parameters
     if p.run_id:
@@ -35,46 +35,48 @@ def routing(parameters: Routing) -> Run:
     versions, missing = installed(p.routes)
     no_patroni = patroni.missing(p) if "patroni-failover" in p.troubles else []
     routes, pids = list(versions), list[int]()
-    to_replicas = [(number, what) for number in range(p.trials) for what in p.troubles if what not in FAILOVERS]
+    replica_trials = [
+        (number, failure) for number in range(p.trials) for failure in p.troubles if failure not in FAILOVERS
+    ]
     with on_cluster(p) as (run, cluster):
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *no_patroni])
         beside = AlsoSampled(pids={SERVICE: pids})
         doing = f"trying {count(len(routes), 'route')}"
-        with reading(p, run, cluster, _seconds(p, len(routes)), beside=beside, doing=doing) as reads:
+        with reading(p, run, cluster, _estimate_seconds(p, len(routes)), beside=beside, doing=doing) as reads:
             _check_reads_only(reads)
-            with opened(run, cluster, routes, p, max(p.connections, p.pool), pids) as ways:
-                measure_routes(reads, routes, ways, p)
-                for number, what in to_replicas:
-                    trial(reads, routes, ways, what, number, p)
+            with opened(run, cluster, routes, p, max(p.connections, p.pool), pids) as active:
+                measure_routes(reads, routes, active, p)
+                for number, failure in replica_trials:
+                    trial(reads, routes, active, failure, number, p)
             if "failover" in p.troubles:
-                _failovers(reads, cluster, routes, "failover", pids, p)
+                _run_failover_trials(reads, cluster, routes, "failover", pids, p)
             if p.trials and "patroni-failover" in p.troubles and not no_patroni:
-                with patroni.managed(p, reads, pids) as (theirs, its_reads):
-                    _failovers(its_reads, theirs, routes, "patroni-failover", pids, p)
+                with patroni.managed(p, reads, pids) as (managed_cluster, managed_reads):
+                    _run_failover_trials(managed_reads, managed_cluster, routes, "patroni-failover", pids, p)
         for cost in pick_costs():
             run.note(cost)
     return run
 
 
-def _failovers(
-    reads: ReadLoad, cluster: Cluster, routes: Sequence[ReadRoute], what: Trouble, pids: list[int], p: Routing
+def _run_failover_trials(
+    reads: ReadLoad, cluster: Cluster, routes: Sequence[ReadRoute], failure: Trouble, pids: list[int], p: Routing
 ) -> None:
-    """All trials of one kind, each on routes opened anew: some balancers learn only once who is a replica."""
+    """Run all trials of one kind of failover. Reopen the routes each time: some balancers learn roles only at start."""
     for number in range(p.trials):
-        with opened(reads.run, cluster, routes, p, p.pool, pids) as ways:
-            trial(reads, routes, ways, what, number, p)
+        with opened(reads.run, cluster, routes, p, p.pool, pids) as active:
+            trial(reads, routes, active, failure, number, p)
 
 
 def _check_reads_only(reads: ReadLoad) -> None:
-    """Raises BadInput for scripts of which some write: every route leads to replicas."""
+    """Raise BadInput if any script writes, because every route leads to replicas."""
     if isinstance(reads.own, Scripted):
         named = zip(reads.own.scripts, reads.own.writing, strict=True)
         if writing := [script.name for script, writes in named if writes]:
             raise BadInput(f"workload: {', '.join(writing)} writes, and all routes lead to replicas; leave it out")
 
 
-def _seconds(p: Routing, routes: int) -> float:
-    """What all rounds and trials take at most, but for repeated rounds."""
+def _estimate_seconds(p: Routing, routes: int) -> float:
+    """Return the maximum duration of all rounds and trials, not counting repeated rounds."""
     normal_s = routes * len(p.asked) * len(p.conditions) * p.rounds * (p.warmup_s + p.block_s)
     return normal_s + p.trials * sum(map(p.trial_s, p.troubles))

@@ -1,4 +1,4 @@
-"""Figures of routing."""
+"""The figures of the routing experiment."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from labkit.experiments.routing.troubles import routes, timeline, title
 from labkit.results.checkers.comparisons import IN_TURN
 from labkit.results.store import Run
 
-_LANE_IN = 0.26
+_ROW_HEIGHT_IN = 0.26
 _CONDITIONS = {"alike": (BLUE, "replicas alike"), "slowed": (VERMILLION, "one slowed"), "behind": (GREEN, "one behind")}
 
 
 def peace(run: Run) -> Sheet:
-    """Requests/s of every route against round-robin in the same rounds, one panel per workload, with 95 % intervals."""
-    found = costs(run)
-    found = found[found["route"] != IN_TURN].assign(load=found["workload"].str.partition(", ")[0])
-    loads, routes = list(dict.fromkeys(found["load"])), list(dict.fromkeys(found["route"]))
-    with new_sheet(_LANE_IN * 1.6 * len(routes) + 1.2) as sheet:
+    """Plot each route's requests/s relative to round-robin in normal operation, per workload, with 95 % CIs."""
+    frame = costs(run)
+    frame = frame[frame["route"] != IN_TURN].assign(load=frame["workload"].str.partition(", ")[0])
+    loads, routes = list(dict.fromkeys(frame["load"])), list(dict.fromkeys(frame["route"]))
+    with new_sheet(_ROW_HEIGHT_IN * 1.6 * len(routes) + 1.2) as sheet:
         axes = sheet.subplots(1, len(loads), sharey=True, squeeze=False)[0]
         for ax, load in zip(axes, loads, strict=True):
-            _panel(ax, found[found["load"] == load], routes)
+            _plot_workload(ax, frame[frame["load"] == load], routes)
             ax.set_title(load)
         axes[0].set_yticks(range(len(routes)), routes)
         axes[0].invert_yaxis()
@@ -38,87 +38,88 @@ def peace(run: Run) -> Sheet:
 
 
 def price(run: Run) -> Sheet:
-    """What each route costs in normal operation, and its seconds of trouble: the best are at the lower left."""
-    found = routes(run).dropna().sort_values("bad_s", kind="stable", ignore_index=True)
+    """Plot each route's CPU per request against its seconds of disruption. The best routes are at the lower left."""
+    frame = routes(run).dropna().sort_values("bad_s", kind="stable", ignore_index=True)
     with new_sheet(3.6) as sheet:
         ax = sheet.subplots()
-        if found.empty:
+        if frame.empty:
             say(ax, "No failure was tried, or it is not known what a request costs.")
             return sheet
-        ax.plot(found["cpu_us"], found["bad_s"], "o", color=BLUE, markersize=7)
-        _name(ax, found)
+        ax.plot(frame["cpu_us"], frame["bad_s"], "o", color=BLUE, markersize=7)
+        _label_points(ax, frame)
         ax.set_xlabel("CPU of a request in normal operation, µs")
         ax.set_ylabel("seconds with failed or hanging\nreads, mean per kind, summed")
-    sheet.alt = "CPU per request in normal operation, and seconds of trouble through failures: " + "; ".join(
-        f"{row.route} {number(row.cpu_us)} µs, {number(row.bad_s)} s" for row in each(found)
+    sheet.alt = "CPU per request in normal operation, and seconds of disruption during failures: " + "; ".join(
+        f"{row.route} {number(row.cpu_us)} µs, {number(row.bad_s)} s" for row in each(frame)
     )
     return sheet
 
 
-def _name(ax: Axes, found: pd.DataFrame) -> None:
-    """The routes' names in a column beside the points, each with a line to its own; from bottom to top."""
-    left, right = float(found["cpu_us"].min()), float(found["cpu_us"].max())
+def _label_points(ax: Axes, frame: pd.DataFrame) -> None:
+    """Label the points from bottom to top in a column on the right, with a leader line to each point."""
+    left, right = float(frame["cpu_us"].min()), float(frame["cpu_us"].max())
     width = max(right - left, 1.0)
-    top = max(float(found["bad_s"].max()), 0.1) * 1.12
+    top = max(float(frame["bad_s"].max()), 0.1) * 1.12
     ax.set_xlim(left - 0.08 * width, right + 0.95 * width)
     ax.set_xticks([tick for tick in ax.get_xticks() if left - 0.08 * width <= tick <= right + 0.1 * width])
     ax.set_ylim(-0.06 * top, top)
     step, places = top / 11.5, list[float]()
-    for row in each(found):
+    for row in each(frame):
         places.append(max(row.bad_s, places[-1] + step) if places else row.bad_s)
     over = max(0.0, places[-1] - (top - step / 2))
-    for i in range(len(places) - 1, -1, -1):  # back down from the top, as far as the names need it
+    for i in range(len(places) - 1, -1, -1):  # push labels back down from the top until all fit
         places[i] = min(places[i], places[i + 1] - step if i + 1 < len(places) else places[i] - over)
-    for place, row in zip(places, each(found), strict=True):
+    for place, row in zip(places, each(frame), strict=True):
         at = right + 0.2 * width
         ax.plot([row.cpu_us, at], [row.bad_s, place], "-", color=GREY, linewidth=0.6, zorder=0)
         ax.text(at, place, f" {row.route}", va="center", fontsize=SMALL_PT)
 
 
 def through(run: Run) -> Sheet:
-    """When requests failed or hung, in tenths of a second: a panel for each kind of trouble, a lane a route."""
-    found = timeline(run)
-    every = list(dict.fromkeys(found["trouble"]))
+    """Plot when requests failed or hung, in 0.1 s bins, with a panel per kind of failure and a row per route."""
+    frame = timeline(run)
+    kinds = list(dict.fromkeys(frame["trouble"]))
     lanes = {
         str(kind): list(dict.fromkeys(rows["route"]))
-        for kind, rows in found.groupby("trouble", sort=False)
+        for kind, rows in frame.groupby("trouble", sort=False)
         if rows["bad"].any()
     }
     heights = [0.2 * len(routes) + 0.45 for routes in lanes.values()] or [1.0]
     with new_sheet(sum(heights) + 0.6) as sheet:
         axes = sheet.subplots(len(heights), 1, sharex=True, squeeze=False, height_ratios=heights)[:, 0]
         if not lanes:
-            say(axes[0], "No request failed or hung." if every else "No failure was tried.")
+            say(axes[0], "No request failed or hung." if kinds else "No failure was tried.")
             return sheet
         for ax, (kind, routes) in zip(axes, lanes.items(), strict=True):
-            rows = found[found["trouble"] == kind]
+            rows = frame[frame["trouble"] == kind]
             table = rows.pivot_table(index="route", columns="second", values="bad").reindex(routes)
             edges = [*table.columns, float(table.columns[-1]) + 0.1]
-            drawn = ax.pcolormesh(edges, np.arange(len(routes) + 1), table, cmap="OrRd", vmin=0, vmax=1)
+            mesh = ax.pcolormesh(edges, np.arange(len(routes) + 1), table, cmap="OrRd", vmin=0, vmax=1)
             ax.axvline(0, color=BLACK, linewidth=0.8)
             ax.set_yticks(np.arange(len(routes)) + 0.5, routes)
             ax.invert_yaxis()
             ax.grid(visible=False)
             ax.set_title(title(kind), loc="left")
-        quiet = "; ".join(title(kind) for kind in every if kind not in lanes)
+        unaffected = "; ".join(title(kind) for kind in kinds if kind not in lanes)
         axes[-1].set_xlabel(
-            "seconds since it began" + (f"\n{wrapped(f'none failed or hung: {quiet}', 70)}" if quiet else "")
+            "seconds since the failure began"
+            + (f"\n{wrapped(f'none failed or hung: {unaffected}', 70)}" if unaffected else "")
         )
-        sheet.colorbar(drawn, ax=list(axes), location="top", aspect=40, label="share of requests that failed or hung")
+        sheet.colorbar(mesh, ax=list(axes), location="top", aspect=40, label="share of requests that failed or hung")
     sheet.alt = "When requests failed or hung: " + "; ".join(
         f"{title(kind)}, on {', '.join(routes)}" for kind, routes in lanes.items()
     )
     return sheet
 
 
-def _panel(ax: Axes, rows: pd.DataFrame, routes: list[str]) -> None:
+def _plot_workload(ax: Axes, rows: pd.DataFrame, routes: list[str]) -> None:
     conditions = [name for name in _CONDITIONS if name in set(rows["condition"])]
     for place, name in enumerate(conditions):
         colour, label = _CONDITIONS[name]
-        mine = list(each(rows[rows["condition"] == name]))
-        lanes = [routes.index(row.route) + 0.24 * (place - (len(conditions) - 1) / 2) for row in mine]
-        ax.plot([1 + row.relative for row in mine], lanes, "o", color=colour, markersize=4, label=label)
-        for lane, row in zip(lanes, mine, strict=True):
+        points = list(each(rows[rows["condition"] == name]))
+        lanes = [routes.index(row.route) + 0.24 * (place - (len(conditions) - 1) / 2) for row in points]
+        ax.plot([1 + row.relative for row in points], lanes, "o", color=colour, markersize=4, label=label)
+        for lane, row in zip(lanes, points, strict=True):
             if not np.isnan(row.relative_low):
                 ax.plot([1 + row.relative_low, 1 + row.relative_high], [lane, lane], "-", color=colour, linewidth=1.3)
     ax.axvline(1, color=BLACK, linewidth=0.8)

@@ -1,4 +1,4 @@
-"""What a routing run shows: what each route costs in normal operation and in failures, and which to choose."""
+"""The report tables of a routing run: each route's cost, its behaviour during failures, and which route to choose."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ validity = frames.validity
 
 
 def table(run: Run) -> pd.DataFrame:
-    """`costs` to read: a row for each load and route."""
+    """Return the results in normal operation, formatted for display, with a row per workload and route."""
     rows = {
         (row.workload, row.route): {
             "requests/s": number(row.requests_per_s),
@@ -48,7 +48,7 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def trouble(run: Run) -> pd.DataFrame:
-    """`troubles` to read: a row for each failure and route; means per trial."""
+    """Return the means per failure trial, formatted for display, with a row per kind of failure and route."""
     rows = {
         (title(row.trouble), row.route): {
             "trials": f"{row.trials}",
@@ -57,7 +57,7 @@ def trouble(run: Run) -> pd.DataFrame:
             "seconds with either": number(row.bad_s),
             "longest, s": number(row.longest_s),
             "at a wrong node": digits.percent(row.misled),
-            "even again after, s": _even_again(row),
+            "even again after, s": _format_rebalance_time(row),
         }
         for row in each(troubles(run))
     }
@@ -66,16 +66,16 @@ def trouble(run: Run) -> pd.DataFrame:
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-def _even_again(row: Any) -> str:
+def _format_rebalance_time(row: Any) -> str:
     if math.isinf(row.even_s):
         return f"not by the end ({row.never} of {count(row.watched, 'trial')})"
     return number(row.even_s)
 
 
 def decision(run: Run) -> pd.DataFrame:
-    """Which route to choose for which goal."""
-    made = {choice.want: {"take": choice.take, "because": choice.because} for choice in choices(run)}
-    return Words(pd.DataFrame.from_dict(made or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
+    """Return the recommended route for each goal, with the reason."""
+    rows = {choice.want: {"take": choice.take, "because": choice.because} for choice in choices(run)}
+    return Words(pd.DataFrame.from_dict(rows or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
 
 
 deprecation.names(__name__)

@@ -1,4 +1,4 @@
-"""The routes of a run, open: its balancers run, and a watch looks after the replicas."""
+"""Setting up the routes of a run: starts the balancers and the replica watcher that they need."""
 
 from __future__ import annotations
 
@@ -24,37 +24,37 @@ from labkit.results.store import Run
 
 
 def installed(routes: Sequence[ReadRoute]) -> tuple[dict[ReadRoute, str], list[LeftOut]]:
-    """The routes that can be tried, with the version of the balancer on them, and those that cannot."""
-    there: dict[ReadRoute, str] = {}
+    """Return the usable routes with their balancer's version, and the routes whose balancer is unavailable."""
+    versions: dict[ReadRoute, str] = {}
     missing = []
     for route in routes:
         try:
-            there[route] = balancer(route.balancer).check(route.mode) if route.balancer else ""
+            versions[route] = balancer(route.balancer).check(route.mode) if route.balancer else ""
         except ProviderUnavailable as error:
             notice(f"not tried: {route} ({error.reason})")
             missing.append(LeftOut(what=str(route), reason=error.reason))
-    return there, missing
+    return versions, missing
 
 
 class Routes:
-    """What leads to the replicas of a cluster, as their roles were when it was opened."""
+    """The open routes of a run. `replicas` holds the nodes that were replicas when the routes were opened."""
 
-    def __init__(self, cluster: Cluster, running: Mapping[ReadRoute, Running], watched: Path) -> None:
+    def __init__(self, cluster: Cluster, running: Mapping[ReadRoute, Running], route_file: Path) -> None:
         self.cluster, self.replicas = cluster, cluster.replicas()
-        self._running, self._watched = running, watched
+        self._running, self._route_file = running, route_file
 
     def to(self, route: ReadRoute, connections: int) -> Serves:
-        """A load's way on this route, over so many connections in all."""
+        """Return the load target for reads on a route, with `connections` connections in total."""
         if route in self._running:
             return through(str(route), self._running[route].read(), self.cluster.nodes, connections)
         if route.policy is None:
             return by_libpq(self.replicas, connections)
         if route.watched:
-            return WatchedNodes(self.replicas, connections, route.policy, self._watched)
+            return WatchedNodes(self.replicas, connections, route.policy, self._route_file)
         return Serving(self.replicas, connections, route.policy)
 
     def to_primary(self, route: ReadRoute, connections: int) -> Serves | None:
-        """The same for writes; None for a route that does not lead to the primary."""
+        """Return the load target for writes on a route, or None if the route cannot reach the primary."""
         if route.policy is not None:
             return None
         if not route.balancer:
@@ -66,35 +66,36 @@ class Routes:
         return through(str(route), conninfo, self.cluster.nodes, connections)
 
 
-def _forget(pids: list[int], ended: Sequence[int]) -> None:
+def _remove_pids(pids: list[int], ended: Sequence[int]) -> None:
     pids[:] = [pid for pid in pids if pid not in ended]
 
 
-_NUMBERS = itertools.count()
+_ROUTE_FILE_NUMBERS = itertools.count()
 
 
 @contextlib.contextmanager
 def opened(
     run: Run, cluster: Cluster, routes: Sequence[ReadRoute], p: Routing, connections: int, pids: list[int]
 ) -> Iterator[Routes]:
-    """Start what the routes need, and end it. `pids` holds the balancers' processes meanwhile, for the sampler.
+    """Run the balancers and the replica watcher that the routes need during the with-block.
 
-    Raises ClusterError with a balancer's own words if it does not start.
+    Meanwhile `pids` holds the balancers' process IDs for the sampler. Raises ClusterError with the balancer's own
+    message if one fails to start.
     """
     logs = layout.log(run.path, "balancer").parent
-    watched = layout.route(run.path, next(_NUMBERS))
+    route_file = layout.route(run.path, next(_ROUTE_FILE_NUMBERS))
     replicas = cluster.replicas()
-    with contextlib.ExitStack() as ends:
+    with contextlib.ExitStack() as stack:
         running = {}
         for route in routes:
             if route.balancer:
                 limit = p.max_lag_bytes if route.looks_at_lag else None
-                made = balancer(route.balancer).start(
+                started = balancer(route.balancer).start(
                     cluster, logs, route.mode, max_lag_bytes=limit, connections=connections
                 )
-                running[route] = ends.enter_context(made)
-                pids.extend(made.pids)
-                ends.callback(_forget, pids, made.pids)  # before they end
+                running[route] = stack.enter_context(started)
+                pids.extend(started.pids)
+                stack.callback(_remove_pids, pids, started.pids)  # runs before the processes exit
         if any(route.watched for route in routes):
-            ends.enter_context(watching(cluster.nodes, replicas, watched, p.max_lag_bytes))
-        yield Routes(cluster, running, watched)
+            stack.enter_context(watching(cluster.nodes, replicas, route_file, p.max_lag_bytes))
+        yield Routes(cluster, running, route_file)

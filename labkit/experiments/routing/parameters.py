@@ -1,4 +1,4 @@
-"""Parameters of routing."""
+"""The parameters of the routing experiment."""
 
 from __future__ import annotations
 
@@ -34,52 +34,53 @@ class Routing(SeveralWorkloads, Repeated):
     routes: Several[AnyRoute] = param(
         f"{IN_TURN},least-in-flight,two-random-choices,latency-weighted,least-in-flight-watched,"
         f"libpq,{joined(BALANCED)}",
-        f"who chooses the replica; the others are compared with {IN_TURN}",
+        f"ways of choosing the replica; each is compared with {IN_TURN}",
     )
     workloads: Several[ReadWorkload] = param(joined((GET_USER, SEARCH_USERS)), "which loads to run in normal operation")
     conditions: Several[Condition] = param(
-        "alike,slowed,behind", "how the replicas are meanwhile: one may have half of its CPU time, or old data"
+        "alike,slowed,behind",
+        "state of the replicas in normal operation: alike, one at half its CPU time, or one lagging",
     )
-    vus: int = param(200, "virtual users, each waiting for its answer before it asks again", low=1, high=100_000)
+    vus: int = param(200, "virtual users, each waiting for a response before its next request", low=1, high=100_000)
     block_s: float = param(0.6, "measured seconds of one load on one route in one round", low=0.3, high=3600)
-    rounds: int = param(3, "rounds of each load at most", low=1, high=1000)
+    rounds: int = param(3, "maximum rounds of each load", low=1, high=1000)
     precision: float = param(
         0.05,
-        "a route needs no more rounds of a load, after 10, once its difference in requests/s is known to ± this share",
+        "after 10 rounds, stop measuring a route once its difference in requests/s is known to ± this share",
         low=0,
         high=1,
     )
     max_lag_bytes: int = param(
-        1_000_000, "WAL by which a replica may be behind, on routes that can look at it", low=1000, high=1e12
+        1_000_000, "maximum replica lag in bytes of WAL, on routes that check lag", low=1000, high=1e12
     )
 
     troubles: Several[Trouble] = param(
         "killed,paused,behind,failover,patroni-failover",
-        "what happens to a replica, or the primary, while all routes lead to the replicas",
+        "failures to inject into a replica or the primary while all routes read from the replicas",
     )
-    trials: int = param(2, "trials of each of them; 0: none", low=0, high=10_000)
+    trials: int = param(2, "trials of each failure; 0: none", low=0, high=10_000)
     rate: float = param(100.0, "requests per second on each route in a trial", low=10, high=10_000)
     pool: int = param(8, "connections of each route in a trial", low=2, high=100)
-    before_s: float = param(1.0, "seconds of reading before it", low=0.5, high=600)
+    before_s: float = param(1.0, "seconds of reading before the failure", low=0.5, high=600)
     trouble_s: float = param(2.0, "seconds that a replica is killed or paused", low=0.5, high=600)
     behind_s: float = param(10.0, "seconds by which a replica falls behind", low=0.5, high=600)
-    after_s: float = param(3.0, "seconds of reading afterwards", low=1, high=600)
+    after_s: float = param(3.0, "seconds of reading after the failure", low=1, high=600)
 
     @property
     def measured(self) -> tuple[Arm, ...]:
         return (REPLICAS,)
 
     def trial_s(self, what: Trouble) -> float:
-        """How long the loads of one trial last."""
+        """Return the duration of one trial of this failure, in seconds."""
         return self.before_s + (self.behind_s if what == "behind" else self.trouble_s) + self.after_s
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if self.provider != "embedded":
-            found.append(f"provider: balancers stand in front of embedded servers; provider is {self.provider}")
+            problems.append(f"provider: balancers need embedded servers; provider is {self.provider}")
         if ROUTES[IN_TURN] not in self.routes:
-            found.append(f"routes: {IN_TURN} is missing, the others are compared with it")
-        return found
+            problems.append(f"routes: {IN_TURN} is missing, the others are compared with it")
+        return problems
 
 
 EXPERIMENT = Experiment(

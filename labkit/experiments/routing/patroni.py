@@ -1,4 +1,4 @@
-"""A cluster that Patroni runs, beside the one that everything else is tried on: there it is Patroni that promotes."""
+"""A second, Patroni-managed cluster for the trials in which Patroni performs the failover."""
 
 from __future__ import annotations
 
@@ -25,10 +25,14 @@ from labkit.results.schema import LeftOut
 
 
 def missing(p: Routing) -> list[LeftOut]:
-    """What cannot be tried: Patroni is not there, its cluster would have no tables, or would replace yours."""
-    reason, name = "", _name(p)
+    """Return the reason to skip the Patroni trials, or an empty list if they can run.
+
+    They are skipped if Patroni is not installed, if the second cluster would lack the tables for the user's queries, or
+    if its name belongs to one of the user's clusters.
+    """
+    reason, name = "", _cluster_name(p)
     if not p.makes_tables and not (p.own and p.own.is_built_in):
-        reason = "your queries need tables on a cluster of its own; `setup` makes them"
+        reason = "your queries need tables on a second cluster; `setup` creates them"
     if up_down.find(name, provider=p.provider) and not left_by(p.provider, name):
         reason = f"it would take the name of your cluster {name}"
     try:
@@ -41,20 +45,20 @@ def missing(p: Routing) -> list[LeftOut]:
     return [LeftOut(what="failover by Patroni", reason=reason)]
 
 
-def _name(p: Routing) -> str:
+def _cluster_name(p: Routing) -> str:
     return f"{p.cluster}-patroni"
 
 
 @contextlib.contextmanager
 def managed(p: Routing, reads: ReadLoad, pids: Sequence[int]) -> Iterator[tuple[ManagedCluster, ReadLoad]]:
-    """A managed cluster with the same users, with Patroni's fastest timings, and what its trials need.
+    """Start a Patroni cluster with the fastest timing preset and the same data. Yield it with the ReadLoad for it.
 
-    It is removed at the end. `pids`: of the balancers. Raises ClusterError, WaitTimeout.
+    The cluster is removed on exit. `pids` are the balancers' process IDs. Raises ClusterError, WaitTimeout.
     """
-    run, name = reads.run, _name(p)
+    run, name = reads.run, _cluster_name(p)
     provider = providers.provider(p.provider)
     with alone_on(p.provider, name), will_take_down(p.provider, run.id, name):
-        provider.down(name, purge=True)  # one of a run that was killed
+        provider.down(name, purge=True)  # left over if an earlier run was killed
         try:
             cluster = managers.manager(PATRONI.name).up(ManagedSpec(name, p.replicas, preset=FASTEST))
             try:

@@ -1,4 +1,4 @@
-"""Every route in normal operation: rounds of each load and condition, until its difference is known well enough."""
+"""Measuring the routes in normal operation, in rounds that continue until each comparison is precise enough."""
 
 from __future__ import annotations
 
@@ -24,91 +24,93 @@ from labkit.results.checkers.comparisons import IN_TURN
 from labkit.results.schema import Cell, LoadBlock
 
 NOTICED_S = 1.5
-"""What balancers and the watch are given to notice that a replica is behind: they look every few tenths of a second."""
+"""The time that balancers and the replica watcher get to detect lag. They check every few tenths of a second."""
 FEWEST = 10
-"""Rounds after which a route may be known well enough."""
-_WORDS: Mapping[Condition, str] = {"alike": "replicas alike", "slowed": "one slowed", "behind": "one behind"}
+"""The minimum number of rounds before the measurement of a route may stop early."""
+_CONDITION_LABELS: Mapping[Condition, str] = {"alike": "replicas alike", "slowed": "one slowed", "behind": "one behind"}
 
 
 def labelled(load: str, state: Condition) -> str:
-    """A load under a condition, as frames and figures name it."""
-    return f"{load}, {_WORDS[state]}"
+    """Return the name under which frames and figures show a workload in a replica condition."""
+    return f"{load}, {_CONDITION_LABELS[state]}"
 
 
-def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, p: Routing) -> None:
-    """Measure each load on every route in rounds: `rounds` at most, fewer where the difference is known to `precision`.
+def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: Routes, p: Routing) -> None:
+    """Measure each workload on every route for at most `rounds` rounds, stopping early once `precision` is reached.
 
-    The replica that is slowed or behind is the last one. Raises ClusterError, LoadError, LoadInterrupted.
+    The last replica is the one that is slowed or lagging. Raises ClusterError, LoadError, LoadInterrupted.
     """
-    served = {route: ways.to(route, p.connections) for route in routes}
-    left = {(state, load): served for state in p.conditions for load in reads.loads.values()}
+    targets = {route: active.to(route, p.connections) for route in routes}
+    pending = {(state, load): targets for state in p.conditions for load in reads.loads.values()}
     repeats = p.repeat_disturbed
     for r in itertools.count():
         for state in p.conditions:
-            asked = {load: ways_left for (each, load), ways_left in left.items() if each == state}
-            if not asked:
+            pending_loads = {
+                load: pending_routes for (load_state, load), pending_routes in pending.items() if load_state == state
+            }
+            if not pending_loads:
                 continue
-            with condition(state, ways.cluster, ways.replicas[-1], p.max_lag_bytes):
+            with condition(state, active.cluster, active.replicas[-1], p.max_lag_bytes):
                 if state == "behind":
                     time.sleep(NOTICED_S)
-                for load, ways_left in asked.items():
+                for load, pending_routes in pending_loads.items():
                     before = len(reads.run.blocks)
-                    plan = _round(reads, load, state, ways_left, r, p)
+                    plan = _plan_round(reads, load, state, pending_routes, r, p)
                     measure(reads, plan, repeats)
                     repeats -= (len(reads.run.blocks) - before) // len(plan) - 1
-        left = {
-            (state, load): unknown
-            for (state, load), ways_left in left.items()
-            if (unknown := _unknown(reads, labelled(load.name, state), ways_left, p.precision))
+        pending = {
+            (state, load): imprecise
+            for (state, load), pending_routes in pending.items()
+            if (imprecise := _imprecise_routes(reads, labelled(load.name, state), pending_routes, p.precision))
         }
-        if not left or r + 1 >= p.rounds:
+        if not pending or r + 1 >= p.rounds:
             return
 
 
-def _round(
-    reads: ReadLoad, load: Workload, state: Condition, served: Mapping[ReadRoute, Serves], r: int, p: Routing
+def _plan_round(
+    reads: ReadLoad, load: Workload, state: Condition, targets: Mapping[ReadRoute, Serves], r: int, p: Routing
 ) -> list[Planned[Serves]]:
-    """One round of a load, in the order of `in_round`. Its number follows all so far, repeated rounds included."""
+    """Plan one round of a workload, in alternating order. Number it after all earlier rounds, including repeats."""
     name = labelled(load.name, state)
-    number = 1 + max((block.round for block in _blocks(reads, name)), default=-1)
+    number = 1 + max((block.round for block in _workload_blocks(reads, name)), default=-1)
     return [
-        Planned(Cell(workload=name, arm=str(route), round=number, phase=state), load, way, Closed(p.vus), p.block_s)
-        for route, way in in_round(r, served.items())
+        Planned(Cell(workload=name, arm=str(route), round=number, phase=state), load, target, Closed(p.vus), p.block_s)
+        for route, target in in_round(r, targets.items())
     ]
 
 
-def _blocks(reads: ReadLoad, name: str) -> list[LoadBlock]:
+def _workload_blocks(reads: ReadLoad, name: str) -> list[LoadBlock]:
     return [block for block in reads.run.blocks_of(LoadBlock) if block.workload == name]
 
 
-def _unknown(
-    reads: ReadLoad, name: str, served: Mapping[ReadRoute, Serves], precision: float
+def _imprecise_routes(
+    reads: ReadLoad, name: str, targets: Mapping[ReadRoute, Serves], precision: float
 ) -> dict[ReadRoute, Serves]:
-    """Those whose requests/s, as a multiple of the reference's, have no interval yet as narrow as is asked.
+    """Return the routes whose throughput ratio to round-robin does not yet have a narrow enough confidence interval.
 
-    The reference is among them as long as there are others.
+    Round-robin itself is included as long as any other route is.
     """
     rates: dict[str, dict[int, float]] = {}
-    for block in _blocks(reads, name):
+    for block in _workload_blocks(reads, name):
         if block.counts:
             rates.setdefault(block.arm, {})[block.round] = block.measured / block.measured_s
     reference = rates.pop(IN_TURN)
-    enough = {
+    finished = {
         route
         for route, rounds in rates.items()
         if known([(reference[r], rounds[r]) for r in rounds if r in reference], precision)
     }
-    left = {route: way for route, way in served.items() if str(route) not in enough}
-    return left if len(left) > 1 else {}
+    pending = {route: target for route, target in targets.items() if str(route) not in finished}
+    return pending if len(pending) > 1 else {}
 
 
 def known(pairs: Sequence[tuple[float, float]], precision: float) -> bool:
-    """Whether the second rate of each round, as a multiple of the first, has an interval of ± `precision` of itself.
+    """Return whether the ratio of the paired rates has a confidence interval within ± `precision` of its estimate.
 
-    Not before `FEWEST` rounds, as a few may agree by chance. 95 % intervals that are looked at after every round until
-    they are narrow enough hold in 93 to 95 % of the cases then; from the third round on it would be 91 to 94 %.
+    Always False before `MIN_ROUNDS` rounds, because a few rounds may agree by chance. With this minimum, 95 % intervals
+    that are checked after every round have 93 to 95 % coverage. Checking from the third round would give 91 to 94 %.
     """
     if len(pairs) < FEWEST:
         return False
     middle, low, high = (float(limit) for limit in intervals.ratio_of_pairs(*np.transpose(pairs)))
-    return (high - low) / 2 <= precision * middle  # NaN is no interval
+    return (high - low) / 2 <= precision * middle  # False if the limits are NaN

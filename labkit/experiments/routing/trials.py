@@ -1,6 +1,6 @@
-"""Failures: all routes lead to the replicas at the same time, and one of these is in trouble, or the primary is.
+"""Failure trials: all routes read from the replicas at the same time while one replica or the primary fails.
 
-Through a failover there are writes too, on the routes that lead to the primary.
+During a failover, the routes that can reach the primary also carry writes.
 """
 
 from __future__ import annotations
@@ -43,19 +43,22 @@ from labkit.results.schema import Cell, LoadBlock, Through
 from labkit.results.schema.events import TrialBroken
 from labkit.results.store import Run
 
-_BEGUN_S = 60.0
-_WHOLE_S = 60.0
-_ENDING_S = 10.0
+_START_TIMEOUT_S = 60.0
+_RECOVERY_TIMEOUT_S = 60.0
+_STOP_TIMEOUT_S = 10.0
 _ATTEMPTS = 3
 FAILOVERS: Sequence[Trouble] = ("failover", "patroni-failover")
-"""These happen to the primary; all others to a replica."""
+"""The failures that affect the primary. All others affect a replica."""
 _READ_ONLY = "25006"
-"""The SQLSTATE of a server that cannot write: it is a replica."""
+"""The SQLSTATE read_only_sql_transaction, which a replica returns for a write."""
 
 
 @dataclass
 class Happened:
-    """What befell a node, in ns since the run's epoch. `wrong_ns`: when no read should have been answered by it."""
+    """The node and timing of an injected fault, in ns since the run's epoch.
+
+    `wrong_ns` is the period in which the node should not have served reads.
+    """
 
     node: str = ""
     from_ns: int = 0
@@ -63,156 +66,167 @@ class Happened:
     wrong_ns: tuple[int, int] | None = None
 
 
-def trial(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Trouble, number: int, p: Routing) -> None:
-    """One failure, with a load of `rate` requests a second on every route; the cluster is whole again afterwards.
+def trial(
+    reads: ReadLoad, routes: Sequence[ReadRoute], active: Routes, failure: Trouble, number: int, p: Routing
+) -> None:
+    """Inject one failure while every route carries `rate` requests per second, then restore the cluster.
 
-    Where the loads cannot begin, they are begun again: nothing has happened yet. Raises ClusterError, LoadError.
+    If the loads fail to start, retry, because no fault has been injected yet. Raises ClusterError, LoadError.
     """
     for attempt in range(1, _ATTEMPTS + 1):
         try:
-            _try(reads, routes, ways, what, number, p)
-        except _NotBegun as error:
+            _attempt_trial(reads, routes, active, failure, number, p)
+        except _LoadStartFailed as error:
             if attempt == _ATTEMPTS:
-                raise error.why from None
-            reads.run.note(TrialBroken(block=len(reads.run.blocks), reason=str(error.why)))
+                raise error.cause from None
+            reads.run.note(TrialBroken(block=len(reads.run.blocks), reason=str(error.cause)))
         else:
             return
 
 
-class _NotBegun(Exception):
-    """The loads of a trial could not begin: `why`."""
+class _LoadStartFailed(Exception):
+    """The loads of a trial failed to start. `cause` holds the error."""
 
-    def __init__(self, why: LoadError) -> None:
-        self.why = why
+    def __init__(self, cause: LoadError) -> None:
+        self.cause = cause
 
 
-def _try(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Trouble, number: int, p: Routing) -> None:
+def _attempt_trial(
+    reads: ReadLoad, routes: Sequence[ReadRoute], active: Routes, failure: Trouble, number: int, p: Routing
+) -> None:
     run, first = reads.run, len(reads.run.blocks)
     stop_file = layout.stop(run.path)
-    reading = reads.loads[p.asked[0]]
-    asked: list[tuple[ReadRoute, Serves, Workload]] = [(route, ways.to(route, p.pool), reading) for route in routes]
-    if what in FAILOVERS:
-        writing.prepare(ways.cluster, rows := AppendRows())
-        asked += [(route, way, rows) for route in routes if (way := ways.to_primary(route, p.pool)) is not None]
-    specs = [_load(reads.run, way, load, first + i, what, p) for i, (_, way, load) in enumerate(asked)]
+    read_workload = reads.loads[p.asked[0]]
+    streams: list[tuple[ReadRoute, Serves, Workload]] = [
+        (route, active.to(route, p.pool), read_workload) for route in routes
+    ]
+    if failure in FAILOVERS:
+        writing.prepare(active.cluster, rows := AppendRows())
+        streams += [
+            (route, target, rows) for route in routes if (target := active.to_primary(route, p.pool)) is not None
+        ]
+    specs = [
+        _build_load_spec(reads.run, target, load, first + i, failure, p) for i, (_, target, load) in enumerate(streams)
+    ]
     loads = SideBySide(specs, stop_file.with_suffix(".begun"), stop_file)
-    with contextlib.ExitStack() as ends:
-        ends.callback(loads.begun.unlink, missing_ok=True)
-        future = ends.enter_context(Background(reads.generators, run_side_by_side, loads, _ENDING_S)).future
-        wait_until(lambda: loads.begun.exists() or future.done(), _BEGUN_S, "the loads to begin")
-        if future.done() and isinstance(why := future.exception(), LoadError):
+    with contextlib.ExitStack() as stack:
+        stack.callback(loads.begun.unlink, missing_ok=True)
+        future = stack.enter_context(Background(reads.generators, run_side_by_side, loads, _STOP_TIMEOUT_S)).future
+        wait_until(lambda: loads.begun.exists() or future.done(), _START_TIMEOUT_S, "the loads to begin")
+        if future.done() and isinstance(cause := future.exception(), LoadError):
             for spec in specs:
                 for part in (spec.part, layout.partial(spec.part)):
                     part.unlink(missing_ok=True)
-            raise _NotBegun(why)
-        if what in FAILOVERS:
-            ends.enter_context(PositionRecorder(ways.cluster.nodes, run, first))
+            raise _LoadStartFailed(cause)
+        if failure in FAILOVERS:
+            stack.enter_context(PositionRecorder(active.cluster.nodes, run, first))
         began_s = time.monotonic()
         _sleep_until(began_s + p.before_s)
-        with _HAPPENS[what](ways.cluster, ways.replicas[-1], run, p) as happened:
-            _sleep_until(began_s + p.trial_s(what))
-            results = future.result(p.timeout_s + _BEGUN_S)
-    facts = {"trouble": what, "node": happened.node, "trouble_ns": happened.from_ns, "back_ns": happened.back_ns}
-    made = [
+        with _HAPPENS[failure](active.cluster, active.replicas[-1], run, p) as fault:
+            _sleep_until(began_s + p.trial_s(failure))
+            results = future.result(p.timeout_s + _START_TIMEOUT_S)
+    facts = {"trouble": failure, "node": fault.node, "trouble_ns": fault.from_ns, "back_ns": fault.back_ns}
+    load_blocks = [
         blocks.told(run, spec, Cell(workload=load.name, arm=str(route), round=number), [result], **facts)
-        for (route, _, load), spec, result in zip(asked, specs, results, strict=True)
+        for (route, _, load), spec, result in zip(streams, specs, results, strict=True)
     ]
-    judged = [block.changed(through=_judged(run, block, happened, len(ways.replicas)).as_json()) for block in made]
-    run.note_block(*judged)  # at once: each time all blocks of the run are written
+    checked_blocks = [
+        block.changed(through=_assess_block(run, block, fault, len(active.replicas)).as_json()) for block in load_blocks
+    ]
+    run.note_block(*checked_blocks)  # in one call, because each call rewrites all blocks of the run
     note_host_cpu(run, reads.sampler)
-    reads.bar.update(reads.bar.done + p.trial_s(what))
+    reads.bar.update(reads.bar.done + p.trial_s(failure))
 
 
-def _load(run: Run, way: Serves, load: Workload, block: int, what: Trouble, p: Routing) -> LoadSpec:
+def _build_load_spec(run: Run, target: Serves, load: Workload, block: int, failure: Trouble, p: Routing) -> LoadSpec:
     paced = Open(p.rate, "constant")
-    spec = blocks.block_spec(run, block, load, way.targets, paced, p.trial_s(what), p.timeout_s, p.seed + block)
-    return way.sends(spec) if isinstance(way, Sends) else spec
+    spec = blocks.block_spec(run, block, load, target.targets, paced, p.trial_s(failure), p.timeout_s, p.seed + block)
+    return target.sends(spec) if isinstance(target, Sends) else spec
 
 
 def _sleep_until(moment_s: float) -> None:
     time.sleep(max(0.0, moment_s - time.monotonic()))
 
 
-def _judged(run: Run, block: LoadBlock, happened: Happened, replicas: int) -> Through:
+def _assess_block(run: Run, block: LoadBlock, fault: Happened, replicas: int) -> Through:
     columns = ["node", "start_ns", "latency_ns", "outcome", "sqlstate"]
     parts = list(run.batches("ops", columns, block.block))
     reads = checker.RouteRequests(
         np.concatenate([part["start_ns"].to_numpy() for part in parts]),
         np.concatenate([part["latency_ns"].to_numpy() for part in parts]),
         np.concatenate([(part["outcome"] == "ok").to_numpy() for part in parts]),
-        np.concatenate([(part["node"] == happened.node).to_numpy() for part in parts]),
+        np.concatenate([(part["node"] == fault.node).to_numpy() for part in parts]),
     )
     if block.workload != AppendRows.name:
-        return checker.through(reads, happened.from_ns, happened.back_ns, block.to_ns, replicas, happened.wrong_ns)
+        return checker.through(reads, fault.from_ns, fault.back_ns, block.to_ns, replicas, fault.wrong_ns)
     refused = np.concatenate([(part["sqlstate"] == _READ_ONLY).to_numpy() for part in parts])
-    found = checker.through(reads, happened.from_ns, None, block.to_ns, replicas)
-    return found.model_copy(update={"misled": float(refused[reads.asked_ns >= happened.from_ns].mean())})
+    outcome = checker.through(reads, fault.from_ns, None, block.to_ns, replicas)
+    return outcome.model_copy(update={"misled": float(refused[reads.asked_ns >= fault.from_ns].mean())})
 
 
-# --- what happens ---------------------------------------------------------------------------------------------------
+# --- faults ---------------------------------------------------------------------------------------------------------
 
 
 @contextlib.contextmanager
-def _gone(cluster: Cluster, node: Node, run: Run, p: Routing, *, paused: bool = False) -> Iterator[Happened]:
-    """Its server is killed and started again, or paused: then connections stay open, and nothing answers."""
-    control = _killable(node)
-    stop, go_on = (control.pause, control.resume) if paused else (control.kill, node.control.start)
-    happened = Happened(node.name, run.now_ns())
+def _kill_or_pause(cluster: Cluster, node: Node, run: Run, p: Routing, *, paused: bool = False) -> Iterator[Happened]:
+    """Kill and restart the node's server, or pause and resume it. A paused server keeps its connections open."""
+    control = _require_killable(node)
+    stop, restore = (control.pause, control.resume) if paused else (control.kill, node.control.start)
+    fault = Happened(node.name, run.now_ns())
     stop()
     try:
         time.sleep(p.trouble_s)
     finally:
-        go_on()
+        restore()
     if not paused:
-        node.wait_ready(_WHOLE_S)
-    happened.back_ns = run.now_ns()
-    yield happened
-    cluster.wait_streaming(_WHOLE_S)
+        node.wait_ready(_RECOVERY_TIMEOUT_S)
+    fault.back_ns = run.now_ns()
+    yield fault
+    cluster.wait_streaming(_RECOVERY_TIMEOUT_S)
 
 
 @contextlib.contextmanager
-def _behind(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[Happened]:
-    """It answers from data that is too old."""
-    happened = Happened(node.name, run.now_ns())
+def _inject_lag(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[Happened]:
+    """Make the replica serve stale data for `behind_s` seconds."""
+    fault = Happened(node.name, run.now_ns())
     with behind(cluster, node, 2 * p.max_lag_bytes):
         since_ns = run.now_ns()
         time.sleep(p.behind_s)
-        happened.wrong_ns = since_ns, run.now_ns()
-    happened.back_ns = run.now_ns()
-    yield happened
+        fault.wrong_ns = since_ns, run.now_ns()
+    fault.back_ns = run.now_ns()
+    yield fault
 
 
 @contextlib.contextmanager
 def _failover(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[Happened]:
-    """The primary is killed and a replica promoted, by who manages the cluster or by labkit's own steps. It should
-    answer no more reads from then on.
+    """Kill the primary and have the cluster's HA manager, or else the built-in failover, promote a replica.
 
-    Afterwards the old primary comes back as a replica.
+    From then on the new primary should serve no reads. Afterwards the old primary rejoins as a replica.
     """
     del node
     old = cluster.primary()
-    happened = Happened(from_ns=run.now_ns())
-    _killable(old).kill()
-    new = _promoted(cluster, old)
+    fault = Happened(from_ns=run.now_ns())
+    _require_killable(old).kill()
+    new = _await_new_primary(cluster, old)
     promoted_ns = run.now_ns()
-    happened.node = new.name
-    happened.wrong_ns = promoted_ns, promoted_ns + int((p.trouble_s + p.after_s) * 1e9)
-    yield happened
+    fault.node = new.name
+    fault.wrong_ns = promoted_ns, promoted_ns + int((p.trouble_s + p.after_s) * 1e9)
+    yield fault
     if isinstance(cluster, ManagedCluster):
         cluster.wait_whole()
     else:
         rejoin(cluster, old, new)
-        cluster.wait_streaming(_WHOLE_S)
+        cluster.wait_streaming(_RECOVERY_TIMEOUT_S)
 
 
-def _promoted(cluster: Cluster, old: Node) -> Node:
-    """The node that takes the place of the old primary, as soon as it does."""
+def _await_new_primary(cluster: Cluster, old: Node) -> Node:
+    """Wait for the HA manager to promote a replica, or run the built-in failover. Return the new primary."""
     if isinstance(cluster, ManagedCluster):
 
-        def leads() -> Node | None:
+        def find_primary() -> Node | None:
             return next((node for node in cluster.without(old.name).nodes if role_or_none(node) == "primary"), None)
 
-        new = wait_until(leads, _WHOLE_S, f"{cluster.title} to promote a replica", interval_s=0.05)
+        new = wait_until(find_primary, _RECOVERY_TIMEOUT_S, f"{cluster.title} to promote a replica", interval_s=0.05)
         assert new is not None
         return new
     steps = FailoverSteps(cluster, old)
@@ -222,16 +236,16 @@ def _promoted(cluster: Cluster, old: Node) -> Node:
         steps.close()
 
 
-def _killable(node: Node) -> Killable:
+def _require_killable(node: Node) -> Killable:
     if not isinstance(node.control, Killable):
         raise ClusterError("its provider cannot kill or pause it", node=node.name)
     return node.control
 
 
 _HAPPENS: dict[Trouble, Callable[[Cluster, Node, Run, Routing], contextlib.AbstractContextManager[Happened]]] = {
-    "killed": _gone,
-    "paused": functools.partial(_gone, paused=True),
-    "behind": _behind,
+    "killed": _kill_or_pause,
+    "paused": functools.partial(_kill_or_pause, paused=True),
+    "behind": _inject_lag,
     "failover": _failover,
     "patroni-failover": _failover,
 }

@@ -1,4 +1,4 @@
-"""What failures meant for the requests on each route, over all trials, and which route to choose. Pure."""
+"""The effect of failures on each route over all trials, and the route recommendations, computed from a stored run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from labkit.results.schema import RouteBlock
 from labkit.results.schema.routing import WRITES
 from labkit.results.store import Run
 
-_WORDS: Mapping[str, str] = {
+_FAILURE_LABELS: Mapping[str, str] = {
     "killed": "a replica is killed, and back",
     "paused": "a replica hangs",
     "behind": "a replica is behind",
@@ -31,35 +31,38 @@ _WORDS: Mapping[str, str] = {
 
 
 def of_writes(kind: str) -> bool:
-    """Whether what happened is looked at for writes."""
+    """Return whether a trial kind refers to the writes during a failure rather than the reads."""
     return kind.endswith(WRITES)
 
 
 def words(kind: str) -> str:
-    """What happened."""
-    return _WORDS[kind.removesuffix(WRITES)]
+    """Return the description of a kind of failure."""
+    return _FAILURE_LABELS[kind.removesuffix(WRITES)]
 
 
 def title(kind: str) -> str:
-    """The same with whose requests are looked at, where these are writes."""
+    """Return the description of a kind of failure, with ", writes" appended if the kind refers to writes."""
     return words(kind) + ", writes" * of_writes(kind)
 
 
 @once_a_run
 def troubles(run: Run) -> pd.DataFrame:
-    """One row per kind of trouble and route, over all trials.
+    """Return one row per kind of failure and route, over all trials.
 
-    trouble, route: str. trials: int. errors, hanging, bad_s: float, means per trial. longest_s: float, of all.
-    misled: float, the mean share. even_s: float, the median, inf where the load mostly did not become even again;
-    never: int, trials in which it did not, of the `watched` ones that could tell.
+    Columns:
+        trouble, route: str. trials: int.
+        errors, hanging, bad_s: the means per trial. longest_s: the maximum over all trials.
+        misled: the mean share of requests that reached a wrong node.
+        even_s: the median time until the load was balanced again, inf if it mostly was not.
+        watched: the number of trials in which rebalancing could be observed. never: those of them without rebalancing.
     """
     rows = []
-    for (trouble, route), found in trials(run).groupby(["trouble", "route"], sort=False):
-        even = found["even_s"].dropna()
+    for (trouble, route), group in trials(run).groupby(["trouble", "route"], sort=False):
+        even = group["even_s"].dropna()
         rows.append(
-            {"trouble": trouble, "route": route, "trials": len(found)}
-            | {name: float(found[name].mean()) for name in ("errors", "hanging", "bad_s", "misled")}
-            | {"longest_s": float(found["longest_s"].max())}
+            {"trouble": trouble, "route": route, "trials": len(group)}
+            | {name: float(group[name].mean()) for name in ("errors", "hanging", "bad_s", "misled")}
+            | {"longest_s": float(group["longest_s"].max())}
             | {"even_s": float(np.median(even)) if len(even) else np.nan, "never": int(np.isinf(even).sum())}
             | {"watched": len(even)}
         )
@@ -69,10 +72,12 @@ def troubles(run: Run) -> pd.DataFrame:
 
 @once_a_run
 def timeline(run: Run) -> pd.DataFrame:
-    """One row per kind of trouble, route and tenth of a second in which requests were asked for, over all trials.
+    """Return one row per kind of failure, route and 0.1 s bin in which requests were due, over all trials.
 
-    trouble, route: str. second: float, when it begins, since the trouble did. requests: int. bad: float, the share of
-    them that failed or took longer than a second.
+    Columns:
+        trouble, route: str. requests: int.
+        second: the start of the bin, relative to the start of the failure.
+        bad: the share of the requests that failed or took longer than a second.
     """
     columns, parts = ["start_ns", "latency_ns", "outcome"], []
     for block in run.blocks_of(RouteBlock):
@@ -81,30 +86,32 @@ def timeline(run: Run) -> pd.DataFrame:
         for rows in run.batches("ops", columns, block.block):
             bins = (rows["start_ns"] - block.trouble_ns) // BIN_NS
             bad = (rows["outcome"] != "ok") | (rows["latency_ns"] > HANGS_NS)
-            found = bad.groupby(bins).agg(["size", "sum"]).rename_axis("bin").reset_index()
-            parts.append(found.assign(trouble=block.kind, route=block.arm))
+            counts = bad.groupby(bins).agg(["size", "sum"]).rename_axis("bin").reset_index()
+            parts.append(counts.assign(trouble=block.kind, route=block.arm))
     if not parts:
         return pd.DataFrame(columns=["trouble", "route", "second", "requests", "bad"])
-    every = pd.concat(parts).groupby(["trouble", "route", "bin"], sort=False)[["size", "sum"]].sum().reset_index()
+    totals = pd.concat(parts).groupby(["trouble", "route", "bin"], sort=False)[["size", "sum"]].sum().reset_index()
     return pd.DataFrame(
-        {"trouble": every["trouble"], "route": every["route"], "second": every["bin"] * BIN_NS / 1e9}
-        | {"requests": every["size"], "bad": every["sum"] / every["size"]}
+        {"trouble": totals["trouble"], "route": totals["route"], "second": totals["bin"] * BIN_NS / 1e9}
+        | {"requests": totals["size"], "bad": totals["sum"] / totals["size"]}
     )
 
 
 def bad_seconds(run: Run) -> dict[str, float]:
-    """Route -> seconds in which reads failed or hung: the mean of each kind of failure, summed."""
-    found = troubles(run)
-    reads = found[~found["trouble"].map(of_writes).astype(bool)]
+    """Return each route's seconds with failed or hanging reads: the mean per kind of failure, summed over kinds."""
+    summary = troubles(run)
+    reads = summary[~summary["trouble"].map(of_writes).astype(bool)]
     return {str(route): float(seconds) for route, seconds in reads.groupby("route", sort=False)["bad_s"].sum().items()}
 
 
 @once_a_run
 def routes(run: Run) -> pd.DataFrame:
-    """One row per route: what it costs in normal operation, and what it does in failures.
+    """Return one row per route with its CPU cost in normal operation and its disruption during failures.
 
-    route: str. cpu_us: float, CPU of a request of the first load with replicas that are alike, of all parties. bad_s:
-    float, seconds with reads that failed or hung, as in `bad_seconds`; NaN without trials.
+    Columns:
+        route: str.
+        cpu_us: the total CPU per request of the first workload, with all replicas alike.
+        bad_s: the seconds with failed or hanging reads, as in `disrupted_seconds`. NaN if there were no trials.
     """
     normal = costs(run)
     alike = normal[(normal["condition"] == "alike") & (normal["workload"] == normal["workload"].iloc[0])]
@@ -119,7 +126,7 @@ def routes(run: Run) -> pd.DataFrame:
 
 @dataclass(frozen=True)
 class RouteChoice:
-    """What somebody wants, which routes give it, and why."""
+    """A recommendation: a goal (`want`), the routes that meet it best (`take`), and the evidence (`because`)."""
 
     want: str
     take: str
@@ -127,54 +134,56 @@ class RouteChoice:
 
 
 def choices(run: Run) -> list[RouteChoice]:
-    """Which route to choose, by the figures of this run; routes with the same figure are named together."""
-    found, normal = troubles(run), costs(run)
-    made = [
-        _fastest(normal, "alike", "Most answers in normal operation"),
-        _fastest(normal, "slowed", "Most answers while one replica is slow"),
+    """Recommend a route for each goal from this run's results. Tied routes are named together."""
+    summary, normal = troubles(run), costs(run)
+    candidates = [
+        _recommend_fastest(normal, "alike", "Most answers in normal operation"),
+        _recommend_fastest(normal, "slowed", "Most answers while one replica is slow"),
     ]
-    made += [
-        _least(found, "killed", "bad_s", "Reads go on when a replica dies", _bad),
-        _least(found, "paused", "bad_s", "Reads go on when a replica hangs", _bad),
-        _least(found, "behind", "misled", "No answers from old data", _misled),
-        _least(found, "killed", "even_s", "An even load once a replica is back", _even),
+    candidates += [
+        _recommend_lowest(summary, "killed", "bad_s", "Reads go on when a replica dies", _format_disruption),
+        _recommend_lowest(summary, "paused", "bad_s", "Reads go on when a replica hangs", _format_disruption),
+        _recommend_lowest(summary, "behind", "misled", "No answers from old data", _format_stale_share),
+        _recommend_lowest(summary, "killed", "even_s", "An even load once a replica is back", _format_rebalance_time),
     ]
-    return [choice for choice in made if choice is not None]
+    return [choice for choice in candidates if choice is not None]
 
 
-def _fastest(normal: pd.DataFrame, condition: str, want: str) -> RouteChoice | None:
-    """By requests/s of the first load; a route must be shown to answer more than round-robin."""
+def _recommend_fastest(normal: pd.DataFrame, condition: str, want: str) -> RouteChoice | None:
+    """Recommend the route with the most requests/s on the first workload, if it significantly beats round-robin."""
     rows = normal[normal["condition"] == condition]
     rows = rows[rows["workload"] == rows["workload"].iloc[0]] if len(rows) else rows
     if not rows["relative_low"].notna().any():
         return None
     better = rows[rows["relative_low"] > 0]
     if better.empty:
-        return RouteChoice(want, IN_TURN, "no other is shown to answer more requests")
+        return RouteChoice(want, IN_TURN, "no significant gain on any other route")
     best = next(each(better.sort_values("relative", ascending=False)))
     return RouteChoice(want, best.route, f"{digits.change(best.relative)} requests/s against {IN_TURN}")
 
 
-def _least(
-    found: pd.DataFrame, trouble: Trouble, figure: str, want: str, words: Callable[[float], str]
+def _recommend_lowest(
+    summary: pd.DataFrame, trouble: Trouble, column: str, want: str, format_value: Callable[[float], str]
 ) -> RouteChoice | None:
-    rows = found[(found["trouble"] == trouble) & found[figure].notna()]
-    if rows.empty or np.isinf(least := float(rows[figure].min())):
+    rows = summary[(summary["trouble"] == trouble) & summary[column].notna()]
+    if rows.empty or np.isinf(lowest := float(rows[column].min())):
         return None
-    best = rows[rows[figure] == least]
+    best = rows[rows[column] == lowest]
     tried = count(int(best["trials"].min()), "trial")
     return RouteChoice(
-        want, ", ".join(best["route"]), f"{words(least)}, {tried}; the worst: {words(float(rows[figure].max()))}"
+        want,
+        ", ".join(best["route"]),
+        f"{format_value(lowest)}, {tried}; the worst: {format_value(float(rows[column].max()))}",
     )
 
 
-def _bad(seconds: float) -> str:
+def _format_disruption(seconds: float) -> str:
     return f"{digits.figure(seconds, 2)} s with requests that failed or hung"
 
 
-def _misled(share: float) -> str:
-    return f"{digits.percent(share)} old answers"
+def _format_stale_share(share: float) -> str:
+    return f"{digits.percent(share)} stale reads"
 
 
-def _even(seconds: float) -> str:
+def _format_rebalance_time(seconds: float) -> str:
     return "not by the end" if np.isinf(seconds) else f"after {digits.figure(seconds, 2)} s"
