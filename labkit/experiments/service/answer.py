@@ -1,4 +1,4 @@
-"""The answer of service: what replicas change behind an HTTP service, and where the time of a request goes."""
+"""The summary of a service run: the effect of replicas behind an HTTP service, and the breakdown of latency."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from labkit.results.schema.answer import Answer, Doubt, Next
 from labkit.results.store import Run
 
 _RATE = "requests_per_s"
-_SIDES = (arm_words(PRIMARY), arm_words(REPLICAS))
-_IDLE = 0.2
-"""If less than this share of the connections is idle, there may be too few."""
-_PARTS: dict[service.Part, tuple[str, Tone]] = {
+_ARM_LABELS = (arm_words(PRIMARY), arm_words(REPLICAS))
+_MIN_IDLE_SHARE = 0.2
+"""If less than this share of the connections is idle, the pool may be too small."""
+_PART_STYLES: dict[service.Part, tuple[str, Tone]] = {
     "way_in": ("on its way to the service", "grey"),
     "handler": ("in the HTTP framework", "purple"),
     "pool": ("waiting for a connection", "yellow"),
@@ -32,139 +32,143 @@ _PARTS: dict[service.Part, tuple[str, Tone]] = {
 
 @loads.if_answered
 def answer(run: Run) -> Answer:
-    """Of one process of the service; its last rows are those of several."""
+    """Summarise the single-process service. Further rows show the multi-process service."""
     rates = changes.of_arms(run, REPLICAS, PRIMARY, _RATE)
     gain = changes.gain(rates, "requests")
-    behind_several = [
+    multi_process = [
         row.model_copy(update={"remark": its_processes(run)})
         for row in changes.of_arms(run, several(REPLICAS), several(PRIMARY), _RATE)
     ]
-    is_ranged = bool(rates) and all(row.low is not None for row in rates)
-    # Where loads differ, the second sentence is needed for the other load.
-    time = _time(run) if is_ranged and gain.shown not in ("some gain", "some loss") else ""
+    has_intervals = bool(rates) and all(row.low is not None for row in rates)
+    # If the workloads' results differ, the second sentence must describe the other workload instead.
+    breakdown = _describe_largest_part(run) if has_intervals and gain.shown not in ("some gain", "some loss") else ""
     return Answer(
-        question="Do replicas answer more requests behind an HTTP service?",
-        says=f"{capital(gain.short)}." if time and gain.shown in ("no gain", "nothing") else gain.says,
-        adds=time or gain.adds,
+        question="Do replicas serve more requests behind an HTTP service?",
+        says=f"{capital(gain.short)}." if breakdown and gain.shown in ("no gain", "nothing") else gain.says,
+        adds=breakdown or gain.adds,
         short=f"replicas behind a service: {gain.short}",
         setup=loads.setup(run),
-        rows=(*rates, *behind_several, *changes.of_arms(run, REPLICAS, PRIMARY, "p99_ms")),
-        sides=_SIDES,
-        doubts=(*_not_added_up(run), *doubts.of_the_load(run)),
-        next=(_limit(run), *_waits(run), connections(run)),
-        notes=(*loads.turns_skipped(run), *_original(run), *mutex.note(run)),
+        rows=(*rates, *multi_process, *changes.of_arms(run, REPLICAS, PRIMARY, "p99_ms")),
+        sides=_ARM_LABELS,
+        doubts=(*_breakdown_warnings(run), *doubts.of_the_load(run)),
+        next=(_bottleneck_follow_up(run), *_pool_wait_follow_up(run), connections(run)),
+        notes=(*loads.turns_skipped(run), *_original_report_notes(run), *mutex.note(run)),
     )
 
 
 def picture(run: Run) -> Chart | None:
-    """What replicas changed, and the mean latency in its parts where these are known."""
-    rates, time = changes.of_arms(run, REPLICAS, PRIMARY, _RATE), time_bars(run)
-    changed: list[Chart] = [Changes(rates, _SIDES)] if rates else []
-    return Below([*changed, time]) if time else next(iter(changed), None)
+    """Chart the effect of replicas on throughput, and the latency breakdown if it is known."""
+    rates, breakdown = changes.of_arms(run, REPLICAS, PRIMARY, _RATE), time_bars(run)
+    changed: list[Chart] = [Changes(rates, _ARM_LABELS)] if rates else []
+    return Below([*changed, breakdown]) if breakdown else next(iter(changed), None)
 
 
 def time_bars(run: Run) -> Bars | None:
-    """The mean latency of each load and arm in its parts; None where these are not known."""
+    """Chart the mean latency of each workload and arm as stacked bars. Return None if the breakdown is unknown."""
     parts = attribution.shares(run)
-    if parts.empty or _not_added_up(run):
+    if parts.empty or _breakdown_warnings(run):
         return None
     bars = [
         Bar(
             f"{workload}, {arm_words(str(arm))}",
             float(rows["ms"].sum()),
             digits.duration(rows["ms"].sum()),
-            parts=[_part(row) for row in each(rows)],
+            parts=[_bar_segment(row) for row in each(rows)],
         )
         for (workload, arm), rows in parts.groupby(["workload", "arm"], sort=False)
     ]
     return Bars("Where the time of a request goes", bars, hint="mean latency")
 
 
-def _part(row: Any) -> Part:
-    words, tone = _PARTS[row.part]
+def _bar_segment(row: Any) -> Part:
+    words, tone = _PART_STYLES[row.part]
     return Part(words, row.ms, f"{digits.duration(row.ms)}, {digits.percent(row.share)}", tone)
 
 
-def _time(run: Run) -> str:
-    """The largest part, from its least to its largest share over loads and arms; empty where that is not known."""
+def _describe_largest_part(run: Run) -> str:
+    """Describe the largest part of the latency and its share across workloads and arms. Return "" if unknown."""
     parts = attribution.shares(run)
-    if parts.empty or _not_added_up(run):
+    if parts.empty or _breakdown_warnings(run):
         return ""
     largest: Any = parts.groupby("part")["share"].mean().idxmax()
     shares = parts.loc[parts["part"] == largest, "share"]
     span = digits.span(shares.tolist(), digits.percent)
-    return f"A request spends {span.replace(' % to', ' to')} of its time {_PARTS[largest][0]}."
+    return f"A request spends {span.replace(' % to', ' to')} of its time {_PART_STYLES[largest][0]}."
 
 
-def _not_added_up(run: Run) -> list[Doubt]:
-    found = attribution.shares(run)
+def _breakdown_warnings(run: Run) -> list[Doubt]:
+    parts = attribution.shares(run)
     return [
         Doubt(
             phrase=f"Where the time goes is unknown: its parts make {digits.percent(row.added_up)} of the latency",
             tag="parts unknown",
         )
-        for row in each(found[(found["added_up"] - 1).abs() > attribution.ADDS_UP].head(1))
+        for row in each(parts[(parts["added_up"] - 1).abs() > attribution.ADDS_UP].head(1))
     ]
 
 
-def _limit(run: Run) -> Next:
-    """One process was the limit if several answer more. That the nodes answer more without it does not show that: they
-    then have its CPU too."""
-    wider = changes.of_arms(run, several(PRIMARY), PRIMARY, _RATE)
-    gain = changes.gain(wider, "requests")
+def _bottleneck_follow_up(run: Run) -> Next:
+    """Report whether the single service process was the bottleneck, which it was if several processes serve more.
+
+    Higher throughput without the service would not prove this, because the nodes then also get the service's CPU.
+    """
+    multi_process = changes.of_arms(run, several(PRIMARY), PRIMARY, _RATE)
+    gain = changes.gain(multi_process, "requests")
     if shared(run):
-        said = "Unknown: other programs used the machine."
-    elif not wider:
-        said = f"Unknown: several processes were not tried. {_directly(run)}"
+        text = "Unknown: other programs used the machine."
+    elif not multi_process:
+        text = f"Unknown: several processes were not tried. {_describe_direct_speedup(run)}"
     elif gain.shown in ("gain", "some gain"):
         word = "Yes" if gain.shown == "gain" else "In part"
-        said = f"{word}: {its_processes(run)} answer {gain.short}. {_directly(run)}"
+        text = f"{word}: {its_processes(run)} serve {gain.short}. {_describe_direct_speedup(run)}"
     else:
-        said = f"Not shown. With {its_processes(run)}: {gain.short}. {_directly(run)}"
-    return Next(question="Is one process the limit?", answer=said.strip(), section="Is one process the limit?")
+        text = f"No evidence. With {its_processes(run)}: {gain.short}. {_describe_direct_speedup(run)}"
+    return Next(question="Is one process the limit?", answer=text.strip(), section="Is one process the limit?")
 
 
-def _directly(run: Run) -> str:
+def _describe_direct_speedup(run: Run) -> str:
     rows = changes.of_arms(run, direct(REPLICAS), REPLICAS, _RATE)
     if not rows or any(row.shows != "better" for row in rows):
         return ""
     times = digits.span((1 + (row.change or 0.0) for row in rows), digits.rough)
-    return f"Without the service, the replicas answer {times} times as many."
+    return f"Without the service, the replicas serve {times} times as many."
 
 
-def _waits(run: Run) -> list[Next]:
-    """That requests wait for a connection beside idle ones, where it is so: a reader would add some."""
-    parts, there = attribution.shares(run), through(service.pools(run)).dropna(subset=["busy", "size"])
-    if parts.empty or there.empty or _not_added_up(run):
+def _pool_wait_follow_up(run: Run) -> list[Next]:
+    """Explain why requests wait while connections are idle, so that the reader does not enlarge the pool."""
+    parts, pools = attribution.shares(run), through(service.pools(run)).dropna(subset=["busy", "size"])
+    if parts.empty or pools.empty or _breakdown_warnings(run):
         return []
     longest = parts.loc[parts.groupby(["workload", "arm"])["share"].idxmax(), "part"]
-    idle = 1 - float(there["busy"].sum() / there["size"].sum())
-    if idle < _IDLE or not (longest == "pool").all():
+    idle = 1 - float(pools["busy"].sum() / pools["size"].sum())
+    if idle < _MIN_IDLE_SHARE or not (longest == "pool").all():
         return []
-    said = f"{digits.percent(idle)} of the connections are idle: the service is probably too busy to hand them out."
-    return [Next(question="Why do requests wait?", answer=said, section="Where does the time go?")]
+    text = f"{digits.percent(idle)} of the connections are idle: the service is probably too busy to hand them out."
+    return [Next(question="Why do requests wait?", answer=text, section="Where does the time go?")]
 
 
 def connections(run: Run) -> Next:
-    """How many connections per node are enough, as far as the sweep shows it."""
+    """Report how many connections per node are enough, according to the pool size sweep."""
     question, per_s = "How many connections are enough?", pool_size.rates(run)
     if len(per_s.columns) < 2:
         return Next(question=question, answer="This run did not try that.", command="labkit run service")
-    found = pool_size.enough(per_s)
-    most = found.tried[-1]
-    if found.possible == most:
-        said = f"At least {most} per node: fewer give less, and more were not tried."
-    elif found.shown is None:
-        said = f"Not shown by {count(len(per_s), 'round')}: {found.possible} per node may do, or it may take more."
+    sizes = pool_size.enough(per_s)
+    largest = sizes.tried[-1]
+    if sizes.possible == largest:
+        text = f"At least {largest} per node: fewer give less, and more were not tried."
+    elif sizes.shown is None:
+        text = (
+            f"Inconclusive after {count(len(per_s), 'round')}: {sizes.possible} per node may do, or it may take more."
+        )
     else:
-        worth = digits.percent(pool_size.WORTH)
-        said = f"{found.shown} per node: no number up to {most} gives over {worth} more requests."
-        more = changes.paired("", "requests/s", "more", per_s[found.shown], per_s[most])
-        said += f" With {most} there are {changes.gain([more], 'requests').short}." if more.shows == "worse" else ""
-        said += f" {found.possible} may do." if found.possible < found.shown else ""
-    return Next(question=question, answer=said, section=question)
+        min_gain = digits.percent(pool_size.WORTH)
+        text = f"{sizes.shown} per node: no number up to {largest} gives over {min_gain} more requests."
+        more = changes.paired("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
+        text += f" With {largest} there are {changes.gain([more], 'requests').short}." if more.shows == "worse" else ""
+        text += f" {sizes.possible} may do." if sizes.possible < sizes.shown else ""
+    return Next(question=question, answer=text, section=question)
 
 
-def _original(run: Run) -> list[str]:
-    said = loads.originally(run)
-    return [f"The original report saw {said}, in one run each."] if said else []
+def _original_report_notes(run: Run) -> list[str]:
+    text = loads.originally(run)
+    return [f"The original report saw {text}, in one run each."] if text else []

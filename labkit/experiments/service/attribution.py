@@ -1,4 +1,4 @@
-"""Where the time of a request through the service goes, and what it costs each process."""
+"""The breakdown of a service request's latency into parts, and of its CPU time by process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from labkit.analysis.words import arm_words, instead, number, percent, span
 from labkit.results.store import Run
 
 ADDS_UP = 0.02
-"""The sum of the parts may differ from the latency by this share, as only some requests are timed."""
+"""The share by which the sum of the parts may differ from the mean latency, as only some requests are timed."""
 PARTS: dict[service.Part, str] = {
     "way_in": "until the service begins",
     "handler": "HTTP framework",
@@ -24,28 +24,34 @@ PARTS: dict[service.Part, str] = {
     "query": "query",
     "way_out": "way back",
 }
-"""The first and the last are network and event loops. Waiting for an HTTP connection, which every user has, would be in
-the first."""
+"""The label of each part of the latency. The first and last parts are time in the network and the event loops.
+
+The first would also include waiting for an HTTP connection, but every virtual user has its own.
+"""
 _PROCESSES = {"servers_us": "servers", "service_us": "service", "generator_us": "load generator"}
 
 
 def shares(run: Run) -> pd.DataFrame:
-    """One row per workload, arm through the service, and part of its latency, in the order in which the parts pass.
+    """Return one row per workload, service arm and latency part, with the parts in chronological order.
 
-    workload, arm, part: str. ms: float, over all rounds. share, low, high: float, of the parts together: the mean of
-    the rounds with its 95 % interval. latency_ms: float, the mean of all requests. added_up: float, the parts together
-    as a share of it. Empty if the service did not say where the time went.
+    Columns:
+        workload, arm, part: str.
+        ms: the mean duration of the part over all rounds.
+        share, low, high: its share of the sum of parts, as the mean of the rounds with a 95 % confidence interval.
+        latency_ms: the mean latency of all requests. added_up: the sum of the parts as a share of that latency.
+
+    The frame is empty if the service reported no timings.
     """
     rows = []
-    known = service.latency_parts(run)
-    for (workload, arm), rounds in known[known["arm"].isin(compare.ARMS)].groupby(["workload", "arm"], sort=False):
+    timings = service.latency_parts(run)
+    for (workload, arm), rounds in timings[timings["arm"].isin(compare.ARMS)].groupby(["workload", "arm"], sort=False):
         parts = rounds[[f"{name}_ms" for name in PARTS]].set_axis(list(PARTS), axis="columns")
         parts["way_in"] += rounds["wait_ms"]
         latency_ms = float(np.average(rounds["latency_ms"], weights=rounds["requests"]))
         means = np.average(parts, axis=0, weights=rounds["requests"])
-        of_rounds = parts.div(parts.sum(axis="columns"), axis="index")
+        round_shares = parts.div(parts.sum(axis="columns"), axis="index")
         for name, mean_ms in zip(PARTS, means.tolist(), strict=True):
-            share, low, high = (float(limit) for limit in intervals.mean(of_rounds[name]))
+            share, low, high = (float(limit) for limit in intervals.mean(round_shares[name]))
             rows.append(
                 {"workload": workload, "arm": arm, "part": name, "ms": mean_ms}
                 | {"share": share, "low": low, "high": high}
@@ -56,13 +62,13 @@ def shares(run: Run) -> pd.DataFrame:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """The parts as shares of the latency that a user sees, with 95 % intervals; rows: workload and part."""
-    found = shares(run)
-    if found.empty:
-        return instead("latency", "the service did not say where the time went")
+    """Return each part's share of the client's latency with its 95 % CI, with a row per workload and part."""
+    breakdown = shares(run)
+    if breakdown.empty:
+        return instead("latency", "the service reported no timings")
     rows: dict[tuple[str, str], dict[str, str]] = {}
-    for (workload, arm), parts in found.groupby(["workload", "arm"], sort=False):
-        cells = {PARTS[row.part]: _share(row) for row in each(parts)}
+    for (workload, arm), parts in breakdown.groupby(["workload", "arm"], sort=False):
+        cells = {PARTS[row.part]: _format_share(row) for row in each(parts)}
         cells |= {"together": percent(parts["added_up"].iloc[0], signed=False)}
         cells |= {"mean latency, ms": number(parts["latency_ms"].iloc[0])}
         for name, cell in cells.items():
@@ -70,13 +76,13 @@ def table(run: Run) -> pd.DataFrame:
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-def _share(row: Any) -> str:
+def _format_share(row: Any) -> str:
     share = f"{digits.figure(100 * row.share)} %"
     return share if np.isnan(row.low) else f"{share} ({digits.value_range(100 * max(row.low, 0), 100 * row.high)} %)"
 
 
 def change_of(row: Any) -> str:
-    """A row of `compare.arms` in a table: `+2 % (−6 … +11 %)`."""
+    """Format the relative change in a row of `compare.arms`, such as `+2 % (−6 … +11 %)`."""
     change = digits.change(digits.known(row.relative))
     if np.isnan(row.relative_low):
         return change
@@ -84,14 +90,16 @@ def change_of(row: Any) -> str:
 
 
 def cpu(run: Run) -> pd.DataFrame:
-    """One row per workload, way and process: microseconds of CPU per request, the mean of all rounds of both arms.
+    """Return the CPU microseconds per request for each workload, path and process, averaged over rounds and arms.
 
-    workload, process: str. through: bool, through the service or direct. us, low, high: float, with the 95 % interval.
+    Columns:
+        workload, process: str. through: True through the service, False for direct connections.
+        us, low, high: the mean with its 95 % confidence interval.
     """
-    known, rows = service.cpu_per_request(run), []
-    ways = {arm: through for arm in compare.ARMS for arm, through in ((arm, True), (direct(arm), False))}
-    known = known[known["arm"].isin(list(ways))].assign(through=known["arm"].map(ways))
-    for (workload, through), blocks in known.groupby(["workload", "through"], sort=False):
+    usage, rows = service.cpu_per_request(run), []
+    via_service = {arm: through for arm in compare.ARMS for arm, through in ((arm, True), (direct(arm), False))}
+    usage = usage[usage["arm"].isin(list(via_service))].assign(through=usage["arm"].map(via_service))
+    for (workload, through), blocks in usage.groupby(["workload", "through"], sort=False):
         for column, process in _PROCESSES.items():
             if len(values := blocks[column].dropna()):
                 us, low, high = (float(limit) for limit in intervals.mean(values))
@@ -103,7 +111,7 @@ def cpu(run: Run) -> pd.DataFrame:
 
 
 def cpu_table(run: Run) -> pd.DataFrame:
-    """`cpu` to read; rows: workload and way."""
+    """Return the CPU per request formatted for display, with a row per workload and path (service or direct)."""
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for row in each(cpu(run)):
         way = "through the service" if row.through else "direct"

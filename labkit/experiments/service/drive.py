@@ -1,4 +1,4 @@
-"""Reads through an HTTP service and past it, on the primary alone and on replicas; then pool sizes and policies."""
+"""Runs the service experiment: reads over HTTP and directly, on primary and replicas, then pool sizes and policies."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ from labkit.results.checkers.host_cpu import SERVICE
 from labkit.results.schema import Cell
 from labkit.results.store import Run
 
-_DOING = "asking through the service and past it, in turns"
+_PROGRESS_LABEL = "reading through the service and directly, interleaved"
 _STEP_WARMUP_S = 0.5
-"""The longest warm-up of a pool size or a policy: they are compared only with each other."""
+"""The maximum warm-up in the pool size and policy sweeps, whose blocks are compared only with each other."""
 
 
 def through_a_service(parameters: ThroughAService, executor: Executor | None = None) -> Run:
-    """Measure read loads through an HTTP service, and the same loads sent to its nodes directly.
+    """Measure read loads through an HTTP service, and the same loads sent directly to its nodes.
 
-    Each configuration of the service has a process of its own, which waits with open pools while others have their
-    turn: started again for every block, it would be measured cold. What they use while they wait is seen in the blocks
-    that go past them. Raises LabkitError; the run is then marked failed and keeps what was measured.
+    Each service configuration has its own process, which idles with open pools while others are measured. Restarting it
+    for every block would measure it cold. The CPU use of idle services shows in the direct blocks. Raises LabkitError;
+    the run is then marked failed and keeps its measurements.
     """
     p = parameters
     if p.run_id:
@@ -53,42 +53,51 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
     with on_cluster(p) as (run, cluster):
         notice(OPEN_TO_ALL)
         services = _Services(run, p)
-        made = k6.generators if p.generator == "k6" else None
-        with reading(p, run, cluster, _seconds(p), executor, services.beside, made, doing=_DOING) as reads:
-            run.update(planned=_planned(p))
-            with contextlib.ExitStack() as ends:
+        make_generators = k6.generators if p.generator == "k6" else None
+        with reading(
+            p,
+            run,
+            cluster,
+            _estimate_seconds(p),
+            executor,
+            services.also_sampled,
+            make_generators,
+            doing=_PROGRESS_LABEL,
+        ) as reads:
+            run.update(planned=_count_planned_blocks(p))
+            with contextlib.ExitStack() as stack:
                 served = {
-                    str(arm): ends.enter_context(services.over(reads.serving[arm], p.policies[0])) for arm in ARMS
+                    str(arm): stack.enter_context(services.start(reads.serving[arm], p.policies[0])) for arm in ARMS
                 }
                 for arm in ARMS if p.tries_several else ():
-                    wider = services.over(reads.serving[arm], p.policies[0], p.service_processes)
-                    served[several(str(arm))] = ends.enter_context(wider)
-                asked = served | {direct(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
-                plans = [[*services.plan(load, asked, p.rounds, p.block_s)] for load in reads.loads.values()]
+                    multi_process = services.start(reads.serving[arm], p.policies[0], p.service_processes)
+                    served[several(str(arm))] = stack.enter_context(multi_process)
+                targets = served | {direct(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
+                plans = [[*services.plan(load, targets, p.rounds, p.block_s)] for load in reads.loads.values()]
                 measure(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
                 compare_arms(reads, [planned for plan in plans for planned in plan if planned.cell.arm in ARMS], p)
-            short = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
-            for phase, arms in _steps(p, reads.serving[REPLICAS]).items() if p.step_s else ():
-                with contextlib.ExitStack() as ends:
-                    asked = {arm: ends.enter_context(services.over(*how)) for arm, how in arms.items()}
-                    plan = services.plan(reads.loads[p.workloads[0]], asked, p.step_rounds, p.step_s, phase)
-                    measure(short, list(plan), p.repeat_disturbed)
+            short_warmup = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
+            for phase, arms in _sweep_arms(p, reads.serving[REPLICAS]).items() if p.step_s else ():
+                with contextlib.ExitStack() as stack:
+                    targets = {arm: stack.enter_context(services.start(*setup)) for arm, setup in arms.items()}
+                    plan = services.plan(reads.loads[p.workloads[0]], targets, p.step_rounds, p.step_s, phase)
+                    measure(short_warmup, list(plan), p.repeat_disturbed)
         for cost in pick_costs():
             run.note(cost)
     return run
 
 
-def _steps(p: ThroughAService, spread: Serving) -> dict[str, dict[str, tuple[Serving, Policy]]]:
-    """After the arms: phase -> arm -> the connections of a service to the replicas, and how it picks one."""
-    pools = {size: dataclasses.replace(spread, connections=size * len(spread.nodes)) for size in p.pool_sizes}
+def _sweep_arms(p: ThroughAService, replicas: Serving) -> dict[str, dict[str, tuple[Serving, Policy]]]:
+    """Return the sweeps that follow the main arms, as phase -> arm -> (replica connections, routing policy)."""
+    pools = {size: dataclasses.replace(replicas, connections=size * len(replicas.nodes)) for size in p.pool_sizes}
     return {
         "pool size": {pool_of(size): (pool, p.policies[0]) for size, pool in pools.items()},
-        "policy": {policy: (spread, policy) for policy in p.policies},
+        "policy": {policy: (replicas, policy) for policy in p.policies},
     }
 
 
-def _planned(p: ThroughAService) -> Counter[str]:
-    """How many blocks of each cell there will be."""
+def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
+    """Count the planned blocks of each cell."""
     arms = [name for arm in ARMS for name in (str(arm), *[direct(str(arm))] * p.goes_past)]
     arms += [several(str(arm)) for arm in ARMS if p.tries_several]
     rounds = {(load, arm): p.rounds for load in p.workloads for arm in arms}
@@ -97,8 +106,8 @@ def _planned(p: ThroughAService) -> Counter[str]:
     return Counter({Cell(workload=load, arm=arm, round=0).name: n for (load, arm), n in rounds.items()})
 
 
-def _seconds(p: ThroughAService) -> float:
-    """What all blocks take, warm-ups included."""
+def _estimate_seconds(p: ThroughAService) -> float:
+    """Return the total duration of all blocks, including warm-ups."""
     arms = len(p.workloads) * (1 + p.goes_past + p.tries_several) * len(ARMS) * (p.warmup_s * p.rounds + p.duration_s)
     steps = (len(p.pool_sizes) + len(p.policies)) * p.step_rounds * (min(p.warmup_s, _STEP_WARMUP_S) + p.step_s)
     turns = len(p.workloads) * len(ARMS) * p.seconds_in_turns * p.interleaves
@@ -107,7 +116,7 @@ def _seconds(p: ThroughAService) -> float:
 
 @dataclasses.dataclass(frozen=True)
 class _Service:
-    """A service that runs: its processes, their connections to each node together, and how they pick one."""
+    """A running service: its processes, their combined connections to each node, and their routing policy."""
 
     processes: tuple[ThroughService, ...]
     pools: Mapping[str, int]
@@ -118,47 +127,49 @@ class _Service:
         return tuple(target for process in self.processes for target in process.targets)
 
     @property
-    def sampled(self) -> str:
-        """Where its pools are read; nowhere with several processes, of which each knows only its own."""
+    def metrics_url(self) -> str:
+        """The URL for sampling pool metrics. Empty with several processes, as each knows only its own pools."""
         return self.processes[0].url if len(self.processes) == 1 else ""
 
 
 class _Services:
-    """The services of a run. One at a time is asked, and sampled; the others wait for their turn."""
+    """The services of a run. One at a time receives load and is sampled, while the others idle."""
 
     def __init__(self, run: Run, p: ThroughAService) -> None:
         self._run, self._p = run, p
-        self._asked = ""
+        self._sampled_url = ""
         self._numbers = itertools.count(1)
         self._pids: list[int] = []
-        self.beside = AlsoSampled(pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._asked)])
+        self.also_sampled = AlsoSampled(pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._sampled_url)])
 
     @contextlib.contextmanager
-    def over(self, nodes: Serving, policy: Policy, processes: int = 1) -> Iterator[_Service]:
-        """A service that has these connections to these nodes; its processes share them, and are asked in turn.
+    def start(self, nodes: Serving, policy: Policy, processes: int = 1) -> Iterator[_Service]:
+        """Start a service for `nodes`. Its processes divide the database connections and the virtual users among them.
 
-        Raises ClusterError if it does not start.
+        Raises ClusterError if the service fails to start.
         """
         pools, started = {node.name: connections for node, connections in nodes.by_node}, []
-        with contextlib.ExitStack() as ends:
+        with contextlib.ExitStack() as stack:
             for i in range(processes):
-                mine = (ServedNode(n.name, nodes.conninfo(n), share(count, i, processes)) for n, count in nodes.by_node)
-                url = ends.enter_context(self._process(tuple(mine), policy))
+                served_nodes = (
+                    ServedNode(n.name, nodes.conninfo(n), share(count, i, processes)) for n, count in nodes.by_node
+                )
+                url = stack.enter_context(self._start_process(tuple(served_nodes), policy))
                 name = SERVICE if processes == 1 else f"{SERVICE} {i + 1}"
                 started.append(ThroughService(url, share(self._p.vus, i, processes), name, tuple(pools)))
             yield _Service(tuple(started), pools, policy)
 
     @contextlib.contextmanager
-    def _process(self, nodes: tuple[ServedNode, ...], policy: Policy) -> Iterator[str]:
-        """One process of a service; gives its address."""
+    def _start_process(self, nodes: tuple[ServedNode, ...], policy: Policy) -> Iterator[str]:
+        """Start one service process and yield its URL."""
         p = self._p
         spec = ServiceSpec(
             nodes=nodes,
             policy=policy,
             acquire_timeout_s=p.timeout_s,
             query_timeout_s=p.timeout_s,
-            max_waiting=p.vus,  # every user may wait: how long is what is measured
-            max_clients=2 * p.vus,  # those of the block before may still be closing
+            max_waiting=p.vus,  # let every user queue, because the waiting time is being measured
+            max_clients=2 * p.vus,  # the previous block's connections may still be closing
         )
         log = layout.log(self._run.path, f"{SERVICE}-{next(self._numbers)}")
         log.parent.mkdir(exist_ok=True)
@@ -167,20 +178,22 @@ class _Services:
             try:
                 yield service.url
             finally:
-                self._asked = ""
+                self._sampled_url = ""
                 self._pids.remove(service.pid)
 
     def plan(
-        self, load: Workload, asked: Mapping[str, _Service | Serving], rounds: int, block_s: float, phase: str = ""
+        self, load: Workload, targets: Mapping[str, _Service | Serving], rounds: int, block_s: float, phase: str = ""
     ) -> Iterator[Planned[_Service | Serving]]:
-        """Rounds of a load on all of these, by the names of their arms; reversed in every other round."""
+        """Plan the rounds of a workload for `targets`, keyed by arm name. Every other round runs in reverse order."""
         for r in range(rounds):
-            for arm, who in in_round(r, asked.items()):
+            for arm, target in in_round(r, targets.items()):
                 cell = Cell(workload=load.name, arm=arm, round=r, phase=phase)
-                if isinstance(who, _Service):
-                    cell = cell.changed(pools=dict(who.pools), policy=who.policy)
-                before = functools.partial(self._turn_to, who.sampled if isinstance(who, _Service) else "")
-                yield Planned(cell, load, who, Closed(self._p.vus), block_s, before, self._p.checked_share)
+                if isinstance(target, _Service):
+                    cell = cell.changed(pools=dict(target.pools), policy=target.policy)
+                before = functools.partial(
+                    self._set_sampled_url, target.metrics_url if isinstance(target, _Service) else ""
+                )
+                yield Planned(cell, load, target, Closed(self._p.vus), block_s, before, self._p.checked_share)
 
-    def _turn_to(self, url: str) -> None:
-        self._asked = url
+    def _set_sampled_url(self, url: str) -> None:
+        self._sampled_url = url

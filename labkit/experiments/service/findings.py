@@ -1,4 +1,4 @@
-"""What a run through a service shows: what replicas and more processes change, and how the pools are used."""
+"""The report tables of a service run: the effect of replicas and of more processes, and the use of the pools."""
 
 from __future__ import annotations
 
@@ -20,68 +20,68 @@ differences = compare.arms
 validity = frames.validity
 
 PRIMARY, REPLICAS = compare.ARMS
-_OF_PROCESSES = {
+_PROCESS_COMPARISONS = {
     "against one process": (several(PRIMARY), PRIMARY),
     "replicas behind them": (several(REPLICAS), several(PRIMARY)),
 }
 
 
 def table(run: Run) -> pd.DataFrame:
-    """The figures of the two arms through the service, beside the original report's."""
+    """Return the results of the two service arms next to those of the original report."""
     return tables.headline(run, compare.ARMS)
 
 
 def through(frame: pd.DataFrame) -> pd.DataFrame:
-    """The rows of a frame of the two arms through the service, which are the original report's."""
+    """Return the rows of `frame` for the two arms that go through the service, as in the original report."""
     return frame[frame["arm"].isin(compare.ARMS)].reset_index(drop=True)
 
 
 def resources(run: Run) -> pd.DataFrame:
-    """`frames.resources` of these two, with how long requests waited for a connection: metric acquire_ms."""
+    """Return `frames.resources` for the two service arms, plus the wait for a connection as the metric acquire_ms."""
     usage = through(frames.resources(run))
     return pd.concat([usage, service.acquire_times(usage)], ignore_index=True)
 
 
 def replicas(run: Run) -> pd.DataFrame:
-    """The rows of `compare.arms` that tell what replicas changed through the service."""
+    """Return the rows of `compare.arms` that compare the replicas with the primary, both through the service."""
     return matching(compare.arms(run), arm=REPLICAS, against=PRIMARY)
 
 
 def processes(run: Run) -> pd.DataFrame:
-    """What several processes of the service changed in requests/s, and what replicas changed behind them, to read."""
+    """Return a table of the change in requests/s from several service processes, and from replicas behind them."""
     rows: dict[str, dict[str, str]] = {}
-    for what, (arm, against) in _OF_PROCESSES.items():
+    for column, (arm, against) in _PROCESS_COMPARISONS.items():
         for row in each(matching(compare.arms(run, ["requests_per_s"]), arm=arm, against=against)):
             cells = rows.setdefault(searches.label(run, row.workload), {})
             if row.against == PRIMARY:
                 cells |= {"one process, requests/s": number(row.baseline), its_processes(run): number(row.other)}
-            cells[what] = change_of(row)
+            cells[column] = change_of(row)
     if not rows:
         return instead("several processes", "not tried")
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def its_processes(run: Run) -> str:
-    """`4 processes`: those of the service in the arms that have several."""
+    """Return the process count of the multi-process arms as text, such as `4 processes`."""
     return f"{run.parameter('service_processes', int)} processes"
 
 
 def pools(run: Run) -> pd.DataFrame:
-    """Little's law for every pool: throughput × mean time = connections in use, and = requests that wait for one."""
-    found = through(service.pools(run))
-    if found.empty:
+    """Check Little's law for each pool: throughput × mean time = connections in use, or requests waiting."""
+    pool_stats = through(service.pools(run))
+    if pool_stats.empty:
         return instead("pools", "the pools were not sampled")
     columns = {
-        "queries/s": found["queries_per_s"].map(number),
-        "ms a query": found["query_ms"].map(number),
-        "in use by the law": found["busy"].map(number),
-        "in use, seen": found["in_use"].map(number),
-        "open": found["size"].map(number),
-        "ms of waiting": found["acquire_ms"].map(number),
-        "waiting by the law": found["queued"].map(number),
-        "waiting, seen": found["waiting"].map(number),
+        "queries/s": pool_stats["queries_per_s"].map(number),
+        "ms a query": pool_stats["query_ms"].map(number),
+        "in use by the law": pool_stats["busy"].map(number),
+        "in use, seen": pool_stats["in_use"].map(number),
+        "open": pool_stats["size"].map(number),
+        "ms of waiting": pool_stats["acquire_ms"].map(number),
+        "waiting by the law": pool_stats["queued"].map(number),
+        "waiting, seen": pool_stats["waiting"].map(number),
     }
-    return tables.by_arm(found, columns, "node")
+    return tables.by_arm(pool_stats, columns, "node")
 
 
 deprecation.names(__name__)

@@ -1,4 +1,4 @@
-"""Whether the mutex of a round-robin can explain the loss that the original report blamed on it."""
+"""Checks whether a mutex in the round-robin picker can explain the throughput loss that the original report saw."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LOCKED: Policy = "round-robin-locked"
 
 @dataclass(frozen=True)
 class MutexRates:
-    """Requests/s of the original's get-user test, read from the primary, and through the mutex from replicas."""
+    """The original report's get-user requests/s: from the primary, and from the replicas through the mutex."""
 
     before_per_s: float
     after_per_s: float
@@ -36,24 +36,24 @@ class MutexRates:
 
     @property
     def needed_ns(self) -> float:
-        """What the mutex must have added to each request, at least, to cost that."""
+        """The minimum time that the mutex must have added to each request to cause the loss."""
         return 1e9 * least_added_s(self.before_per_s, self.after_per_s)
 
 
 def claim() -> MutexRates:
-    """Raises RunUnreadable if the original report's figures are missing."""
+    """Return the original report's get-user rates. Raises RunUnreadable if they are missing."""
     rates = frames.reference().set_index(["workload", "arm"])["requests_per_s"]
     before, after = (float(rates[names.GET_USER, arm]) for arm in compare.ARMS)
     return MutexRates(before, after)
 
 
 def table(run: Run) -> pd.DataFrame:
-    """What a pick of each policy costs (median, 95 % interval), and how many times that the original's loss needs."""
+    """Return each policy's cost per pick (median, 95 % CI), and the multiple of it that would explain the loss."""
     needed_ns = claim().needed_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(PickCost):
         middle, low, high = intervals.median(cost.pick_ns)
-        by = _by(cost)
+        by = _describe_threads(cost)
         rows.setdefault(cost.policy, {}).update(
             {
                 f"a pick {by}, ns": f"{number(float(middle))} ({span(float(low), float(high))})",
@@ -70,24 +70,24 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def slowest_pick_ns(run: Run) -> float | None:
-    """The upper limit of what a pick with the mutex takes; None if none was timed."""
+    """Return the upper confidence limit of the time of a pick with the mutex, or None if none was timed."""
     locked = [cost.pick_ns for cost in run.events_of(PickCost) if cost.policy == LOCKED]
     return max((digits.known(float(intervals.median(ns)[2])) or max(ns) for ns in locked), default=None)
 
 
 def note(run: Run) -> list[str]:
-    """How much of the original's loss a mutex explains, by the slowest picks; empty if none was timed."""
-    if (most_ns := slowest_pick_ns(run)) is None:
+    """Return a note on how much of the original loss the slowest mutex picks explain. Empty if none was timed."""
+    if (slowest_ns := slowest_pick_ns(run)) is None:
         return []
     original = claim()
-    explained = most_ns / original.needed_ns
-    says = f"explains at most {digits.percent(explained, math.ceil)} of" if explained < 1 else "may explain"
+    explained = slowest_ns / original.needed_ns
+    verb = f"explains at most {digits.percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [
-        f"A mutex {says} the original report's loss of {digits.percent(original.lost)}: that needs "
+        f"A mutex {verb} the original report's loss of {digits.percent(original.lost)}: that needs "
         f"{digits.figure(original.needed_ns / 1e3, 2)} µs a request, and a pick takes up to "
-        f"{digits.figure(most_ns / 1e3, 2, math.ceil)} µs."
+        f"{digits.figure(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]
 
 
-def _by(cost: PickCost) -> str:
+def _describe_threads(cost: PickCost) -> str:
     return "alone" if cost.threads == 1 else f"by {count(cost.threads, 'thread')} at once"

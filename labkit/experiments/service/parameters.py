@@ -1,4 +1,4 @@
-"""Parameters of service."""
+"""The parameters of the service experiment."""
 
 from __future__ import annotations
 
@@ -42,19 +42,19 @@ class ThroughAService(InProcesses, Searching, Interleaving):
     )
     vus: int = param(
         1000,
-        "virtual users, each with an HTTP connection, waiting for its answer before it asks again",
+        "virtual users, each with an HTTP connection, waiting for a response before its next request",
         low=1,
         high=10_000,
     )
     generator: Literal["labkit", "k6"] = param(
-        "labkit", "what sends the requests to the service; k6 must be on PATH, and tells less of each request"
+        "labkit", "what sends the requests to the service; k6 must be on PATH, and records less about each request"
     )
     service_processes: int = param(
         2, "processes of the service that are measured beside a single one; they share its connections", low=1, high=64
     )
     checked_share: float = param(
         0.1,
-        "share of the answers that are compared in full, and of which it is noted where their time went",
+        "share of the responses that are checked in full and whose latency breakdown is recorded",
         low=0,
         high=1,
     )
@@ -66,10 +66,11 @@ class ThroughAService(InProcesses, Searching, Interleaving):
     )
     rounds: int = param(5, "paired rounds; order alternates A B, B A, …", low=1, high=1000)
     pool_sizes: Several[PoolSize] = param(
-        "1,2,4,8,16,32,64", "connections of the service to each replica, ascending, that are tried"
+        "1,2,4,8,16,32,64", "pool sizes to try, in connections per replica, ascending"
     )
     policies: Several[Policy] = param(
-        f"{IN_TURN},round-robin-locked,random", "how the service picks a replica; the first one also serves all else"
+        f"{IN_TURN},round-robin-locked,random",
+        "how the service picks a replica; the first one is also used for all other measurements",
     )
     step_s: float = param(
         1.0, "measured seconds of one pool size or policy in one round; 0: neither is tried", low=0, high=3600
@@ -90,63 +91,68 @@ class ThroughAService(InProcesses, Searching, Interleaving):
 
     @property
     def goes_past(self) -> bool:
-        """Whether the nodes are asked directly as well: k6 speaks HTTP alone."""
+        """Whether the nodes are also measured directly, which k6 cannot do because it speaks only HTTP."""
         return self.generator != "k6"
 
     @property
     def tries_several(self) -> bool:
-        """Whether a service of several processes is measured as well."""
-        return self.service_processes > 1 and not self._against_several()
+        """Whether a multi-process service is also measured."""
+        return self.service_processes > 1 and not self._multi_process_obstacle()
 
-    def _against_several(self) -> str:
-        """Why a service of several processes cannot be measured; empty if it can."""
+    def _multi_process_obstacle(self) -> str:
+        """Return why a multi-process service cannot be measured, or "" if it can."""
         if self.generator == "k6":
-            return "k6 asks one address"
+            return "k6 sends to a single address"
         if self.connections < (least := self.service_processes * self.replicas):
             return f"each needs a connection to each replica, {least} connections in all"
         if self.vus < (least := self.service_processes * self.processes):
             return f"each needs a user of each load generator, {least} vus in all"
         if not DECLARED[self.provider].owns:
-            return "they would keep more connections open on servers of others"
+            return "they would keep more connections open on attached servers"
         if 3 * self.connections + SPARE_CONNECTIONS > max_connections():
-            return "they need more connections than the servers take"
+            return "they need more connections than the servers allow"
         return ""
 
     def adapted(self) -> list[str]:
-        found = super().adapted()
-        if self.service_processes > 1 and (why := self._against_several()):
-            found.append(f"service_processes: {self.service_processes} are not tried, as {why}")
-        return found
+        notes = super().adapted()
+        if self.service_processes > 1 and (why := self._multi_process_obstacle()):
+            notes.append(f"service_processes: {self.service_processes} are not tried, as {why}")
+        return notes
 
     def connections_at_once(self) -> int:
-        """The most that a replica, or the primary, has at one time: services wait with open pools for their turn."""
-        each = math.ceil(self.connections / max(1, self.replicas))
-        waiting = [(2 + self.tries_several) * self.connections]  # of the services, and of the load generator's own
+        """Return the peak number of connections to any one node. Idle services keep their pools open."""
+        per_replica = math.ceil(self.connections / max(1, self.replicas))
+        peaks = [(2 + self.tries_several) * self.connections]  # the services' and the load generator's
         if self.step_s:
-            waiting += [each + sum(self.pool_sizes), each * len(self.policies)]
-        return max(waiting)
+            peaks += [per_replica + sum(self.pool_sizes), per_replica * len(self.policies)]
+        return max(peaks)
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if 0 < self.step_s < 0.5:
-            found.append(f"step_s: {self.step_s:g} s are too short to measure; at least 0.5 s, or 0 for none")
+            problems.append(f"step_s: {self.step_s:g} s are too short to measure; at least 0.5 s, or 0 for none")
         if any(a >= b for a, b in itertools.pairwise(self.pool_sizes)):
-            found.append(f"pool_sizes: {joined(self.pool_sizes)!r} must ascend")
-        found += too_many_processes(self.processes, vus=self.vus)
+            problems.append(f"pool_sizes: {joined(self.pool_sizes)!r} must ascend")
+        problems += too_many_processes(self.processes, vus=self.vus)
         if self.generator == "k6" and not self.run_id:
             if k6_program.found() is None:
-                found.append(
+                problems.append(
                     "generator: there is no k6 on PATH; install it, see https://grafana.com/docs/k6, or use labkit"
                 )
             if self.processes > 1:
-                found.append(f"processes: {self.processes}, but k6 is one process that uses all cores; set it to 1")
-        asked = self.connections_at_once() + SPARE_CONNECTIONS
-        if not found and not self.run_id and DECLARED[self.provider].owns and asked > (allowed := max_connections()):
-            found.append(
-                f"pool_sizes: services that wait for their turn keep their connections, so a server has up to {asked}; "
+                problems.append(f"processes: {self.processes}, but k6 is one process that uses all cores; set it to 1")
+        needed = self.connections_at_once() + SPARE_CONNECTIONS
+        if (
+            not problems
+            and not self.run_id
+            and DECLARED[self.provider].owns
+            and needed > (allowed := max_connections())
+        ):
+            problems.append(
+                f"pool_sizes: idle services keep their connections, so a server has up to {needed}; "
                 f"{paths.configs() / 'postgresql'} sets max_connections to {allowed}, in both primary/ and replica/"
             )
-        return found
+        return problems
 
 
 EXPERIMENT = Experiment(

@@ -1,4 +1,4 @@
-"""How many connections the service needs to each node: what a sweep of pool sizes measured, and queueing theory."""
+"""The analysis of the pool size sweep: how many connections per node are enough, measured and by queueing theory."""
 
 from __future__ import annotations
 
@@ -20,46 +20,46 @@ from labkit.analysis.words import Words, count, instead, number, span
 from labkit.results.store import Run
 
 WORTH = 0.10
-"""More connections are worth having if they give more throughput by this share."""
+"""The relative gain in throughput that justifies a larger pool."""
 HALF = 0.5
-"""Waits are computed for this share of the highest throughput, a load that a team would call normal."""
+"""The share of peak throughput for which waiting times are predicted, as a typical production load."""
 
 
 @dataclass(frozen=True)
 class Enough:
-    """The fewest connections per node for which no other number that was tried gives over 10 % more requests/s."""
+    """The smallest pool size per node that no other measured size beats by more than 10 % in requests/s."""
 
     shown: int | None
-    """So few are enough, with 95 % confidence; None: this is not shown of any number below the largest."""
+    """The smallest size that is sufficient with 95 % confidence. None if no size below the largest is."""
     possible: int
-    """So few may be enough: fewer are too few."""
+    """The smallest size that may be sufficient. All smaller sizes are significantly too small."""
     tried: tuple[int, ...]
 
 
 def blocks(run: Run) -> list[MeasuredBlock]:
-    """Those of the sweep: loads through the service that differ in its pools alone."""
-    return [block for block in measured(run) if block.facts.arm == pool_of(_connections(block))]
+    """Return the blocks of the sweep, which differ only in the service's pool size."""
+    return [block for block in measured(run) if block.facts.arm == pool_of(_pool_size(block))]
 
 
-def _connections(block: MeasuredBlock) -> int:
+def _pool_size(block: MeasuredBlock) -> int:
     return max(block.facts.pools.values(), default=0)
 
 
 def rates(run: Run) -> pd.DataFrame:
-    """Right answers per second: a row for each round, a column for each number of connections per node."""
-    found = [(block.facts.round, _connections(block), block.answers / block.measured_s) for block in blocks(run)]
-    return pd.DataFrame(found, columns=["round", "connections", "per_s"]).pivot(
+    """Return the correct responses per second, with a row per round and a column per pool size."""
+    records = [(block.facts.round, _pool_size(block), block.answers / block.measured_s) for block in blocks(run)]
+    return pd.DataFrame(records, columns=["round", "connections", "per_s"]).pivot(
         index="round", columns="connections", values="per_s"
     )
 
 
 def enough(per_s: pd.DataFrame) -> Enough:
-    """How many connections are enough, of a frame as `rates` returns it, with at least one column.
+    """Find the smallest sufficient pool size in a frame from `rates_by_round` that has at least one column.
 
-    Each number is compared with all others in paired rounds, see `intervals.ratios_to_first`. It is enough if no
-    interval leaves room for another one that gives more by `WORTH`, and too few if another surely does. The first must
-    hold of every other number, so each is tested by itself; the second of any, so all are tested at once: R. L. Berger,
-    "Multiparameter hypothesis testing and acceptance sampling", Technometrics 24 (1982).
+    Each size is compared with all others in paired rounds. A size is sufficient if every confidence interval rules out
+    a gain above `MIN_GAIN`, and too small if any interval shows such a gain. The first claim must hold for all other
+    sizes, so it needs no correction for multiple comparisons. The second needs only one, so its intervals are
+    simultaneous: R. L. Berger, "Multiparameter hypothesis testing and acceptance sampling", Technometrics 24 (1982).
     """
     tried = [int(connections) for connections in per_s.columns]
     shown, possible = [], []
@@ -74,18 +74,21 @@ def enough(per_s: pd.DataFrame) -> Enough:
 
 
 def levels(run: Run) -> pd.DataFrame:
-    """One row per number of connections, all rounds: the figures of `frames.headline`, and connections: int, per node;
-    mean, low, high: float, requests/s of a round with its 95 % interval."""
+    """Return one row per pool size, over all rounds.
+
+    The columns are those of `frames.headline`, plus `connections` (per node) and `mean`, `low`, `high` (requests/s per
+    round, with a 95 % confidence interval).
+    """
     rows = []
-    for connections, mine in sorted(grouped(blocks(run), _connections).items()):
-        mean, low, high = (float(x) for x in intervals.mean([block.answers / block.measured_s for block in mine]))
-        rows.append({"connections": connections, **figures(mine), "mean": mean, "low": low, "high": high})
+    for connections, group in sorted(grouped(blocks(run), _pool_size).items()):
+        mean, low, high = (float(x) for x in intervals.mean([block.answers / block.measured_s for block in group]))
+        rows.append({"connections": connections, **figures(group), "mean": mean, "low": low, "high": high})
     return pd.DataFrame(rows)
 
 
 @dataclass(frozen=True)
 class Theory:
-    """A pool by queueing theory, fitted to the sweep; see `queueing.PoolModel`."""
+    """A queueing model of the pool, fitted to the sweep. See `queueing.PoolModel`."""
 
     pool: queueing.PoolModel
     nodes: int
@@ -93,85 +96,87 @@ class Theory:
 
     @property
     def holds(self) -> bool:
-        """Whether it describes the sweep. That cannot be seen where rounds scatter by more than a law may miss."""
+        """Whether the model fits the sweep. False if the rounds vary by more than the error that a fit may have."""
         return self.pool.fits and self.pool.scatter <= FAR
 
     def per_s(self, connections: int) -> float:
-        """Requests per second with so many connections per node."""
+        """Return the predicted requests per second with this many connections per node."""
         return queueing.closed(self.users, 0.0, self.pool.rates(self.nodes * connections)).per_s
 
     def wait_ms(self, connections: int, arrivals_per_s: float) -> float:
-        """Mean wait for a connection if requests arrive at random; infinite if the pool cannot keep up."""
-        found = queueing.opened(arrivals_per_s, self.pool.rates(self.nodes * connections))
-        return 1e3 * found.wait_s if found else np.inf
+        """Return the mean wait for a connection under Poisson arrivals, or infinity if the pool cannot keep up."""
+        solution = queueing.opened(arrivals_per_s, self.pool.rates(self.nodes * connections))
+        return 1e3 * solution.wait_s if solution else np.inf
 
-    def enough(self, most: int) -> int:
-        """As `Enough` means it, of 1 … `most` connections per node."""
-        rates = [self.per_s(connections) for connections in range(1, most + 1)]
+    def enough(self, max_size: int) -> int:
+        """Return the smallest size from 1 to `max_size` whose predicted throughput is within `MIN_GAIN` of the best."""
+        rates = [self.per_s(connections) for connections in range(1, max_size + 1)]
         return next(i for i, rate in enumerate(rates, start=1) if max(rates) <= rate * (1 + WORTH))
 
 
 @read_once
 def theory(run: Run) -> Theory | None:
-    """None where fewer numbers of connections were tried than the theory has to be fitted to."""
-    found = blocks(run)
-    users = round(min((block.facts.vus or 0 for block in found), default=0))
+    """Fit the queueing model to the sweep. Return None with too few sizes, or a block without correct responses."""
+    sweep = blocks(run)
+    users = round(min((block.facts.vus or 0 for block in sweep), default=0))
     # With more connections than users, some are never in use.
-    in_use = [min(sum(block.facts.pools.values()), users) for block in found]
-    if len(set(in_use)) < queueing.FEWEST or not all(block.right for block in found):
+    in_use = [min(sum(block.facts.pools.values()), users) for block in sweep]
+    if len(set(in_use)) < queueing.FEWEST or not all(block.right for block in sweep):
         return None
-    pool = queueing.fit(in_use, [block.answers / block.measured_s for block in found])
-    return Theory(pool, len(found[0].facts.pools), users)
+    pool = queueing.fit(in_use, [block.answers / block.measured_s for block in sweep])
+    return Theory(pool, len(sweep[0].facts.pools), users)
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Every number of connections per node: what was measured, and what queueing theory says where it fits."""
-    found, law = levels(run), theory(run)
-    if found.empty:
+    """Return the measurements for each pool size, with the queueing model's predictions if the model fits."""
+    stats, model = levels(run), theory(run)
+    if stats.empty:
         return instead("pool sizes", "none")
-    shown = {
-        "connections per node": found["connections"].map(number),
-        **tables.figures(found, "requests_per_s"),
-        "95 % interval": [span(row.low, row.high) for row in each(found)],
-        **tables.figures(found, "p50_ms", "p99_ms", "errors"),
+    columns = {
+        "connections per node": stats["connections"].map(number),
+        **tables.figures(stats, "requests_per_s"),
+        "95 % interval": [span(row.low, row.high) for row in each(stats)],
+        **tables.figures(stats, "p50_ms", "p99_ms", "errors"),
     }
-    if law is not None and law.holds:
-        normal = HALF * found["requests_per_s"].max()
-        shown["theory: requests/s"] = found["connections"].map(lambda at: number(law.per_s(at)))
-        shown["theory: wait at half the load, ms"] = [_wait(law.wait_ms(at, normal)) for at in found["connections"]]
-    return pd.DataFrame(shown).set_index("connections per node")
+    if model is not None and model.holds:
+        normal = HALF * stats["requests_per_s"].max()
+        columns["theory: requests/s"] = stats["connections"].map(lambda size: number(model.per_s(size)))
+        columns["theory: wait at half the load, ms"] = [
+            _format_wait(model.wait_ms(size, normal)) for size in stats["connections"]
+        ]
+    return pd.DataFrame(columns).set_index("connections per node")
 
 
-def _wait(wait_ms: float) -> str:
+def _format_wait(wait_ms: float) -> str:
     return "grows" if np.isinf(wait_ms) else number(wait_ms)
 
 
 def theory_table(run: Run) -> pd.DataFrame:
-    """Whether queueing theory describes the sweep, and what it says if it does."""
-    law = theory(run)
-    if law is None:
-        return _facts(f"not fitted: that takes answers in every round, at {queueing.FEWEST} pool sizes or more")
-    pool = law.pool
+    """Return whether the queueing model fits the sweep and, if it does, its estimates."""
+    model = theory(run)
+    if model is None:
+        return _fit_table(f"not fitted: that needs responses in every round, at {queueing.FEWEST} pool sizes or more")
+    pool = model.pool
     if not pool.determined:
-        return _facts("unknown: the measurements do not determine its three parameters")
+        return _fit_table("unknown: the measurements do not determine its three parameters")
     if pool.scatter > FAR:
-        return _facts(f"unknown: noise alone may move a mean by {digits.percent(pool.scatter)}")
+        return _fit_table(f"unknown: noise alone may move a mean by {digits.percent(pool.scatter)}")
     worst = f"{digits.change(pool.missed[pool.worst])} at {count(round(pool.worst), 'connection')} in all"
-    missed = {"largest error": worst, "error allowed": digits.percent(pool.allowed)}
+    errors = {"largest error": worst, "error allowed": digits.percent(pool.allowed)}
     if not pool.fits:
-        return _facts("no", missed)
-    says = {
-        "connections per node that are enough": str(law.enough(int(rates(run).columns[-1]))),
-        "a request uses the shared resource for": _ms(pool, "busy_s"),
-        "and holds its connection for another": _ms(pool, "elsewhere_s"),
+        return _fit_table("no", errors)
+    estimates = {
+        "connections per node that are enough": str(model.enough(int(rates(run).columns[-1]))),
+        "a request uses the shared resource for": _format_estimate(pool, "busy_s"),
+        "and holds its connection for another": _format_estimate(pool, "elsewhere_s"),
     }
-    return _facts("yes", missed | says)
+    return _fit_table("yes", errors | estimates)
 
 
-def _facts(fits: str, more: dict[str, str] | None = None) -> pd.DataFrame:
+def _fit_table(fits: str, more: dict[str, str] | None = None) -> pd.DataFrame:
     return Words({"queueing theory": {"describes the measurements": fits} | (more or {})})
 
 
-def _ms(pool: queueing.PoolModel, name: str) -> str:
+def _format_estimate(pool: queueing.PoolModel, name: str) -> str:
     low, high = pool.intervals[name]
     return f"{number(1e3 * getattr(pool, name))} ms ({span(1e3 * low, 1e3 * high)})"

@@ -1,4 +1,4 @@
-"""The figure that tells how many connections are enough."""
+"""The figure of the pool size sweep."""
 
 from __future__ import annotations
 
@@ -23,31 +23,33 @@ from labkit.results.store import Run
 
 
 def pool_size(run: Run) -> Sheet:
-    """Throughput and latency against connections per node, with the fewest that are enough, and queueing theory."""
-    found = levels(run)
+    """Plot throughput and latency against connections per node, with the sufficient size and the queueing model."""
+    stats = levels(run)
     with new_sheet(5.6) as sheet:
-        if found.empty:
+        if stats.empty:
             say(sheet.subplots(), "no pool sizes were tried")
             sheet.alt = "No pool sizes were tried"
             return sheet
-        above, below = sheet.subplots(2, 1, sharex=True, height_ratios=(3, 2))
-        at, mean = found["connections"].to_numpy(), found["mean"].to_numpy()
-        errors = np.nan_to_num(np.abs(found[["low", "high"]].to_numpy().T - mean))
-        above.errorbar(at, mean, errors, fmt="o", color=BLUE, capsize=3, label="measured, 95 % interval", zorder=3)
-        law = theory(run)
-        if law is not None:
-            every = np.arange(1, at.max() + 1)
-            dashes, words = ("-", "queueing theory") if law.holds else (":", "queueing theory, not confirmed")
-            above.plot(every, [law.per_s(int(each)) for each in every], dashes, color=GREY, label=words)
-        answer = enough(rates(run)).shown
-        if answer is not None:
-            for ax in (above, below):
-                ax.axvline(answer, color=GREEN, linewidth=6, alpha=0.3, zorder=0)
-            words = f"{count(answer, 'connection')} per node {'is' if answer == 1 else 'are'} enough"
-            above.set_title(words, color=ink(GREEN), weight="bold")
+        top, bottom = sheet.subplots(2, 1, sharex=True, height_ratios=(3, 2))
+        connections, mean = stats["connections"].to_numpy(), stats["mean"].to_numpy()
+        errors = np.nan_to_num(np.abs(stats[["low", "high"]].to_numpy().T - mean))
+        top.errorbar(
+            connections, mean, errors, fmt="o", color=BLUE, capsize=3, label="measured, 95 % interval", zorder=3
+        )
+        model = theory(run)
+        if model is not None:
+            sizes = np.arange(1, connections.max() + 1)
+            dashes, words = ("-", "queueing theory") if model.holds else (":", "queueing theory, not confirmed")
+            top.plot(sizes, [model.per_s(int(size)) for size in sizes], dashes, color=GREY, label=words)
+        sufficient = enough(rates(run)).shown
+        if sufficient is not None:
+            for ax in (top, bottom):
+                ax.axvline(sufficient, color=GREEN, linewidth=6, alpha=0.3, zorder=0)
+            words = f"{count(sufficient, 'connection')} per node {'is' if sufficient == 1 else 'are'} enough"
+            top.set_title(words, color=ink(GREEN), weight="bold")
         else:
-            above.set_title("not shown how many are enough", color=GREY, weight="bold")
-        above.axhspan(
+            top.set_title("sufficient pool size: inconclusive", color=GREY, weight="bold")
+        top.axhspan(
             mean.max() / (1 + WORTH),
             mean.max(),
             color=BLUE,
@@ -55,18 +57,20 @@ def pool_size(run: Run) -> Sheet:
             linewidth=0,
             label=f"within {100 * WORTH:g} % of the best",
         )
-        above.set_ylim(0, None)
-        above.set_ylabel("requests/s")
-        above.yaxis.set_major_formatter(counts())
+        top.set_ylim(0, None)
+        top.set_ylabel("requests/s")
+        top.yaxis.set_major_formatter(counts())
         for name, colour, dashes in (("p50_ms", BLUE, "-"), ("p99_ms", VERMILLION, "--")):
-            below.plot(at, found[name], dashes, marker="o", markersize=4, color=colour, label=name.removesuffix("_ms"))
-        below.set_ylabel("latency, ms")
-        below.set_ylim(0, 1.35 * np.nanmax(found["p99_ms"]))  # with room for the legend
-        below.legend(ncols=2, loc="upper right")
-        below.set_xlabel("connections per node (logarithmic)")
-        logarithmic(below, "x", PLAIN)
-        below.set_xticks(at)
-        below.minorticks_off()
-        sheet.legend(*above.get_legend_handles_labels(), loc="outside upper center", ncols=2)
-    sheet.alt = f"Throughput and latency against connections per node, from {at.min()} to {at.max()}"
+            bottom.plot(
+                connections, stats[name], dashes, marker="o", markersize=4, color=colour, label=name.removesuffix("_ms")
+            )
+        bottom.set_ylabel("latency, ms")
+        bottom.set_ylim(0, 1.35 * np.nanmax(stats["p99_ms"]))  # with room for the legend
+        bottom.legend(ncols=2, loc="upper right")
+        bottom.set_xlabel("connections per node (logarithmic)")
+        logarithmic(bottom, "x", PLAIN)
+        bottom.set_xticks(connections)
+        bottom.minorticks_off()
+        sheet.legend(*top.get_legend_handles_labels(), loc="outside upper center", ncols=2)
+    sheet.alt = f"Throughput and latency against connections per node, from {connections.min()} to {connections.max()}"
     return sheet
