@@ -1,4 +1,7 @@
-"""The command line.
+"""The `labkit` command line: one module per command or group of commands, and their shared options and output.
+
+Commands only parse arguments and print results; the work is done in the other packages. `help_text.GROUPS` lists every
+command and its module.
 
 Exit codes: 0 done and valid, 1 a verdict failed, 2 bad usage or could not run, 130 Ctrl-C, 143 SIGTERM.
 """
@@ -21,13 +24,16 @@ from labkit._internal import distribution, interrupts
 from labkit.cli import helps, wording
 from labkit.errors import LabkitError
 
-# These come from the machine; any other OSError is a bug and keeps its traceback.
-_MACHINE = {errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM, errno.EROFS}
+# A full disk or missing permissions get a short message; any other OSError is a bug and keeps its traceback.
+_ENVIRONMENT_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM, errno.EROFS}
 _MODULES = {name: module for group in helps.GROUPS.values() for name, (module, _) in group.items()}
 
 
-class _Commands(UserDict[str, click.Command]):
-    """Name -> command. Its module is imported when it is asked for; until then a command without options stands in."""
+class _LazyCommands(UserDict[str, click.Command]):
+    """Mapping of command names to commands that imports a command's module on first access.
+
+    Until then, the entry is a placeholder command without options.
+    """
 
     def __getitem__(self, name: str) -> click.Command:
         if name in _MODULES and self.data[name].callback is None:
@@ -36,12 +42,15 @@ class _Commands(UserDict[str, click.Command]):
         return self.data[name]
 
 
-class _Lab(click.Group):
-    """Turns the errors that labkit raises on purpose into one message on stderr and their exit code."""
+class _RootGroup(click.Group):
+    """The root command group. Prints labkit's expected errors as one message on stderr and sets their exit code."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """As a program of its own. Most objects are those of imports, and stay: looking for garbage among them, again
-        and again and once more at the end, took a fifth of a short command."""
+        """Run as a standalone program, with less frequent garbage collection.
+
+        Most objects come from imports and are never freed. Scanning them repeatedly, and once more at exit, took a
+        fifth of the time of a short command.
+        """
         gc.set_threshold(50_000, 10, 10)
         atexit.register(gc.freeze)
         return super().__call__(*args, **kwargs)
@@ -52,7 +61,7 @@ class _Lab(click.Group):
 
     def invoke(self, ctx: click.Context) -> Any:
         if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.startswith("cp"):
-            sys.stdout.reconfigure(encoding="utf-8")  # a pipe on Windows has a code page, which lacks the minus sign
+            sys.stdout.reconfigure(encoding="utf-8")  # Windows pipes use a code page without the Unicode minus
         try:
             with interrupts.sigterm(then_end=False):
                 return super().invoke(ctx)
@@ -63,7 +72,7 @@ class _Lab(click.Group):
             click.echo(f"Error: process {error.pid} belongs to another user; run labkit as that user", err=True)
             ctx.exit(2)
         except OSError as error:
-            if error.errno not in _MACHINE:
+            if error.errno not in _ENVIRONMENT_ERRNOS:
                 raise
             click.echo(
                 f"Error: {error}; check free space and permissions, or set LABKIT_DATA to another folder", err=True
@@ -75,8 +84,8 @@ class _Lab(click.Group):
 
 
 @click.group(
-    cls=_Lab,
-    commands=_Commands({name: click.Command(name) for name in _MODULES}),
+    cls=_RootGroup,
+    commands=_LazyCommands({name: click.Command(name) for name in _MODULES}),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(distribution.__version__)

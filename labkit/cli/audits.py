@@ -1,4 +1,4 @@
-"""labkit audit: judge a recorded run again."""
+"""`labkit audit`: recheck a recorded run for lost rows or read anomalies."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from labkit.results.checkers import audit, consistency, evidence
 from labkit.results.schema import VERDICT_WORDS, ConsistencyBlock, ManagedBlock, TrialBlock, Verdict
 from labkit.results.store import Run, open_run
 
-_MOST_RANGES = 10
+_MAX_RANGES = 10
 
 
 @click.command("audit")
@@ -28,13 +28,13 @@ _MOST_RANGES = 10
 @as_json_option
 @click.pass_context
 def audit_command(context: click.Context, run_name: str, block: int | None, as_json: bool) -> None:
-    """Check again whether RUN lost confirmed rows: compare every key that was written with those read back.
+    """Check again whether RUN lost acknowledged rows: compare every key that was written with those read back.
 
     A run with several trials gets one line per trial. If commits waited for no replica (async, or the level off or
-    local), lost rows are reported, and the audit passes: nothing was promised. Of one trial the first ranges of wrong
-    keys are shown; --json has all, of every trial.
+    local), lost rows are reported, and the audit passes: that setting allows loss. For a single trial the first ranges
+    of wrong keys are shown; --json lists all keys of every trial.
 
-    For read-consistency it counts the anomalies of each block again, and checks that run.json says the same.
+    For read-consistency it recounts the anomalies of each block, and checks that they match run.json.
 
     \b
     Exit codes:
@@ -44,39 +44,39 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     """
     run = open_run(run_name)
     if run.blocks and isinstance(run.blocks[0], ConsistencyBlock):
-        context.exit(_reads_again(run, block, as_json))
-    every = [b for b in run.blocks if isinstance(b, TrialBlock | ManagedBlock)]
-    facts = {b.block: b for b in every if block is None or b.block == block}
-    if block is not None and not facts:
-        raise BadInput(f"--block: {run.id} has no trial {block}; there are {_span([b.block for b in every])}")
+        context.exit(_audit_read_consistency(run, block, as_json))
+    trials = [b for b in run.blocks if isinstance(b, TrialBlock | ManagedBlock)]
+    selected = {b.block: b for b in trials if block is None or b.block == block}
+    if block is not None and not selected:
+        raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_span([b.block for b in trials])}")
     damaged = run.damaged()
     if not ledger.is_kept(run):
         if damaged:
             raise damaged[0]
-        _tell_recorded(run, list(facts.values()), as_json)
-        raise RunUnreadable(f"{run.id} keeps no ledger of writes, so there is nothing to judge again")
-    found = {number: _judged(run, number) for number in facts} or {0: _judged(run)}
-    findings = {n for n, b in facts.items() if audit.allowed(found[n], b.replication)}
-    passed = {n: judged.verdict == "true" or n in findings for n, judged in found.items()}
+        _print_recorded_verdicts(run, list(selected.values()), as_json)
+        raise RunUnreadable(f"{run.id} keeps no ledger of writes, so there is nothing to audit")
+    audits = {number: _audit_trial(run, number) for number in selected} or {0: _audit_trial(run)}
+    loss_allowed = {n for n, b in selected.items() if audit.allowed(audits[n], b.replication)}
+    passed = {n: result.verdict == "true" or n in loss_allowed for n, result in audits.items()}
     if as_json:
         content = [
             {"block": n, "passed": passed[n], "verdict": a.verdict, "reason": a.reason, "counts": a.counts}
-            | {"keys": {name: _ranges(getattr(a, name)) if a.was_read else None for name in audit.WRONG}}
-            for n, a in found.items()
+            | {"keys": {name: _key_ranges(getattr(a, name)) if a.was_read else None for name in audit.WRONG}}
+            for n, a in audits.items()
         ]
         tell(as_json, content)
     else:
         open_ended = 0
-        for number, judged in found.items():
-            excuse = " (this mode and level may lose rows)" if number in findings else ""
-            said = _said(judged.verdict, judged.reason, judged.counts)
-            click.echo(f"trial {number}{_cell(run, facts.get(number))}: {said}{excuse}")
-            if len(found) == 1:
-                for name, count in judged.counts.items():
+        for number, result in audits.items():
+            remark = " (this mode and level may lose rows)" if number in loss_allowed else ""
+            verdict_text = _describe_verdict(result.verdict, result.reason, result.counts)
+            click.echo(f"trial {number}{_cell_suffix(run, selected.get(number))}: {verdict_text}{remark}")
+            if len(audits) == 1:
+                for name, count in result.counts.items():
                     click.echo(f"  {CLASS_WORDS[name]:<36} {whole(count):>12}")
                 for name in audit.WRONG:
-                    _tell_keys(name, getattr(judged, name))
-        with contextlib.suppress(RunUnreadable):  # the verdict of its trial says so
+                    _print_keys(name, getattr(result, name))
+        with contextlib.suppress(RunUnreadable):  # already reported in the trial's verdict
             open_ended = audit.left_open(run)
         if open_ended:
             click.echo(
@@ -87,50 +87,54 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
         click.echo(f"damaged: {wording.explain(error)}", err=True)
     if evidence.carries_none(run):
         click.echo(f"{run.id} carries no checksums: changes to its files cannot be detected", err=True)
-    told = {error.reason for error in damaged}
-    missing = [] if block is not None else [problem for problem in evidence.problems(run) if problem not in told]
+    reported = {error.reason for error in damaged}
+    missing = [] if block is not None else [problem for problem in evidence.problems(run) if problem not in reported]
     for sentence in not_valid(missing):
         click.echo(sentence, err=True)
     if damaged or missing or not all(passed.values()):
         context.exit(1)
 
 
-def _ranges(keys: audit.Keys) -> list[tuple[int, int]]:
-    """The first and the last of each series without a gap, of ascending keys."""
+def _key_ranges(keys: audit.Keys) -> list[tuple[int, int]]:
+    """Return (first, last) for each run of consecutive values in the sorted `keys`."""
     gaps = np.flatnonzero(np.diff(keys) != 1)
     return list(
         zip([*keys[:1].tolist(), *keys[gaps + 1].tolist()], [*keys[gaps].tolist(), *keys[-1:].tolist()], strict=True)
     )
 
 
-def _tell_keys(name: str, keys: audit.Keys) -> None:
-    ranges = _ranges(keys)
-    for first, last in ranges[:_MOST_RANGES]:
+def _print_keys(name: str, keys: audit.Keys) -> None:
+    ranges = _key_ranges(keys)
+    for first, last in ranges[:_MAX_RANGES]:
         click.echo(f"  {name}: {first}" + f" to {last}" * (last > first))
-    if rest := sum(last - first + 1 for first, last in ranges[_MOST_RANGES:]):
+    if rest := sum(last - first + 1 for first, last in ranges[_MAX_RANGES:]):
         click.echo(f"  {name}: {counted(rest, 'more key')}; --json lists all")
 
 
-def _reads_again(run: Run, number: int | None, as_json: bool) -> int:
-    """Count the anomalies of a run again and print them; returns the exit code. Raises RunUnreadable, RunDamaged."""
+def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
+    """Recount and print a run's read anomalies, and return the exit code. Raises RunUnreadable, RunDamaged."""
     blocks = run.blocks_of(ConsistencyBlock)
     chosen = [block for block in blocks if number in (None, block.block)]
     if not chosen:
-        raise BadInput(f"--block: {run.id} has no block {number}; there are {_span([each.block for each in blocks])}")
-    found = {block.block: consistency.of_block(run, block).found for block in chosen}
-    differ, lines = [block for block in chosen if found[block.block] != block.found], []
+        raise BadInput(
+            f"--block: {run.id} has no block {number}; there are {_format_span([each.block for each in blocks])}"
+        )
+    anomalies = {block.block: consistency.of_block(run, block).found for block in chosen}
+    mismatched, lines = [block for block in chosen if anomalies[block.block] != block.found], []
     for block in chosen:
-        seen = [f"{each.anomaly} {each.count:,} of {each.chances:,}" for each in found[block.block] if each.count]
-        differs = " (run.json says otherwise)" if block in differ else ""
+        seen = [f"{each.anomaly} {each.count:,} of {each.chances:,}" for each in anomalies[block.block] if each.count]
+        differs = " (run.json says otherwise)" if block in mismatched else ""
         lines.append(f"block {block.block} {block.cell}: {', '.join(seen) or 'no anomaly'}{differs}")
-    tell(as_json, [{"block": n, "found": [each.as_json() for each in every]} for n, every in found.items()], *lines)
-    return 1 if differ else 0
+    tell(
+        as_json, [{"block": n, "found": [each.as_json() for each in counts]} for n, counts in anomalies.items()], *lines
+    )
+    return 1 if mismatched else 0
 
 
-def _judged(run: Run, number: int | None = None) -> audit.Audit:
-    """One trial, or a run that was cut off before it had one.
+def _audit_trial(run: Run, number: int | None = None) -> audit.Audit:
+    """Audit one trial, or a whole run that was interrupted before its first trial was recorded.
 
-    A trial that cannot be read has no verdict; the others still get theirs.
+    An unreadable trial gets no verdict instead of raising, so that the other trials are still audited.
     """
     try:
         return audit.of_run(run, number)
@@ -138,30 +142,30 @@ def _judged(run: Run, number: int | None = None) -> audit.Audit:
         return audit.unread(wording.explain(error))
 
 
-def _said(verdict: Verdict, reason: str, counts: Mapping[str, int | None]) -> str:
-    """A loss comes first, as it is what the reader wants to know."""
+def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | None]) -> str:
+    """Describe a verdict. Lost rows come first, because they matter most to the reader."""
     if verdict != "false" or not (lost := counts.get("lost")):
         return f"audit {VERDICT_WORDS[verdict]}, {reason}"
     others = [f"{counts[name]:,} {name}" for name in audit.WRONG if name != "lost" and counts.get(name)]
-    return ", ".join([f"{counted(lost, 'confirmed row is', 'confirmed rows are')} lost", *others])
+    return ", ".join([f"{counted(lost, 'acknowledged row is', 'acknowledged rows are')} lost", *others])
 
 
-def _cell(run: Run, facts: TrialBlock | ManagedBlock | None) -> str:
-    """Of a matrix: the cell that the trial belongs to."""
-    if run.experiment not in ("durability-matrix", "managed-failover") or facts is None:
+def _cell_suffix(run: Run, trial: TrialBlock | ManagedBlock | None) -> str:
+    """Return the name of the trial's matrix cell after a space, or "" if the experiment has no matrix."""
+    if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
-    return f" {facts.cell}"
+    return f" {trial.cell}"
 
 
-def _tell_recorded(run: Run, judged: Sequence[TrialBlock | ManagedBlock], as_json: bool) -> None:
-    """What run.json holds: the verdicts from when the run was recorded."""
-    rows = [b.model_dump(include={"block", "verdict", "reason", "counts"}) | {"recorded": True} for b in judged]
-    lines = ["as judged when it was recorded (run.json), not checked again:"] if judged else []
-    for b in judged:
-        said = _said(b.verdict, b.reason, b.counts.as_json() if b.counts else {})
-        lines.append(f"trial {b.block}{_cell(run, b)}: {said}")
+def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedBlock], as_json: bool) -> None:
+    """Print the verdicts that were stored in run.json when the run was recorded."""
+    rows = [b.model_dump(include={"block", "verdict", "reason", "counts"}) | {"recorded": True} for b in trials]
+    lines = ["verdicts from when it was recorded (run.json), not checked again:"] if trials else []
+    for b in trials:
+        verdict_text = _describe_verdict(b.verdict, b.reason, b.counts.as_json() if b.counts else {})
+        lines.append(f"trial {b.block}{_cell_suffix(run, b)}: {verdict_text}")
     tell(as_json, rows, *lines)
 
 
-def _span(numbers: list[int]) -> str:
+def _format_span(numbers: list[int]) -> str:
     return f"{min(numbers)} to {max(numbers)}" if numbers else "none"

@@ -1,4 +1,4 @@
-"""labkit balancer: a balancer in front of a cluster, to connect through by hand."""
+"""`labkit balancer`: start a load balancer in front of a cluster, for manual use."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from labkit.errors import ClusterError
 from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.routing.balancers.known import BALANCERS
 
-_LOOK_S = 0.5
-_SHOWN = ("host", "port", "dbname", "user", "application_name")  # Pgpool-II knows by the last one who writes
+_POLL_INTERVAL_S = 0.5
+_SHOWN_KEYS = ("host", "port", "dbname", "user", "application_name")  # Pgpool-II identifies writers by the last
 
 
 @click.command("balancer")
@@ -28,7 +28,9 @@ _SHOWN = ("host", "port", "dbname", "user", "application_name")  # Pgpool-II kno
     "--mode", default="", help="How it balances or pools, such as leastconn. An unknown mode prints the choices."
 )
 @click.option("--port", default=0, type=click.IntRange(0, 65534), help="Its first port; 0 picks free ports.")
-@click.option("--connections", default=100, show_default=True, type=click.IntRange(1), help="Most clients at a time.")
+@click.option(
+    "--connections", default=100, show_default=True, type=click.IntRange(1), help="Maximum number of clients."
+)
 @click.option("--max-lag-bytes", type=click.IntRange(1), help="Send no reads to a replica that is further behind.")
 def balancer_command(
     which: str,
@@ -52,24 +54,30 @@ def balancer_command(
             click.echo(
                 f"{running.name} {running.version} serves cluster {name}; Ctrl-C ends it. Its log is {running.log}"
             )
-            for what, lead in (("reads ", running.read), ("writes", running.write)):
-                click.echo(f"  {what}  {_string(lead, running.folder, DECLARED[cluster.provider].owns)}")
+            for purpose, get_conninfo in (("reads ", running.read), ("writes", running.write)):
+                click.echo(
+                    f"  {purpose}  {_psql_command(get_conninfo, running.folder, DECLARED[cluster.provider].owns)}"
+                )
             while True:
                 running.check_runs()
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_INTERVAL_S)
     except KeyboardInterrupt:
         click.echo("the balancer has ended")
 
 
-def _string(lead: Callable[[], str], folder: Path, is_own: bool) -> str:
-    """A line for psql, whose password is in a file that only its owner can read; or why there is none."""
+def _psql_command(get_conninfo: Callable[[], str], folder: Path, owns_servers: bool) -> str:
+    """Return a psql command line for the balancer, or the reason why there is none.
+
+    The password goes into a passfile that only its owner can read.
+    """
     try:
-        keywords = conninfo_to_dict(lead())
+        keywords = conninfo_to_dict(get_conninfo())
     except ClusterError as error:
         return f"none: {error.reason}"
     passfile = folder / "pgpass"
     files.replace(passfile, f"*:*:*:{keywords['user']}:{keywords.pop('password', '')}", mode=0o600)
-    wanted = {name: keywords[name] for name in _SHOWN if name in keywords}
-    # The line outlives the balancer, whose port anybody may take. As a keyword, a psql before 16 would refuse this.
-    guard = f"PGREQUIREAUTH={SCRAM} " if is_own else ""
-    return f"{guard}psql '{make_conninfo('', **wanted, passfile=str(passfile))}'"
+    shown = {name: keywords[name] for name in _SHOWN_KEYS if name in keywords}
+    # Require SCRAM: the command may be reused after the balancer has stopped and another user has taken its port.
+    # This is an environment variable because psql before 16 rejects the keyword require_auth.
+    guard = f"PGREQUIREAUTH={SCRAM} " if owns_servers else ""
+    return f"{guard}psql '{make_conninfo('', **shown, passfile=str(passfile))}'"

@@ -1,4 +1,4 @@
-"""labkit capture: a workload of what a server really runs."""
+"""`labkit capture`: build a workload from pg_stat_statements or from server logs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from labkit.cli.options import as_json_option, tell
 if TYPE_CHECKING:
     from labkit.loadgen.capture.capturing import CapturedWorkload
 
-_SHOWN, _WIDTH = 10, 120
+_MAX_SCRIPTS_SHOWN, _LINE_WIDTH = 10, 120
 
 
 @click.command("capture")
@@ -27,8 +27,8 @@ _SHOWN, _WIDTH = 10, 120
 @click.option(
     "--seconds", type=float, default=0.0, help="Watch for this long, and count only the calls made meanwhile."
 )
-@click.option("--database", default="", help="Of a log: the one to take.  [default: the server's, or the busiest]")
-@click.option("--encoding", default="", help="Of a log that is not in UTF-8.  [default: the server's, or guessed]")
+@click.option("--database", default="", help="Database to take from a log.  [default: the server's or busiest]")
+@click.option("--encoding", default="", help="Encoding of a non-UTF-8 log.  [default: the server's, or guessed]")
 @click.option(
     "--most", type=int, default=128, show_default=True, help="How many statements to keep, the commonest first."
 )
@@ -49,72 +49,75 @@ def capture_command(
     """Make a workload of what a server really runs: pgbench scripts, weighted by their calls.
 
     The statements come from pg_stat_statements of the servers in LABKIT_ATTACH, or from each LOG (csvlog, jsonlog or
-    stderr; also compressed, or from syslog, Docker, Heroku, Cloud SQL or CloudNativePG). Servers are asked only SELECTs
-    on their catalogue and statistics.
+    stderr; also compressed, or from syslog, Docker, Heroku, Cloud SQL or CloudNativePG). labkit sends only SELECTs on
+    the catalogs and statistics views.
 
     The scripts hold values of your tables or of your log. Only you may read the folder.
     """
-    from labkit.loadgen.capture import capturing  # with sqlglot
+    from labkit.loadgen.capture import capturing  # imported late: loads sqlglot
     from labkit.loadgen.workloads.script.mix import WEIGHTS
 
     request = capturing.CaptureRequest(output, logs, seconds, database, encoding, most, values)
     servers = request.servers()
     if dry_run and servers:
-        said = [f"-- {why}\n{sql};\n" for why, sql in request.questions.items()]
+        statements = [f"-- {why}\n{sql};\n" for why, sql in request.questions.items()]
         content = {"servers": [*servers], "statements": [*request.questions.values()]}
-        tell(as_json, content, f"-- Nothing was sent or written. {all_of(servers)} would be asked:\n", *said)
+        tell(as_json, content, f"-- Nothing was sent or written. {all_of(servers)} would receive:\n", *statements)
         return
-    found = capturing.captured(request, servers)
+    workload = capturing.captured(request, servers)
     if dry_run:
-        ending = ["Nothing was written. No server is named, so none would be asked."]
+        ending = ["Nothing was written. No server is named, so none would be queried."]
     else:
-        capturing.write(found, output)
-        ending = [*_next_steps(found, output, capturing.LEFT_OUT, WEIGHTS)]
-    whole = dataclasses.asdict(found) | {"folder": None if dry_run else str(output)}
-    for script in whole["scripts"]:
-        del script["text"]  # its values belong in the folder alone
-    tell(as_json, whole, *_summary(found), "", *ending)
+        capturing.write(workload, output)
+        ending = [*_next_steps(workload, output, capturing.LEFT_OUT, WEIGHTS)]
+    result = dataclasses.asdict(workload) | {"folder": None if dry_run else str(output)}
+    for script in result["scripts"]:
+        del script["text"]  # contains user data, which must stay in the private folder
+    tell(as_json, result, *_summary_lines(workload), "", *ending)
 
 
-def _share(part: float, whole: float) -> str:
-    return f"{100 * part / whole:.1f} %" if whole else "–"
+def _format_share(part: float, total: float) -> str:
+    return f"{100 * part / total:.1f} %" if total else "–"
 
 
-def _summary(found: CapturedWorkload) -> Iterator[str]:
+def _summary_lines(workload: CapturedWorkload) -> Iterator[str]:
     from labkit.loadgen.capture.logs import describe
 
-    kept = sum(script.calls for script in found.scripts)
-    reads = sum(script.calls for script in found.scripts if not script.writes)
-    yield f"From {found.source}: {count(found.calls, 'call')}."
-    scripts = count(len(found.scripts), "script")
-    captured = f"{count(kept, 'call')} ({_share(kept, found.calls)})"
-    yield f"Kept {captured} in {scripts}; {_share(reads, kept)} of them only read."
-    yield from [describe(found.log_entries)] if found.log_entries else ()
+    def shares(calls: float, time_ms: float) -> str:
+        return f"{_format_share(calls, workload.calls):>8} {_format_share(time_ms, workload.time_ms):>8}"
+
+    kept = sum(script.calls for script in workload.scripts)
+    reads = sum(script.calls for script in workload.scripts if not script.writes)
+    yield f"From {workload.source}: {count(workload.calls, 'call')}."
+    scripts = count(len(workload.scripts), "script")
+    captured = f"{count(kept, 'call')} ({_format_share(kept, workload.calls)})"
+    yield f"Kept {captured} in {scripts}; {_format_share(reads, kept)} of them only read."
+    yield from [describe(workload.log_entries)] if workload.log_entries else ()
     yield f"\n{'calls':>8} {'time':>8}"
-    width = max(len(script.name) for script in found.scripts[:_SHOWN])
-    for script in found.scripts[:_SHOWN]:
-        shares = f"{_share(script.calls, found.calls):>8} {_share(script.time_ms, found.time_ms):>8}"
-        line = f"{shares}  {'write' if script.writes else 'read':<5}  {script.name:<{width}}  {script.statement}"
-        yield line if len(line) <= _WIDTH else f"{line[: _WIDTH - 1]}…"
-    if rest := found.scripts[_SHOWN:]:
+    width = max(len(script.name) for script in workload.scripts[:_MAX_SCRIPTS_SHOWN])
+    for script in workload.scripts[:_MAX_SCRIPTS_SHOWN]:
+        access = "write" if script.writes else "read"
+        line = f"{shares(script.calls, script.time_ms)}  {access:<5}  {script.name:<{width}}  {script.statement}"
+        yield line if len(line) <= _LINE_WIDTH else f"{line[: _LINE_WIDTH - 1]}…"
+    if rest := workload.scripts[_MAX_SCRIPTS_SHOWN:]:
         calls, time_ms = sum(each.calls for each in rest), sum(each.time_ms for each in rest)
-        yield f"{_share(calls, found.calls):>8} {_share(time_ms, found.time_ms):>8}  {count(len(rest), 'more script')}"
-    if found.left_out:
+        yield f"{shares(calls, time_ms)}  {count(len(rest), 'more script')}"
+    if workload.left_out:
         yield "\nLeft out:"
-    for each in found.left_out:
-        yield f"{_share(each.calls, found.calls):>8} {_share(each.time_ms, found.time_ms):>8}  {each.why}"
-    notes = [*found.notes]
-    if guessed := sum(bool(script.guesses) for script in found.scripts):
+    for each in workload.left_out:
+        yield f"{shares(each.calls, each.time_ms)}  {each.why}"
+    notes = [*workload.notes]
+    if guessed := sum(bool(script.guesses) for script in workload.scripts):
         notes.append(f"{count(guessed, 'script has', 'scripts have')} guessed values: look for `-- Guessed`.")
     yield from ["", *notes] if notes else ()
 
 
-def _next_steps(found: CapturedWorkload, folder: Path, left_out: str, weights: str) -> Iterator[str]:
+def _next_steps(workload: CapturedWorkload, folder: Path, left_out: str, weights: str) -> Iterator[str]:
     name = shlex.quote(str(folder))
     yield f"The scripts in {name} hold your users' data. Only you may read them; runs of them keep a copy."
     yield f"more     {shlex.quote(str(folder / left_out))}"
     yield f"labkit   labkit run read-scaling -p provider=attach -p workload={name} --dry-run"
-    encoding = "" if all(script.text.isascii() for script in found.scripts) else "PGCLIENTENCODING=UTF8 "
+    encoding = "" if all(script.text.isascii() for script in workload.scripts) else "PGCLIENTENCODING=UTF8 "
     yield f"pgbench  cd {name} && {encoding}pgbench -n -T 10 $(cat {weights}) DATABASE"
-    if any(script.writes for script in found.scripts):
+    if any(script.writes for script in workload.scripts):
         yield "Some scripts write: run them on a copy of the database. labkit asks for -p setup=none first."

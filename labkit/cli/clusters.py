@@ -16,8 +16,8 @@ from labkit._internal import names
 from labkit._internal.lsn import lsn_text
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, Verb, advice
 from labkit._internal.units import count
-from labkit.cli import ages, doctor, managed, wording
-from labkit.cli.options import as_json_option, tell
+from labkit.cli import doctor, managed, wording
+from labkit.cli.options import as_json_option, older_than_option, tell
 from labkit.clusters import sql, stalls
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
@@ -45,23 +45,25 @@ provider_option = click.option(
 
 
 def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
-    """--name and --provider."""
+    """Add the options --name and --provider to a command."""
     return cluster_name(provider_option(command))
 
 
 def found(name: str, provider_name: str) -> Cluster:
-    """The cluster that a command is about. Raises BadInput if there is none."""
+    """Return the cluster that a command names. Raises BadInput if it does not exist."""
     cluster = up_down.find(name, provider=provider_name)
     if cluster is None:
-        helps = Remedy("up", "makes one", name=name, provider=provider_name)
-        raise BadInput(f"there is no cluster {name!r} of provider {provider_name}", remedy=helps)
+        remedy = Remedy("up", "makes one", name=name, provider=provider_name)
+        raise BadInput(f"there is no cluster {name!r} of provider {provider_name}", remedy=remedy)
     return cluster
 
 
 @contextlib.contextmanager
 def reserved(name: str, provider_name: str) -> Iterator[Cluster]:
-    """The cluster that a command changes; no experiment uses it meanwhile. Raises BadInput if there is none, and
-    ClusterError while an experiment uses it."""
+    """Reserve a cluster so that no experiment uses it while a command changes it.
+
+    Raises BadInput if the cluster does not exist, and ClusterError if an experiment is using it.
+    """
     cluster = found(name, provider_name)
     with alone_on(cluster.provider, name):
         hand_over(cluster.provider, name)
@@ -80,7 +82,7 @@ def reserved(name: str, provider_name: str) -> Iterator[Cluster]:
 )
 @click.option("--preset", help="The manager's timings: default, fastest, or another of its presets.")
 @click.option("--timing", "timings", multiple=True, metavar="NAME=VALUE", help="Override one timing; repeatable.")
-@click.option("--stores", type=int, help="Size of the manager's store, such as 3 etcd members.")
+@click.option("--stores", type=int, help="Size of the manager's DCS, such as 3 etcd members.")
 @provider_option
 @as_json_option
 def up(
@@ -104,16 +106,16 @@ def up(
     sets the data folder.
     """
     if provider_name == EMBEDDED.name and record.read(name):
-        with alone_on(EMBEDDED.name, name):  # it would bring back what an experiment has killed, paused or cut off
+        with alone_on(EMBEDDED.name, name):  # fail if in use: `up` would undo an experiment's faults
             pass
     if replicas is None:
         replicas = ClusterSpec(name).replicas
-        with contextlib.suppress(ClusterError):  # `up` says why it cannot be found
-            there = up_down.find(name, provider=provider_name)
-            if there:
-                has = len(there.nodes) - 1
-                replicas = has if isinstance(there, ManagedCluster) else max(replicas, has)
-    made = up_down.up(
+        with contextlib.suppress(ClusterError):  # `up_down.up` reports the error below
+            existing = up_down.find(name, provider=provider_name)
+            if existing:
+                current_replicas = len(existing.nodes) - 1
+                replicas = current_replicas if isinstance(existing, ManagedCluster) else max(replicas, current_replicas)
+    cluster = up_down.up(
         name,
         replicas,
         provider=provider_name,
@@ -124,8 +126,8 @@ def up(
         timings=managed.whole_numbers(assignments(timings)) or None,
         stores=stores,
     )
-    described = [describe(made)]
-    tell(as_json, described, *_lines(described))
+    described = [describe(cluster)]
+    tell(as_json, described, *_status_lines(described))
 
 
 @click.command()
@@ -138,21 +140,21 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
     names = source.names()
     if name is not None and name not in names:
         known = advice(f"there are: {', '.join(names)}")
-        made = Remedy("up", "makes one", name=name, provider=provider_name)
-        raise BadInput(f"there is no cluster {name!r}", remedy=known if names else made)
+        create = Remedy("up", "makes one", name=name, provider=provider_name)
+        raise BadInput(f"there is no cluster {name!r}", remedy=known if names else create)
     described = []
-    for each in names if name is None else [name]:
-        cluster = up_down.find(each, provider=provider_name)
-        described.append(describe(cluster) if cluster else _unfinished(each, provider_name))
-    helps = wording.suggest([Remedy("up", "finds or makes one", provider=provider_name)])
-    tell(as_json, described, *(_lines(described) if described else [f"there is no cluster; {helps}"]))
+    for listed_name in names if name is None else [name]:
+        cluster = up_down.find(listed_name, provider=provider_name)
+        described.append(describe(cluster) if cluster else _describe_incomplete(listed_name, provider_name))
+    hint = wording.suggest([Remedy("up", "finds or makes one", provider=provider_name)])
+    tell(as_json, described, *(_status_lines(described) if described else [f"there is no cluster; {hint}"]))
 
 
 @click.command()
 @click.option("--name", default=None, help="Name of the cluster.  [default: lab]")
 @click.option("--all", "every", is_flag=True, help="Every cluster.")
-@click.option("--of-runs", is_flag=True, help="Every cluster that a run made, and that only runs have used.")
-@ages.option("Of these, only the stopped ones that were last used more than AGE ago: 90m, 12h, 30d, 8w.")
+@click.option("--of-runs", is_flag=True, help="Every cluster that was created and used only by runs.")
+@older_than_option("Only stopped clusters that were last used more than AGE ago: 90m, 12h, 30d, 8w.")
 @click.option("--purge", is_flag=True, help="Delete the servers' data too.")
 @provider_option
 @as_json_option
@@ -176,30 +178,33 @@ def down(
     if age is not None and not several:
         raise BadInput("--older-than chooses among several clusters; add --of-runs or --all")
     source = provider(provider_name)
-    existing = [each for each in source.names() if _is_meant(each, source.declared, of_runs, age)]
-    done = []
-    left: dict[str, ClusterError] = {}
-    for each in existing if several else [name or "lab"]:
+    existing = [
+        cluster_id for cluster_id in source.names() if _matches_filters(cluster_id, source.declared, of_runs, age)
+    ]
+    results = []
+    failures: dict[str, ClusterError] = {}
+    for cluster_id in existing if several else [name or "lab"]:
         try:
-            up_down.down(each, provider=provider_name, purge=purge)
+            up_down.down(cluster_id, provider=provider_name, purge=purge)
         except ClusterError as error:
             if not several:
                 raise
-            left[each] = error
-        state = "absent" if each not in existing else "stopped" if each in source.names() else "removed"
-        done.append({"name": each, "state": "left" if each in left else state})
-    tell(as_json, done, *(f"cluster {row['name']}: {row['state']}" for row in done))
-    if left:
-        reasons = "".join(f"\n  - {each}: {wording.explain(error)}" for each, error in left.items())
-        raise ClusterError(f"{count(len(left), 'cluster')} of {len(existing)} left as before:{reasons}")
+            failures[cluster_id] = error
+        state = "absent" if cluster_id not in existing else "stopped" if cluster_id in source.names() else "removed"
+        results.append({"name": cluster_id, "state": "left" if cluster_id in failures else state})
+    tell(as_json, results, *(f"cluster {row['name']}: {row['state']}" for row in results))
+    if failures:
+        reasons = "".join(f"\n  - {cluster_id}: {wording.explain(error)}" for cluster_id, error in failures.items())
+        raise ClusterError(f"{count(len(failures), 'cluster')} of {len(existing)} left as before:{reasons}")
 
 
-def _is_meant(name: str, declared: DeclaredProvider, of_runs: bool, age: dt.timedelta | None) -> bool:
+def _matches_filters(name: str, declared: DeclaredProvider, of_runs: bool, age: dt.timedelta | None) -> bool:
+    """Return whether a cluster passes the filters --of-runs and --older-than."""
     if not of_runs and age is None:
         return True
     if not declared.owns or (of_runs and not noted(declared.name, name, "own")):
         return False
-    with contextlib.suppress(OSError, ClusterError):  # of what cannot be read no age is known
+    with contextlib.suppress(OSError, ClusterError):  # an unreadable cluster has no known age
         is_old = age is None or time.time() - up_down.last_used(name, declared.name) > age.total_seconds()
         return is_old and not up_down.started_by_hand(name, declared.name)
     return False
@@ -212,54 +217,54 @@ def examine(as_json: bool) -> None:
     checks = doctor.examine()
     rows, lines = [], []
     for check in checks:
-        helps = wording.suggest(check.remedies)
-        rows.append({"name": check.name, "status": check.status, "found": check.found, "remedy": helps})
-        lines += [f"{check.status:<5} {check.name:<16} {check.found}", *[f"{'':<22} -> {helps}"] * bool(helps)]
+        hint = wording.suggest(check.remedies)
+        rows.append({"name": check.name, "status": check.status, "found": check.found, "remedy": hint})
+        lines += [f"{check.status:<5} {check.name:<16} {check.found}", *[f"{'':<22} -> {hint}"] * bool(hint)]
     tell(as_json, rows, *lines)
     if any(check.status == "fail" for check in checks):
         raise SystemExit(2)
 
 
 def describe(cluster: Cluster) -> dict[str, Any]:
-    """What there is to say about a cluster now, as plain values; what does not answer is None."""
+    """Return a cluster's current status as JSON values. Values of an unresponsive node are None."""
     lags: dict[str, ReplicaLag] = {}
     problems: list[LabkitError] = []
     slots: list[sql.InactiveSlot] = []
     primaries: list[split_brain.Primary] = []
-    cut_off = note.unfinished(cluster)
+    interrupted_failover = note.unfinished(cluster)
     if not any(node.control.running() for node in cluster.nodes):
         problems.append(cluster.stopped)
     else:
         try:
             lags = {lag.name: lag for lag in cluster.lag()}
-            problems += [] if cut_off else cluster.detached_replicas().values()
+            problems += [] if interrupted_failover else cluster.detached_replicas().values()
             primary = next(node for node in cluster.nodes if node.name not in lags)
             problems += _hanging_commits(cluster, primary)
             with primary.session() as connection:
                 slots = sql.inactive_slots(connection)
         except ClusterError as error:
-            with contextlib.suppress(ClusterError):  # one of them has failed meanwhile
+            with contextlib.suppress(ClusterError):  # a primary may have failed in the meantime
                 primaries = split_brain.primaries(cluster) if DECLARED[cluster.provider].owns else []
             problems.append(split_brain.problem(cluster, primaries) if primaries else error)
     if (run := left_by(cluster.provider, cluster.name)) and any(node.control.running() for node in cluster.nodes):
-        helps = [cluster.remedy("down", "stops them"), cluster.remedy("up", "keeps them")]
-        problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=helps))
-    if cut_off:
-        problems.append(cut_off)
+        remedies = [cluster.remedy("down", "stops them"), cluster.remedy("up", "keeps them")]
+        problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))
+    if interrupted_failover:
+        problems.append(interrupted_failover)
     if problems and (task := begun_on(cluster)):
-        problems = [_of_exercise(cluster, task)]
+        problems = [_exercise_problem(cluster, task)]
     nodes = [_describe_node(node, lags.get(node.name)) for node in cluster.nodes]
     manager = None
     if isinstance(cluster, ManagedCluster):
-        manager, troubles = managed.view(cluster, {node["name"]: node["role"] for node in nodes})
-        problems += troubles
+        manager, manager_problems = managed.view(cluster, {node["name"]: node["role"] for node in nodes})
+        problems += manager_problems
     return {
         "name": cluster.name,
         "provider": cluster.provider,
         "version": cluster.version,
         "binaries": cluster.binaries,
         "manager": manager,
-        "problem": _in_words(problems),
+        "problem": _format_problems(problems),
         "nodes": nodes,
         "inactive_slots": [dataclasses.asdict(slot) for slot in slots],
         "conflicting_primaries": [dataclasses.asdict(each) for each in primaries],
@@ -267,7 +272,7 @@ def describe(cluster: Cluster) -> dict[str, Any]:
 
 
 def _hanging_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
-    """Return the problem, if there is one, that commits wait for replicas which are not connected."""
+    """Return an error, in a list, if commits wait for synchronous replicas that are not connected."""
     try:
         stalls.check_commits(primary, deadline_s=0.0)
     except ClusterError as error:
@@ -281,8 +286,8 @@ def _hanging_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
     return []
 
 
-def _of_exercise(cluster: Cluster, task: str) -> ClusterError:
-    """What its servers lack is the task, unless all of them are down."""
+def _exercise_problem(cluster: Cluster, task: str) -> ClusterError:
+    """Return the problem to show for an exercise's cluster, without revealing the fault that the student must find."""
     if any(node.control.running() for node in cluster.nodes):
         return ClusterError(f"the exercise {task}: find out what is wrong here, and fix it")
     return ClusterError(f"the exercise {task}, stopped", remedy=begin(task, cluster.name))
@@ -313,22 +318,22 @@ def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
     }
 
 
-def _unfinished(name: str, provider_name: str) -> dict[str, Any]:
-    helps = [Remedy(verb, effect, name=name, provider=provider_name) for verb, effect in _ENDINGS]
-    problem = _in_words([ClusterError("it is being created, or its creation was interrupted", remedy=helps)])
-    nothing = dict.fromkeys(("version", "binaries", "manager"))
+def _describe_incomplete(name: str, provider_name: str) -> dict[str, Any]:
+    remedies = [Remedy(verb, effect, name=name, provider=provider_name) for verb, effect in _INCOMPLETE_REMEDIES]
+    problem = _format_problems([ClusterError("it is being created, or its creation was interrupted", remedy=remedies)])
+    unknown = dict.fromkeys(("version", "binaries", "manager"))
     empty: dict[str, list[Any]] = {"nodes": [], "inactive_slots": [], "conflicting_primaries": []}
-    return {"name": name, "provider": provider_name, **nothing, "problem": problem, **empty}
+    return {"name": name, "provider": provider_name, **unknown, "problem": problem, **empty}
 
 
-_ENDINGS: Sequence[tuple[Verb, str]] = (("up", "completes it"), ("down", "removes it"))
+_INCOMPLETE_REMEDIES: Sequence[tuple[Verb, str]] = (("up", "completes it"), ("down", "removes it"))
 
 
-def _in_words(problems: Sequence[LabkitError]) -> str | None:
+def _format_problems(problems: Sequence[LabkitError]) -> str | None:
     return ";\n".join(map(wording.explain, problems)) or None
 
 
-def _lines(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
+def _status_lines(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
     for cluster in clusters:
         yield f"{cluster['name']}  ({cluster['provider']}, PostgreSQL {cluster['version'] or 'unknown'})"
         if cluster["binaries"]:
@@ -338,26 +343,26 @@ def _lines(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
         if cluster["problem"]:
             yield textwrap.indent(f"! {cluster['problem']}", "  ")
         if cluster["nodes"]:
-            yield from _lines_of_nodes(cluster["nodes"], managed.of_each(cluster["manager"]))
+            yield from _node_table_lines(cluster["nodes"], managed.of_each(cluster["manager"]))
         for slot in cluster["inactive_slots"]:
             retains = f"retains {count(slot['retained_wal_bytes'] or 0, 'byte')} of WAL on the primary"
             state = "has lost the WAL that it needs" if slot["wal_status"] == "lost" else retains
             yield f"  the inactive {slot['type']} slot {slot['name']} {state}"
 
 
-def _lines_of_nodes(nodes: Sequence[dict[str, Any]], managers_word: Mapping[str, str]) -> Iterator[str]:
+def _node_table_lines(nodes: Sequence[dict[str, Any]], manager_states: Mapping[str, str]) -> Iterator[str]:
     yield (
         f"  {'node':<5} {'role':<10} {'port':>5} {'pid':>8}  {'LSN':<12} {'lag bytes':>10} {'lag s':>8}  replication"
-        + ("   by its manager" if managers_word else "")
+        + ("   by its manager" if manager_states else "")
     )
     for node in nodes:
-        role = node["role"] or ("no answer" if node["running"] else "down")
+        role = node["role"] or ("no reply" if node["running"] else "down")
         lag_bytes = "-" if node["lag_bytes"] is None else f"{node['lag_bytes']:,}"
         lag_s = "-" if node["lag_s"] is None else f"{node['lag_s']:.3f}"
         streams = " ".join(word for word in (node["replication"], node["sync_state"]) if word) or "-"
         yield (
             f"  {node['name']:<5} {role:<10} {node['port']:>5} {node.get('pid') or '-':>8}  {node['lsn'] or '-':<12} "
-            f"{lag_bytes:>10} {lag_s:>8}  {streams:<12}  {managers_word.get(node['name'], '')}".rstrip()
+            f"{lag_bytes:>10} {lag_s:>8}  {streams:<12}  {manager_states.get(node['name'], '')}".rstrip()
         )
     for node in nodes:
         if "data_directory" in node:

@@ -1,4 +1,4 @@
-"""labkit dataset: the users table that experiments read."""
+"""`labkit dataset`: create or drop the users table that experiments read."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) 
     Experiments do this themselves. If the table already holds the same users, nothing changes; otherwise it is
     replaced.
     """
-    from labkit.loadgen import dataset  # brings numpy along, which other commands do without
+    from labkit.loadgen import dataset  # imported late: loads numpy
 
     spec = dataset.DatasetSpec(users, locale)
     with reserved(name, provider_name) as cluster:
         seeding = dataset.seed(cluster, spec)
-    said = f"{count(users, 'user')} {'were there already' if seeding.already_there else 'seeded'}"
-    tell(as_json, seeding.model_dump(mode="json"), said)
+    message = f"{count(users, 'user')} {'were there already' if seeding.already_there else 'seeded'}"
+    tell(as_json, seeding.model_dump(mode="json"), message)
 
 
 @dataset_group.command()
@@ -46,8 +46,8 @@ def remove(name: str, provider_name: str, as_json: bool) -> None:
     from labkit.loadgen import dataset
 
     tables = dataset.remove(found(name, provider_name))
-    gone = [table for table, made in tables.items() if made]
-    lines = [f"removed: {', '.join(gone)}"] if gone else []
-    lines += [f"kept: {table}, which is not marked as made by labkit" for table in tables if table not in gone]
-    rows = [{"table": table, "removed": made} for table, made in tables.items()]
+    removed = [table for table, was_dropped in tables.items() if was_dropped]
+    lines = [f"removed: {', '.join(removed)}"] if removed else []
+    lines += [f"kept: {table}, which is not marked as made by labkit" for table in tables if table not in removed]
+    rows = [{"table": table, "removed": was_dropped} for table, was_dropped in tables.items()]
     tell(as_json, rows, *(lines or ["there is nothing to remove"]))

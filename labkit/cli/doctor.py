@@ -1,4 +1,4 @@
-"""Whether this machine can run the lab: what is there, what is missing, and what helps."""
+"""The checks of `labkit doctor`: whether this machine can run the lab, and how to fix what is missing."""
 
 from __future__ import annotations
 
@@ -29,17 +29,16 @@ from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.routing.balancers.known import BALANCERS
 
 OPEN_FILES = 4096
-"""A few hundred connections to each of several nodes, with room for the rest."""
+"""Recommended file descriptor limit: a few hundred connections to each of several nodes, plus headroom."""
 DISK_BYTES = 8 * GIB
-"""A million users on three nodes with their WAL (3 GB), and as much again for runs and for slots that hold WAL."""
+"""Recommended free disk space: 3 GB for a million users on three nodes with WAL, the rest for runs and retained WAL."""
 MEMORY_BYTES = 2 * GIB
-"""Three times 256 MB of shared buffers, some hundred backends, and the lab itself."""
+"""Recommended free memory: three times 256 MB of shared_buffers, a few hundred backends, and labkit itself."""
 
 
 @dataclass(frozen=True)
 class Check:
-    """One check. `fail`: the lab cannot run; `warn`: it can, with a limit. `remedies` are what
-    helps."""
+    """The result of one check. `fail` means that the lab cannot run, `warn` that it runs with a limitation."""
 
     name: str
     status: Literal["ok", "warn", "fail"]
@@ -49,43 +48,43 @@ class Check:
 
 def examine() -> list[Check]:
     """Run all checks; nothing is changed, and no cluster is needed."""
-    looks: list[Callable[[], Check]] = [
-        _python,
-        _packages,
-        _psycopg,
-        _kernel,
-        _binaries,
-        _account,
-        _ports,
-        _disk,
-        _memory,
-        _open_files,
-        _cores,
-        _docker,
+    check_functions: list[Callable[[], Check]] = [
+        _check_python,
+        _check_packages,
+        _check_psycopg,
+        _check_kernel,
+        _check_binaries,
+        _check_account,
+        _check_ports,
+        _check_disk,
+        _check_memory,
+        _check_open_files,
+        _check_cores,
+        _check_docker,
     ]
-    return [*map(_answer, looks), *_others()]
+    return [*map(_run_check, check_functions), *_check_optional_programs()]
 
 
-def _others() -> list[Check]:
-    """Programs of others that an experiment may use, each with what it needs beside itself: managers and balancers."""
-    looked: list[tuple[str, str, str | ProviderUnavailable]] = [
-        (name, DECLARED[name].title, found) for name, found in managers.installed().items() if name != "labkit"
+def _check_optional_programs() -> list[Check]:
+    """Check the optional third-party programs, HA managers and load balancers, and their dependencies."""
+    programs: list[tuple[str, str, str | ProviderUnavailable]] = [
+        (name, DECLARED[name].title, result) for name, result in managers.installed().items() if name != "labkit"
     ]
     for name, declared in BALANCERS.items():
         try:
-            looked.append((name, declared.title, balancer(name).check()))
+            programs.append((name, declared.title, balancer(name).check()))
         except ProviderUnavailable as error:
-            looked.append((name, declared.title, error))
+            programs.append((name, declared.title, error))
     return [
-        Check(name, "warn", f"{title} is unavailable: {found.reason}", found.remedies)
-        if isinstance(found, ProviderUnavailable)
-        else Check(name, "ok", found)
-        for name, title, found in looked
+        Check(name, "warn", f"{title} is unavailable: {result.reason}", result.remedies)
+        if isinstance(result, ProviderUnavailable)
+        else Check(name, "ok", result)
+        for name, title, result in programs
     ]
 
 
-def _docker() -> Check:
-    # Slow to import, and only looked at here.
+def _check_docker() -> Check:
+    # Imported late: slow to load, and only needed here.
     from labkit.clusters.providers.docker import compose_cli
     from labkit.clusters.providers.docker.engine import Engine
 
@@ -95,39 +94,40 @@ def _docker() -> Check:
         compose = compose_cli.version(compose_cli.command())
     except ProviderUnavailable as error:
         return Check("docker", "warn", f"provider docker is unavailable: {error.reason}", error.remedies)
-    room = f"{count(capacity.cpus, 'CPU')}, {gib(capacity.memory_bytes)}"
-    return Check("docker", "ok", f"{engine.described}, Compose {compose}, {room}")
+    resources = f"{count(capacity.cpus, 'CPU')}, {gib(capacity.memory_bytes)}"
+    return Check("docker", "ok", f"{engine.described}, Compose {compose}, {resources}")
 
 
-def _answer(look: Callable[[], Check]) -> Check:
+def _run_check(check: Callable[[], Check]) -> Check:
+    """Run a check. If it raises LabkitError, return a failure that is named after the check's function."""
     try:
-        return look()
+        return check()
     except LabkitError as error:
-        return Check(look.__name__.strip("_").replace("_", " "), "fail", error.reason, error.remedies)
+        return Check(check.__name__.removeprefix("_check_").replace("_", " "), "fail", error.reason, error.remedies)
 
 
-def _python() -> Check:
+def _check_python() -> Check:
     return Check("python", "ok", f"{platform.python_version()} ({sys.executable})")
 
 
-def _packages() -> Check:
+def _check_packages() -> Check:
     missing, installed = [], distribution.installed()
     for requirement in (installed and installed.requires) or []:
-        wanted, _, marker = requirement.partition(";")
-        name = re.split(r"[\s\[<>=!~]", wanted.strip(), maxsplit=1)[0]
+        specifier, _, marker = requirement.partition(";")
+        name = re.split(r"[\s\[<>=!~]", specifier.strip(), maxsplit=1)[0]
         if "extra ==" in marker:
             continue
         try:
             importlib.metadata.version(name)
         except importlib.metadata.PackageNotFoundError:
-            missing.append(wanted.strip())
+            missing.append(specifier.strip())
     if missing:
-        helps = Remedy("install", packages=" ".join(name.replace(" ", "") for name in missing))
-        return Check("packages", "fail", f"missing: {', '.join(missing)}", [helps])
+        remedy = Remedy("install", packages=" ".join(name.replace(" ", "") for name in missing))
+        return Check("packages", "fail", f"missing: {', '.join(missing)}", [remedy])
     return Check("packages", "ok", "all those that labkit needs are installed")
 
 
-def _psycopg() -> Check:
+def _check_psycopg() -> Check:
     found = f"{psycopg.__version__}, implementation {psycopg.pq.__impl__}, libpq {psycopg.pq.version()}"
     if psycopg.pq.__impl__ in ("c", "binary"):
         return Check("psycopg", "ok", found)
@@ -137,8 +137,8 @@ def _psycopg() -> Check:
 BINARY_PSYCOPG = Remedy("install", packages="psycopg[binary]")
 
 
-def _kernel() -> Check:
-    # Slow to import, and only looked at here.
+def _check_kernel() -> Check:
+    # Imported late: slow to load, and only needed here.
     from jupyter_client.kernelspec import KernelSpecManager
 
     kernels = KernelSpecManager().find_kernel_specs()
@@ -147,23 +147,23 @@ def _kernel() -> Check:
     return Check("jupyter kernel", "fail", "there is no kernel named python3", [Remedy("install", kernel="python3")])
 
 
-def _binaries() -> Check:
+def _check_binaries() -> Check:
     found = binaries.find()
     supported = f"{binaries.MAJORS[0]} to {binaries.MAJORS[-1]} are supported"
-    said = f"PostgreSQL {found.version} in {found.folder} ({found.source}); {supported}"
+    description = f"PostgreSQL {found.version} in {found.folder} ({found.source}); {supported}"
     if not found.lacks:
-        return Check("binaries", "ok", said)
-    follows = "; ".join(dict.fromkeys(binaries.WITHOUT[name] for name in found.lacks))
-    whole = setting("LABKIT_PG_BIN", "a folder that holds them too")
-    return Check("binaries", "warn", f"{said}. It lacks {', '.join(found.lacks)}: {follows}", [whole])
+        return Check("binaries", "ok", description)
+    consequences = "; ".join(dict.fromkeys(binaries.WITHOUT[name] for name in found.lacks))
+    remedy = setting("LABKIT_PG_BIN", "a folder that holds them too")
+    return Check("binaries", "warn", f"{description}. It lacks {', '.join(found.lacks)}: {consequences}", [remedy])
 
 
-def _account() -> Check:
+def _check_account() -> Check:
     user = account.choose()
     if not user.switch:
-        with user.named() as lent:
-            named = "; nss_wrapper lends it a name for initdb" if lent else ""
-        return Check("account", "ok", f"servers run as {user.name}, as the lab does{named}")
+        with user.named() as wrapper_environment:
+            remark = "; nss_wrapper provides a user name for initdb" if wrapper_environment else ""
+        return Check("account", "ok", f"servers run as {user.name}, as the lab does{remark}")
     found = f"the lab is root, servers run as {user.name}"
     nearest = paths.clusters()
     while not nearest.exists():
@@ -173,12 +173,12 @@ def _account() -> Check:
     return Check("account", "ok", found)
 
 
-def _ports() -> Check:
+def _check_ports() -> Check:
     free = local_ports.free_ports(3, 0, ["pg1", "pg2", "pg3"])
     return Check("ports", "ok", f"free on {local_ports.HOST}, {free} for example")
 
 
-def _disk() -> Check:
+def _check_disk() -> Check:
     folder = paths.data()
     while not folder.exists():
         folder = folder.parent
@@ -194,7 +194,7 @@ def _disk() -> Check:
     return Check("disk", "ok", found)
 
 
-def _memory() -> Check:
+def _check_memory() -> Check:
     free = psutil.virtual_memory().available
     free = min(free, resource_limits.given().memory_bytes or free)
     found = f"{gib(free)} available"
@@ -204,7 +204,7 @@ def _memory() -> Check:
     return Check("memory", "ok", found)
 
 
-def _open_files() -> Check:
+def _check_open_files() -> Check:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     unlimited = resource.RLIM_INFINITY
     shown = f"{'unlimited' if soft == unlimited else soft} (hard: {'unlimited' if hard == unlimited else hard})"
@@ -213,12 +213,12 @@ def _open_files() -> Check:
     return Check("open files", "ok", shown)
 
 
-def _cores() -> Check:
+def _check_cores() -> Check:
     count = psutil.cpu_count() or 1
     with contextlib.suppress(AttributeError):  # not on macOS
         count = len(os.sched_getaffinity(0))
     if (given := resource_limits.given().cores) and given < count:
-        found = f"{given:g} of {count} cores are given to you, shared by the load generator and the servers"
+        found = f"{given:g} of {count} cores are available to you, shared by the load generator and the servers"
         return Check("cores", "warn" if given < 2 else "ok", found)
     if count < 2:
         found = "1, shared by the load generator and the servers"

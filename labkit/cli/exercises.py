@@ -1,4 +1,4 @@
-"""Commands for exercises: exercise, which sets the task, and check, which judges what was done."""
+"""`labkit exercise`, which sets up an exercise, and `labkit check`, which checks the solution."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from labkit.course.exercises.ui.checks import CLUSTER, Submission
 from labkit.errors import BadInput, LabkitError, RunNotFound
 from labkit.ha import up_down
 
-_WITH_BLANKS = ("CONNECTION_STRING", "MODE/LEVEL")
-"""Answers that a shell would take apart."""
-own_cluster = click.option("--name", default=CLUSTER, show_default=True, help="Name of the exercise's cluster.")
+_QUOTED_ANSWERS = ("CONNECTION_STRING", "MODE/LEVEL")
+"""Placeholders for answers that may contain spaces, and so need quotes in a shell."""
+_cluster_option = click.option("--name", default=CLUSTER, show_default=True, help="Name of the exercise's cluster.")
 
 
 @click.command()
 @click.argument("chosen", metavar="[EXERCISE]", required=False)
-@own_cluster
+@_cluster_option
 @click.option("--discard", is_flag=True, help="Delete the servers of an earlier exercise even if it is not solved.")
 @click.option("--hint", is_flag=True, help="Only say where to begin; no server is touched.")
 def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
@@ -52,33 +52,33 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
         click.echo(textwrap.fill(task.guide.hint, 100))
         return
     if isinstance(task, Exercise):
-        _set_up(task, name, discard)
+        _set_up_cluster(task, name, discard)
     click.echo(f"{tasks.title(task)} ({task.guide.tag})")
     click.echo(textwrap.fill(task.task, 100))
     where = f" --name {name}"
     if isinstance(task, Exercise):
         click.echo(f"\nLook around:  labkit status{where}    labkit psql pg2{where}    labkit logs pg2{where}")
     else:
-        from labkit.experiments.catalogue import EXPERIMENTS  # with pandas
+        from labkit.experiments.catalogue import EXPERIMENTS  # imported late: loads pandas
 
-        # The last lesson is about runs of others.
+        # The last lesson compares runs of other experiments, so point to the experiment's own notebook.
         notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
-        asked = "".join(f" -p {each}" for each in task.parameters)
-        click.echo(f"\nMake a run:   labkit run {task.experiment}{asked}, or its notebook, {notebook}")
-    on_another = where if isinstance(task, Exercise) and name != CLUSTER else ""
+        arguments = "".join(f" -p {each}" for each in task.parameters)
+        click.echo(f"\nMake a run:   labkit run {task.experiment}{arguments}, or its notebook, {notebook}")
+    name_option = where if isinstance(task, Exercise) and name != CLUSTER else ""
     click.echo(f"If stuck:     labkit exercise {task.name} --hint")
-    click.echo(f"When done:    {_checking(task)}{on_another}")
+    click.echo(f"When done:    {_check_command_line(task)}{name_option}")
 
 
-def _set_up(task: Exercise, name: str, discard: bool) -> None:
-    there = up_down.find(name)
-    if there is not None and not begun_on(there):
-        helps = [Remedy("down", "deletes it", name=name, purge=True), advice("take another name")]
-        raise BadInput(f"there is a cluster {name!r} already, which is no exercise", remedy=helps)
-    # No question: nobody can answer one in a notebook's cell.
-    if there is not None and not discard and (unsolved := unsolved_on(there)):
-        helps = [begin(task.name, name, discard=True), advice("take another name with --name")]
-        raise BadInput(f"cluster {name} is the exercise {unsolved}, which no check has found solved", remedy=helps)
+def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
+    existing = up_down.find(name)
+    if existing is not None and not begun_on(existing):
+        remedies = [Remedy("down", "deletes it", name=name, purge=True), advice("take another name")]
+        raise BadInput(f"there is a cluster {name!r} already, which is not an exercise", remedy=remedies)
+    # Raise instead of prompting: a prompt cannot be answered in a notebook cell.
+    if existing is not None and not discard and (unsolved := unsolved_on(existing)):
+        remedies = [begin(task.name, name, discard=True), advice("take another name with --name")]
+        raise BadInput(f"cluster {name} is the exercise {unsolved}, which is not solved yet", remedy=remedies)
     up_down.down(name, purge=True)
     cluster = up_down.up(name, REPLICAS)
     keep(cluster.provider, name)
@@ -89,7 +89,7 @@ def _set_up(task: Exercise, name: str, discard: bool) -> None:
 @click.command()
 @click.argument("chosen", metavar="EXERCISE")
 @click.argument("answer", nargs=-1, metavar="[ANSWER]...")
-@own_cluster
+@_cluster_option
 @click.option(
     "--run", "run_name", help="The run to check, if the exercise needs one.  [default: your newest that fits]"
 )
@@ -100,26 +100,29 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
 
     Exit code: 0 solved, 1 not yet, 2 it could not be checked.
     """
-    with _or_not_judged(chosen, as_json):
+    with _report_check_errors(chosen, as_json):
         task = tasks.named(chosen)
-        question = Submission(answer, name, run_name)
-        question = _last(task, question) if again else question
-        asked, points = _judged(task, question)
+        submission = Submission(answer, name, run_name)
+        submission = _last_submission(task, submission) if again else submission
+        subject, points = _check_submission(task, submission)
     solved = all(point.right for point in points)
-    lines = [*_lines(points), f"{'Solved' if solved else 'Not yet'}, says {asked}."]
+    lines = [*_point_lines(points), f"{'Solved' if solved else 'Not yet'}, says {subject}."]
     if solved and not as_json:
-        lines += _reward(task)
+        lines += _solution_lines(task)
     if solved and isinstance(task, Exercise):
-        lines.append(f"Its servers are still running; `labkit down --name {question.cluster} --purge` ends them.")
+        lines.append(f"Its servers are still running; `labkit down --name {submission.cluster} --purge` ends them.")
     rows = [{"what": each.what, "right": each.right, "hint": None if each.right else each.hint} for each in points]
-    tell(as_json, {"exercise": task.name, "asked": asked, "solved": solved, "points": rows}, *lines)
+    tell(as_json, {"exercise": task.name, "asked": subject, "solved": solved, "points": rows}, *lines)
     if not solved:
         raise SystemExit(1)
 
 
 @contextlib.contextmanager
-def _or_not_judged(name: str, as_json: bool) -> Iterator[None]:
-    """Whatever goes wrong, whoever grades gets JSON, and never exit code 1, which says that it is not solved."""
+def _report_check_errors(name: str, as_json: bool) -> Iterator[None]:
+    """Report any error as "could not be checked".
+
+    A grading script still gets JSON, and the exit code is never 1, which would mean "not solved".
+    """
     try:
         yield
     except BaseException as error:
@@ -134,27 +137,27 @@ def _or_not_judged(name: str, as_json: bool) -> Iterator[None]:
         raise
 
 
-def _judged(task: tasks.Task, question: Submission) -> tuple[str, list[Point]]:
-    """What was asked, and what it said."""
-    answer, name, run_name = question.answer, question.cluster or CLUSTER, question.run
+def _check_submission(task: tasks.Task, submission: Submission) -> tuple[str, list[Point]]:
+    """Check a submission. Return the name of the cluster or run that was checked, and the result of each point."""
+    answer, name, run_name = submission.answer, submission.cluster or CLUSTER, submission.run
     if len(answer) != len(task.answer):
-        raise BadInput(f"{task.name} is checked with `{_checking(task)}`")
+        raise BadInput(f"{task.name} is checked with `{_check_command_line(task)}`")
     if isinstance(task, Exercise):
         cluster = up_down.find(name)
         if cluster is None:
-            helps = begin(task.name, name)
-            raise BadInput(f"there is no cluster {name!r}: the exercise was not begun", remedy=helps)
+            remedy = begin(task.name, name)
+            raise BadInput(f"there is no cluster {name!r}: the exercise was not begun", remedy=remedy)
         task.check_begun(cluster)
         with alone_on(cluster.provider, name):
             points = task.check(cluster, answer)
         if all(point.right for point in points):
             note_solved(cluster)
-        _note(task, question, points)
+        _save_submission(task, submission, points)
         return f"cluster {name}", points
-    from labkit.results.store import RunStore, open_run  # with pyarrow, which takes a tenth of a second to load
+    from labkit.results.store import RunStore, open_run  # imported late: pyarrow takes 0.1 s to load
 
     try:
-        # A sample that comes with labkit is no student's work: it is judged only if it is named.
+        # A sample that comes with labkit is not the student's work, so it is checked only if --run names it.
         if run_name:
             run = open_run(run_name, task.experiment)
             points = task.check(run, answer)
@@ -164,39 +167,43 @@ def _judged(task: tasks.Task, question: Submission) -> tuple[str, list[Point]]:
         error.add_note("After `labkit lab DIR` runs are in DIR/data: set LABKIT_DATA to that in other terminals.")
         error.add_note("If you cannot make a run, --run latest checks the sample that comes with labkit.")
         raise
-    _note(task, replace(question, run=str(run.path)), points)
+    _save_submission(task, replace(submission, run=str(run.path)), points)
     return f"run {run.id}", points
 
 
-def _note(task: tasks.Task, question: Submission, points: Sequence[Point]) -> None:
-    """Keep what is judged, where there is a folder for data: whoever asks about a sample may have none."""
+def _save_submission(task: tasks.Task, submission: Submission, points: Sequence[Point]) -> None:
+    """Save a submission for --again. Skipped without a data folder, as when only a sample run is checked."""
     if not paths.data().is_dir():
         return
     try:
-        checks.note(task.name, question, solved=all(point.right for point in points))
-    except (OSError, BadInput) as error:  # the verdict stands
+        checks.note(task.name, submission, solved=all(point.right for point in points))
+    except (OSError, BadInput) as error:  # the check's result is still valid
         click.echo(f"this answer could not be saved for --again: {error}", err=True)
 
 
-def _last(task: tasks.Task, asked: Submission) -> Submission:
-    """What was judged last; what is `asked` if nothing was and it takes no answer. Raises BadInput."""
-    if asked.answer or asked.run:
+def _last_submission(task: tasks.Task, current: Submission) -> Submission:
+    """Return the last checked submission, or `current` if there is none and the task takes no answer.
+
+    Raises BadInput.
+    """
+    if current.answer or current.run:
         raise BadInput("--again repeats the last check: give no answer and no --run")
     if attempt := checks.last(task.name):
         return attempt
     if not task.answer:
-        return asked
-    raise BadInput(f"{task.name} was not checked yet: {checks.file()} has no answer to judge again")
+        return current
+    raise BadInput(f"{task.name} was not checked yet: {checks.file()} has no answer to check again")
 
 
-def _lines(points: Sequence[Point]) -> Iterator[str]:
+def _point_lines(points: Sequence[Point]) -> Iterator[str]:
     for point in points:
         yield point.said
         if not point.right:
             yield textwrap.indent(textwrap.fill(f"Hint: {point.hint}", 92), " " * 9)
 
 
-def _reward(task: tasks.Task) -> Iterator[str]:
+def _solution_lines(task: tasks.Task) -> Iterator[str]:
+    """Yield the text shown after a solved exercise: explanation, model solution and the next exercise."""
     yield f"\n{textwrap.fill(task.guide.explanation, 100)}"
     if task.caution:
         yield textwrap.fill(f"Note: {task.caution}", 100)
@@ -208,6 +215,6 @@ def _reward(task: tasks.Task) -> Iterator[str]:
     yield f"{tasks.tally(solved)} solved.{then}"
 
 
-def _checking(task: tasks.Task) -> str:
-    words = (f"'{word}'" if word in _WITH_BLANKS else word for word in task.answer)
+def _check_command_line(task: tasks.Task) -> str:
+    words = (f"'{word}'" if word in _QUOTED_ANSWERS else word for word in task.answer)
     return " ".join(["labkit check", task.name, *words])

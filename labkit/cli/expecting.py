@@ -1,4 +1,7 @@
-"""--expect, --strict and --junit, which `run`, `report` and `compare` share. What reads runs is loaded late."""
+"""The options --expect, --strict and --junit, shared by `run`, `import`, `report` and `compare`.
+
+Modules that read runs are slow to load, so they are imported inside the functions.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Demands:
-    """What the options say, and what is wrong with them by themselves."""
+    """The parsed threshold options. `problems` lists the errors that can be found without a run."""
 
     thresholds: Sequence[Threshold]
     problems: Sequence[str]
@@ -30,13 +33,13 @@ class Demands:
     junit: Path | None
 
     def open(self, name: str) -> Run:
-        """A recorded run. One that is to be judged is not guessed. Raises RunNotFound, RunUnreadable."""
+        """Open a recorded run. With thresholds, the name must be unambiguous. Raises RunNotFound, RunUnreadable."""
         from labkit.results import finding, store
 
         return finding.exactly(name) if self.thresholds else store.open_run(name)
 
     def checked(self, runs: Sequence[Run], against: Sequence[Run] = ()) -> None:
-        """Raises BadInput with all that is wrong with them for recorded runs."""
+        """Raise BadInput listing every invalid option and every threshold that does not apply to the runs."""
         from labkit.experiments import expecting
 
         unfit = expecting.unfit(self.thresholds, runs, against) if self.thresholds else []
@@ -44,56 +47,59 @@ class Demands:
             raise BadInput(problems, subject="command")
 
     def judged(self, runs: Sequence[Run], against: Sequence[Run] = ()) -> Decisions | None:
-        """The verdicts, which go into the JUnit file too; None without thresholds. Raises BadInput."""
+        """Evaluate the thresholds and write the JUnit file. Return None without thresholds. Raises BadInput."""
         if not self.thresholds:
             return None
         from labkit.analysis.thresholds import judging
 
-        found = judging.judged(self.thresholds, runs, against, strict=self.strict)
+        report = judging.judged(self.thresholds, runs, against, strict=self.strict)
         if self.junit:
-            found.junit(self.junit)
-        return found
+            report.junit(self.junit)
+        return report
 
 
 def options(command: Callable[..., None]) -> Callable[..., None]:
-    """The command gets them as `demands`."""
+    """Add --expect, --strict and --junit to a command, which receives them as the argument `expectations`."""
 
     @click.option(
         "--expect",
         multiple=True,
         metavar="THRESHOLD",
-        help="Exit with 1 if it is broken; repeatable. Such as 'p99 < 50 ms', 'errors < 0.1 %', 'lost = 0', "
+        help="Exit with 1 if THRESHOLD is broken; repeatable. Such as 'p99 < 50 ms', 'errors < 0.1 %', 'lost = 0', "
         "'outage < 5 s', or a change: 'requests/s > -5 %'.",
     )
-    @click.option("--strict", is_flag=True, help="Exit with 1 also where the range cannot tell.")
+    @click.option("--strict", is_flag=True, help="Also exit with 1 if a threshold is inconclusive.")
     @click.option("--junit", type=click.Path(dir_okay=False, path_type=Path), help="Write the verdicts as JUnit XML.")
     @functools.wraps(command)
-    def with_demands(*, expect: tuple[str, ...], strict: bool, junit: Path | None, **others: Any) -> None:
+    def with_expectations(*, expect: tuple[str, ...], strict: bool, junit: Path | None, **others: Any) -> None:
         thresholds, problems = written.read(expect)
         if not expect:
             problems += [
                 f"{name} needs --expect" for name, given in (("--strict", strict), ("--junit", junit)) if given
             ]
-        if junit and (why := _unwritable(junit)):
+        if junit and (why := _unwritable_reason(junit)):
             problems.append(f"--junit: {why}")
         elif junit:
-            junit.unlink(missing_ok=True)  # CI would take an older one for the result of a command that then fails
-        command(demands=Demands(thresholds, problems, strict, junit), **others)
+            junit.unlink(missing_ok=True)  # if the command fails, CI must not read a stale file
+        command(expectations=Demands(thresholds, problems, strict, junit), **others)
 
-    return with_demands
+    return with_expectations
 
 
-def _unwritable(file: Path) -> str:
-    """Missing folders are made. A file that holds something else is not replaced."""
+def _unwritable_reason(file: Path) -> str:
+    """Return why the JUnit file cannot be written, or "".
+
+    Missing folders are no problem, since they will be created. An existing file must be empty or a JUnit file.
+    """
     folder = next(each for each in file.absolute().parents if os.path.exists(each))  # noqa: PTH110
     if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):
         return f"no file can be written in {folder}"
-    if file.exists() and not (file.is_file() and _is_replaceable(file)):
-        return f"{file} is there already, and is no JUnit file; name another"
+    if file.exists() and not (file.is_file() and _is_empty_or_junit(file)):
+        return f"{file} exists and is not a JUnit file; choose another name"
     return ""
 
 
-def _is_replaceable(file: Path) -> bool:
+def _is_empty_or_junit(file: Path) -> bool:
     with file.open("rb") as opened:
         head = opened.read(1024)
     return not head or b"<testsuite" in head

@@ -18,15 +18,15 @@ _TAGS = {
     *("summary", "sup", "u", "ul", "caption", "table", "tbody", "td", "tfoot", "th", "thead", "tr"),
     *("svg", "circle", "g", "line", "path", "polyline", "rect", "text", "tspan"),
 }
-_OF_ANY_TAG = [
+_GLOBAL_ATTRIBUTES = [
     *("class", "id", "style", "title", "role", "aria-label", "colspan", "rowspan", "scope", "width", "height"),
     *("viewBox", "preserveAspectRatio", "d", "points", "x", "y", "x1", "x2", "y1", "y2", "cx", "cy", "r", "opacity"),
     *("fill", "stroke", "stroke-width", "stroke-dasharray", "stroke-opacity", "font-size", "font-weight"),
     "text-anchor",
 ]
 _CSS_PROPERTIES = {*ALLOWED_CSS_PROPERTIES, "left", "bottom", "flex-grow", "max-width", "opacity", "--lines"}
-# Only for the looks: bleach removes these tags anyway, but would keep their content as text.
-_WITH_HIDDEN_CONTENT = re.compile(r"<(style|script|title)\b.*?(</\1\s*>|\Z)", re.DOTALL | re.IGNORECASE)
+# Cosmetic only: bleach removes these tags anyway, but would keep their content as text.
+_NON_TEXT_ELEMENTS = re.compile(r"<(style|script|title)\b.*?(</\1\s*>|\Z)", re.DOTALL | re.IGNORECASE)
 
 
 def clean_html(element: object) -> str:
@@ -36,9 +36,9 @@ def clean_html(element: object) -> str:
     """
     html = element.decode() if isinstance(element, bytes) else str(element)
     cleaned: str = bleach.clean(
-        _WITH_HIDDEN_CONTENT.sub("", html),
+        _NON_TEXT_ELEMENTS.sub("", html),
         tags=_TAGS,
-        attributes={"*": _OF_ANY_TAG, "a": _is_safe_on_link, "img": ["src", "alt"]},
+        attributes={"*": _GLOBAL_ATTRIBUTES, "a": _is_safe_link_attribute, "img": ["src", "alt"]},
         protocols={"http", "https", "mailto", "data"},  # a pasted image is a data: URL
         css_sanitizer=CSSSanitizer(allowed_css_properties=_CSS_PROPERTIES),
         strip=True,
@@ -46,6 +46,6 @@ def clean_html(element: object) -> str:
     return cleaned if unstyled(html) == html else f"<style>{style()}</style>{cleaned}"
 
 
-def _is_safe_on_link(_tag: str, name: str, value: str) -> bool:
+def _is_safe_link_attribute(_tag: str, name: str, value: str) -> bool:
     """Allow web, mail and relative addresses. `&` could begin an escaped colon."""
-    return name in _OF_ANY_TAG or (name == "href" and re.match(r"https?:|mailto:|[^:&]*$", value) is not None)
+    return name in _GLOBAL_ATTRIBUTES or (name == "href" and re.match(r"https?:|mailto:|[^:&]*$", value) is not None)

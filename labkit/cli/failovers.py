@@ -1,4 +1,4 @@
-"""Commands that change who is primary: failover, switchover, rejoin."""
+"""Commands that change the primary: `failover`, `switchover` and `rejoin`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from labkit.results.event_types import event
 
 @click.command()
 @on_cluster
-@click.option("--old", default=None, help="The primary that failed.  [default: the only node that does not answer]")
+@click.option("--old", default=None, help="The primary that failed.  [default: the only unresponsive node]")
 @click.option(
     "--max-lag-bytes",
     default=Policy.max_lag_bytes,
@@ -39,7 +39,7 @@ from labkit.results.event_types import event
 def failover(
     name: str, provider_name: str, old: str | None, max_lag_bytes: int, accept_data_loss: bool, as_json: bool
 ) -> None:
-    """Promote the best replica of a cluster whose primary does not answer, and have the others follow it.
+    """Promote the best replica of a cluster whose primary is unresponsive, and point the other replicas at it.
 
     If rows could be lost, it says why and promotes nothing. Run it again to finish an interrupted failover.
     """
@@ -47,10 +47,10 @@ def failover(
         if isinstance(cluster, ManagedCluster):
             raise cluster.refusal("failed over")
         check_by_hand(cluster)
-        _failover(cluster, old, Policy(max_lag_bytes, accept_data_loss), as_json)
+        _run_failover(cluster, old, Policy(max_lag_bytes, accept_data_loss), as_json)
 
 
-def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) -> None:
+def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) -> None:
     took_ms: dict[str, object] = {}
 
     def log(kind: str, **details: object) -> None:
@@ -63,25 +63,31 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
             for line in lines[1:]:
                 click.echo(f"{'':<24}{line}")
 
-    with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=log)) as taking:
-        lost = taking.old
-        if taking.serves_again():
-            taking.give_up()
-            silent = [name for name, role in cluster.roles().items() if role is None]
-            who = "the replicas that answer" if silent else "its replicas"
-            said = [f"{lost.name} answers as primary again: the failover is given up, {who} follow it"]
-            said += [
-                f"{name} does not answer, and commits that need it wait; {_back(cluster, name)}" for name in silent
+    with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=log)) as steps:
+        old_primary = steps.old
+        if steps.serves_again():
+            steps.give_up()
+            unresponsive = [name for name, role in cluster.roles().items() if role is None]
+            followers = "the replicas that respond" if unresponsive else "its replicas"
+            messages = [f"{old_primary.name} responds as primary again: the failover is aborted, {followers} follow it"]
+            messages += [
+                f"{name} does not respond, and commits that need it wait; {_rejoin_hint(cluster, name)}"
+                for name in unresponsive
             ]
-            tell(as_json, {"primary": lost.name, "given_up": True, "unresponsive": silent}, *said, indent=None)
+            tell(
+                as_json,
+                {"primary": old_primary.name, "given_up": True, "unresponsive": unresponsive},
+                *messages,
+                indent=None,
+            )
             return
-        new = taking.run()
-    decision = taking.decision
+        new = steps.run()
+    decision = steps.decision
     assert decision is not None
-    left_behind = {node: f"{e.reason}; {wording.suggest(e.remedies)}" for node, e in taking.left_behind.items()}
-    lost_slots = logical_slots.warn_if_lost(logical_slots.of_node(lost), lost, new)
+    left_behind = {node: f"{e.reason}; {wording.suggest(e.remedies)}" for node, e in steps.left_behind.items()}
+    lost_slots = logical_slots.warn_if_lost(logical_slots.of_node(old_primary), old_primary, new)
     if as_json:
-        content = {"primary": new.name, "given_up": False, "old": lost.name, "took_ms": took_ms}
+        content = {"primary": new.name, "given_up": False, "old": old_primary.name, "took_ms": took_ms}
         content |= {"decision": [standing.as_json() for standing in decision.table()], "choices": decision.choices}
         content |= {
             "overridden": decision.refusals,
@@ -91,31 +97,31 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
             "unconfirmed": decision.unconfirmed and decision.unconfirmed.as_json(),
             "unresponsive": [survivor.name for survivor in decision.survivors if not survivor.answers],
             "lost_logical_slots": lost_slots,
-            "weakened": taking.weakened or None,
+            "weakened": steps.weakened or None,
         }
         tell(as_json, content)
         return
     for survivor in decision.survivors:
         if not survivor.answers:
-            click.echo(f"{survivor.name} does not answer; {_back(cluster, survivor.name)}")
+            click.echo(f"{survivor.name} does not respond; {_rejoin_hint(cluster, survivor.name)}")
     for node, reason in left_behind.items():
         click.echo(f"{node} does not follow {new.name}: {reason}")
     if decision.loss:
-        click.echo(f"lost: {decision.loss}; only {decision.loss.node or lost.name} has them, until it rejoins")
+        click.echo(f"lost: {decision.loss}; only {decision.loss.node or old_primary.name} has them, until it rejoins")
     if decision.unproven:
         click.echo(f"the lost commits may have been acknowledged: {decision.unproven}")
-    if only := decision.unconfirmed:
+    if unacknowledged := decision.unconfirmed:
         click.echo(
-            f"only {only.node} has {only}: none was acknowledged, unless its session had a lower synchronous_commit "
-            "or its wait was cancelled"
+            f"only {unacknowledged.node} has {unacknowledged}: none was acknowledged, "
+            "unless its session had a lower synchronous_commit or its wait was cancelled"
         )
-    if taking.weakened:
-        click.echo(taking.weakened)
-    back = cluster.remedy("rejoin", f"makes {lost.name} its replica", node=lost.name)
-    click.echo(f"{new.name} is the primary; {wording.suggest([back])}")
+    if steps.weakened:
+        click.echo(steps.weakened)
+    rejoin_remedy = cluster.remedy("rejoin", f"makes {old_primary.name} its replica", node=old_primary.name)
+    click.echo(f"{new.name} is the primary; {wording.suggest([rejoin_remedy])}")
 
 
-def _back(cluster: Cluster, node: str) -> str:
+def _rejoin_hint(cluster: Cluster, node: str) -> str:
     return wording.suggest([cluster.remedy("rejoin", "brings it back", node=node)])
 
 
@@ -128,14 +134,14 @@ def _back(cluster: Cluster, node: str) -> str:
 @as_json_option
 def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
     """Have a cluster's manager make another node the primary. All nodes must be running."""
-    with reserved(name, DEFAULT_PROVIDER) as found:
-        cluster = managed.check_managed(found, name)
+    with reserved(name, DEFAULT_PROVIDER) as reserved_cluster:
+        cluster = managed.check_managed(reserved_cluster, name)
         began = time.monotonic()
         old, new = cluster.leader(), cluster.switchover(to, deadline_s)
         took_s = time.monotonic() - began
-    said = f"{new} is the primary, in place of {old}; {cluster.title} took {took_s:.1f} s"
+    message = f"{new} is the primary, in place of {old}; {cluster.title} took {took_s:.1f} s"
     content = {"primary": new, "old": old, "manager": cluster.manager, "took_s": round(took_s, 3)}
-    tell(as_json, content, said, indent=None)
+    tell(as_json, content, message, indent=None)
 
 
 @click.command()
@@ -151,13 +157,13 @@ def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
 def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json: bool) -> None:
     """Make NODE, an old primary, a replica of the new one.
 
-    This uses pg_rewind, or a base backup if that fails. Commits that only NODE has are thrown away; the command says
+    This uses pg_rewind, or a base backup if that fails. Commits that only NODE has are discarded; the command says
     how many. If the cluster has a manager, the manager does the work.
     """
     with reserved(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
             if keep is not None:
-                raise BadInput(f"--keep: {cluster.title} takes its nodes back by itself, and keeps nothing")
+                raise BadInput(f"--keep: {cluster.title} rejoins its nodes itself, and keeps no copy")
             _rejoin_by_manager(cluster, node, as_json)
             return
         cluster.check_owned("changed")
@@ -167,7 +173,7 @@ def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json:
         if roles[node] == "primary" and list(roles.values()).count("primary") == 1:
             raise BadInput(f"{node} is the primary", remedy=advice("name the one that was primary before"))
         with note.alone_on(cluster):
-            _rejoin(cluster, old, rejoining.source(cluster, old), keep, as_json)
+            _rejoin_unmanaged(cluster, old, rejoining.source(cluster, old), keep, as_json)
 
 
 def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> None:
@@ -180,41 +186,41 @@ def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> Non
     cluster.rejoin(node)
     cluster.wait_whole()
     primary = cluster.leader()
-    said = f"{node} is a replica of {primary}, by {cluster.title}"
-    tell(as_json, {"node": node, "primary": primary, "manager": cluster.manager}, said, indent=None)
+    message = f"{node} is a replica of {primary}, by {cluster.title}"
+    tell(as_json, {"node": node, "primary": primary, "manager": cluster.manager}, message, indent=None)
 
 
-def _follows(old: Node, new: Node, source: sql.Connection) -> bool:
-    with contextlib.suppress(ClusterError), old.session() as connection:  # as a rule it does not answer
+def _is_following(old: Node, new: Node, source: sql.Connection) -> bool:
+    with contextlib.suppress(ClusterError), old.session() as connection:  # usually the old primary is down
         old.wait_following(new, connection, 1.0, source)
         return True
     return False
 
 
 def warn(old: Node, new: Node, commits: int | None, keep: Path | None = None) -> None:
-    """Say what is about to be thrown away, and ask, if there is a terminal to answer from. Raises click.Abort."""
-    throws = "may throw away commits" if commits is None else f"throws away {count(commits, 'commit')}"
+    """Warn about the commits that will be discarded, and ask for confirmation on a terminal. Raises click.Abort."""
+    effect = "may discard commits" if commits is None else f"discards {count(commits, 'commit')}"
     kept = f"; a copy of its data stays in {keep}" if keep else ""
-    click.echo(f"{old.name}: this {throws} that {new.name} never had{kept}", err=True)
+    click.echo(f"{old.name}: this {effect} that {new.name} never had{kept}", err=True)
     if keep is None and sys.stdin.isatty():
         click.confirm(f"Go on? `labkit rejoin {old.name} --keep DIR` keeps a copy of its data", abort=True, err=True)
 
 
-def _rejoin(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: bool) -> None:
+def _rejoin_unmanaged(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: bool) -> None:
     node = old.name
     with new.session() as connection:
         before = synchronize.current(connection)
-        if not note.returning(cluster, node).begun and _follows(old, new, connection):
-            helps = cluster.remedy("rebuild", "copies its data again anyway", node=node)
-            raise BadInput(f"{node} follows {new.name} already", remedy=helps)
-    promised = rejoining.promised(cluster, old, new)
+        if not note.returning(cluster, node).begun and _is_following(old, new, connection):
+            remedy = cluster.remedy("rebuild", "copies its data again anyway", node=node)
+            raise BadInput(f"{node} follows {new.name} already", remedy=remedy)
+    sync_setting = rejoining.promised(cluster, old, new)
     discarded = rejoining.discarded(cluster, old, new)
     if discarded != 0:
         warn(old, new, discarded, keep)
-    how = rejoining.rejoin(cluster, old, new, promised, keep=keep)
+    how = rejoining.rejoin(cluster, old, new, sync_setting, keep=keep)
     with new.session() as connection:
         now = synchronize.current(connection)
     content = {"node": node, "primary": new.name, "how": how, "mode": str(now), "level": now.level}
-    raised = f" as before the failover (it was {before}, {before.level})" if before != now else ""
-    said = f"{node} is a replica of {new.name} ({how}); replication is {now}, {now.level}{raised}"
-    tell(as_json, content | {"discarded_commits": discarded, "kept": str(keep) if keep else None}, said)
+    restored = f" as before the failover (it was {before}, {before.level})" if before != now else ""
+    message = f"{node} is a replica of {new.name} ({how}); replication is {now}, {now.level}{restored}"
+    tell(as_json, content | {"discarded_commits": discarded, "kept": str(keep) if keep else None}, message)

@@ -1,4 +1,4 @@
-"""Commands for a program or a notebook, where labkit has no function that does the same."""
+"""`labkit.command()`: run a CLI command from a program or notebook, for tasks that have no Python function."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from labkit.errors import LabkitError
 def command(line: str) -> None:
     """Run one of labkit's commands, with all its checks and its output: `labkit.command("rejoin pg1 --name lab")`.
 
-    Raises LabkitError, with the command's exit code, unless that is 0.
+    Raises LabkitError with the command's exit code if that is not 0.
     """
-    # A process of its own, as commands handle signals and load notebooks. Not `subprocess.run`, which after Ctrl-C
-    # would kill it while it clears up.
+    # Use a subprocess, because commands install signal handlers and load notebooks. Avoid `subprocess.run`: after
+    # Ctrl-C it would kill the command during its cleanup.
     program = [sys.executable, "-P", "-c", "from labkit.cli import main; main(prog_name='labkit')"]
     with subprocess.Popen([*program, *shlex.split(line)]) as process:
         code = process.wait()

@@ -1,4 +1,4 @@
-"""labkit import: what another load generator measured."""
+"""`labkit import`: turn the logs of pgbench, k6 or JMeter into a run."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from labkit.results import k6, labels
 from labkit.results.checkers import evidence
 from labkit.results.store import open_run
 
-_OF_SUMMARIES = ("workload", "run_names")
+_SUMMARY_OPTIONS = ("workload", "run_names")
 
 
 @click.command("import")
 @click.argument("tool", type=click.Choice(list(logs.READERS)))
 @click.argument("files", metavar="[SIDE=]FILES...", nargs=-1, required=True)
-@click.option("--by", default="", metavar="COLUMN", help="Tell kinds of requests apart: script, name, label, …")
+@click.option("--by", default="", metavar="COLUMN", help="Group the requests by a column: script, name, label, …")
 @click.option("--warmup-s", type=float, default=0.0, metavar="SECONDS", help="Leave out the beginning of each round.")
-@click.option("--encoding", default="", metavar="NAME", help="Of the logs, such as cp1251.  [default: detected]")
+@click.option("--encoding", default="", metavar="NAME", help="Log encoding, such as cp1251.  [default: detected]")
 @click.option(
     "--workload",
     type=click.Choice(list(SERVED)),
@@ -64,48 +64,53 @@ def import_command(
     run_names: tuple[str, ...],
     label: str,
     note: str,
-    demands: expecting.Demands,
+    expectations: expecting.Demands,
     no_report: bool,
     full: bool,
     as_json: bool,
 ) -> None:
-    """Make a run of the requests that another load generator logged, and say whether its sides differ.
+    """Create a run from another load generator's request logs, and compare its sides (such as before and after).
 
     \b
     labkit import pgbench before='a.*' after='b.*'    logs of pgbench -l
     labkit import k6 old=1.csv new=2.csv              k6 run --out csv=FILE or json=FILE
     labkit import jmeter results.jtl                  CSV or XML
 
-    Each file is a round, and files of the same time are one. Each side is compared with the first. With fewer than
-    three rounds a side is cut into pieces, and its ranges are wider.
+    Each file is a round, and files that overlap in time form one round. Each side is compared with the first. A side
+    with fewer than three rounds is split into pieces, and its confidence intervals are wider.
 
-    A summary of k6 (--summary-export) has no single requests, and makes no run. It is shown beside labkit's runs and
-    the original report.
+    A k6 summary (--summary-export) has no individual requests, so no run is created. It is shown beside labkit's runs
+    and the original report.
     """
-    if tool == "k6" and not any(map(_is_log, files)):
-        _refuse(lambda name: name not in (*_OF_SUMMARIES, "as_json"), "is for logs of requests, not for a summary")
+    if tool == "k6" and not any(map(_is_k6_log, files)):
+        _reject_options(
+            lambda name: name not in (*_SUMMARY_OPTIONS, "as_json"), "is for logs of requests, not for a summary"
+        )
         _show_summaries(files, workload, run_names, as_json=as_json)
         return
-    _refuse(lambda name: name in _OF_SUMMARIES, "is for a summary of k6, not for logs of requests")
-    if problems := [*demands.problems, *labels.problems(label, note)]:
+    _reject_options(lambda name: name in _SUMMARY_OPTIONS, "is for a summary of k6, not for logs of requests")
+    if problems := [*expectations.problems, *labels.problems(label, note)]:
         raise BadInput(problems, subject="command")
     with labels.given(label, note):
         run = logs.from_logs(tool, files, by=by, warmup_s=warmup_s, encoding=encoding)
     try:
-        demands.checked([run])
+        expectations.checked([run])
     except BadInput:
-        keeping.discard(run)  # the command will be given again, and its label would then count these requests twice
+        keeping.discard(run)  # otherwise a retry with the same label would count these requests twice
         raise
     for remark in dict.fromkeys(remark for block in findings.blocks(run) for remark in block.remarks):
         click.echo(remark, err=True)
-    judged = demands.judged([run])
-    page = None if no_report else catalogue.report(run, judged)
-    showing.finish(run, page, as_json=as_json, full=full, judged=judged)
+    verdicts = expectations.judged([run])
+    page = None if no_report else catalogue.report(run, verdicts)
+    showing.finish(run, page, as_json=as_json, full=full, judged=verdicts)
 
 
-def _is_log(word: str) -> bool:
-    """Of k6. A pipe can be read only once: it is a summary, unless it is given as a side."""
-    side, name = logs.split(word)
+def _is_k6_log(argument: str) -> bool:
+    """Return whether a k6 argument names a request log rather than a summary.
+
+    A pipe can be read only once, so it is not inspected: it counts as a summary unless it is given as SIDE=FILE.
+    """
+    side, name = logs.split(argument)
     file = paths.from_here(Path(name))
     with contextlib.suppress(BadInput, OSError):
         if side is None and file.is_file():
@@ -117,7 +122,8 @@ def _is_log(word: str) -> bool:
     return side is not None or ".csv" in file.suffixes or "*" in name or file.is_dir()
 
 
-def _refuse(misplaced: Callable[[str], bool], why: str) -> None:
+def _reject_options(misplaced: Callable[[str], bool], why: str) -> None:
+    """Raise BadInput for each option on the command line for which `misplaced` is true."""
     context = click.get_current_context()
     options = [each for each in context.command.params if isinstance(each, click.Option) and misplaced(each.name or "")]
     given = [each for each in options if context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE]
@@ -127,13 +133,13 @@ def _refuse(misplaced: Callable[[str], bool], why: str) -> None:
 
 def _show_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
     tests = {printable(str(Path(file))): k6.read(paths.from_here(Path(file))) for file in files}
-    known = [*map(open_run, run_names)] or list(filter(None, [imported.newest(workload)]))
-    if nothing := next(filter(None, map(evidence.nothing_finished, known)), None):
-        raise nothing
-    found = imported.beside(tests, workload, known)
+    runs = [*map(open_run, run_names)] or list(filter(None, [imported.newest(workload)]))
+    if error := next(filter(None, map(evidence.nothing_finished, runs)), None):
+        raise error
+    figures = imported.beside(tests, workload, runs)
     click.echo(
-        json.dumps(records(found), ensure_ascii=False, indent=1) if as_json else imported.table(found).to_string()
+        json.dumps(records(figures), ensure_ascii=False, indent=1) if as_json else imported.table(figures).to_string()
     )
     for name in (name for name, test in tests.items() if isinstance(test, k6.Iterations)):
-        said = "its figures count iterations. It has no latency, because an iteration includes the script's sleep"
-        click.echo(f"{name} has no HTTP requests: {said}.", err=True)
+        remark = "its figures count iterations. It has no latency, because an iteration includes the script's sleep"
+        click.echo(f"{name} has no HTTP requests: {remark}.", err=True)

@@ -1,7 +1,7 @@
-"""The grammar of IRIs, built when one is checked and not with the import of nbformat.
+"""Speeds up importing nbformat by postponing the import of rfc3987_syntax.
 
-jsonschema, which nbformat and papermill import, brings rfc3987_syntax along, and that builds its grammar as it is
-imported: 1.4 s of CPU for a format that no notebook has.
+nbformat and papermill import jsonschema, which imports rfc3987_syntax. That package builds its IRI grammar at import
+time: 1.4 s of CPU for a string format that notebooks do not use.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
 
-_NAME = "rfc3987_syntax"
+_MODULE_NAME = "rfc3987_syntax"
 
 
 def build_on_demand() -> None:
-    """Import jsonschema with a stand-in for rfc3987_syntax, which is gone again when this returns.
+    """Import jsonschema with a temporary stub for rfc3987_syntax, which loads the real module on first use.
 
-    For labkit's own commands alone: in another program, a thread could import the stand-in meanwhile.
+    Only for labkit's own commands: in another program, a different thread could import the stub in the meantime.
     """
-    if _NAME in sys.modules or not (find_spec(_NAME) and find_spec("jsonschema")):
+    if _MODULE_NAME in sys.modules or not (find_spec(_MODULE_NAME) and find_spec("jsonschema")):
         return
-    stand_in = sys.modules[_NAME] = ModuleType(_NAME)
-    vars(stand_in)["is_valid_syntax"] = lambda term, value: import_module(_NAME).is_valid_syntax(term, value)
+    stub = sys.modules[_MODULE_NAME] = ModuleType(_MODULE_NAME)
+    vars(stub)["is_valid_syntax"] = lambda term, value: import_module(_MODULE_NAME).is_valid_syntax(term, value)
     try:
         import_module("jsonschema")
     finally:
-        del sys.modules[_NAME]
+        del sys.modules[_MODULE_NAME]

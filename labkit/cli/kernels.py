@@ -1,4 +1,4 @@
-"""Kernels for one user: on a TCP port, Jupyter's kernel sends code and output to whoever connects."""
+"""Jupyter kernels on private Unix sockets. On a TCP port, a kernel sends its code and output to anyone who connects."""
 
 from __future__ import annotations
 
@@ -9,26 +9,30 @@ from typing import Any
 
 from jupyter_server.services.kernels.kernelmanager import ServerKernelManager
 
-_LONGEST_FOLDER = 60  # the path of a socket has at most 103 bytes on macOS and 107 on Linux
+_MAX_FOLDER_BYTES = 60  # the path of a socket has at most 103 bytes on macOS and 107 on Linux
 
 
 class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
     """A kernel on Unix sockets, in a folder of mode 0700 that is removed with this object, or when Jupyter ends.
 
-    Jupyter's own place for them lies below the home folder, where their paths can be too long.
+    Jupyter's default socket folder is below the home folder, where the paths can exceed the length limit.
     """
 
     def __init__(self, **traits: Any) -> None:
         super().__init__(**traits)
-        usual = tempfile.gettempdir()
-        place = usual if len(os.fsencode(usual)) <= _LONGEST_FOLDER else "/tmp"
-        self._sockets = tempfile.TemporaryDirectory(prefix="labkit-kernel-", dir=place)
+        default = tempfile.gettempdir()
+        parent = default if len(os.fsencode(default)) <= _MAX_FOLDER_BYTES else "/tmp"
+        self._sockets = tempfile.TemporaryDirectory(prefix="labkit-kernel-", dir=parent)
         self.transport, self.ip = "ipc", f"{self._sockets.name}/ipc"
 
     def format_kernel_cmd(self, extra_arguments: list[str] | None = None) -> list[str]:
-        """The command of a kernel; one of this Python says in a sentence that a cell was run too early."""
+        """Return the kernel's command line.
+
+        A kernel of this Python also loads labkit's traceback extension, which explains in one sentence that a cell was
+        run too early.
+        """
         command: list[str] = super().format_kernel_cmd(extra_arguments)
         if "ipykernel_launcher" not in command:
             return command
-        command.append("--HistoryManager.hist_file=:memory:")  # IPython's file of all executed cells is open to others
+        command.append("--HistoryManager.hist_file=:memory:")  # other users can read IPython's history file
         return [*command, "--ext", "labkit._internal.tracebacks"] if command[0] == sys.executable else command

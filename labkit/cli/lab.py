@@ -1,4 +1,4 @@
-"""labkit lab: JupyterLab, on copies of the notebooks."""
+"""`labkit lab`: start JupyterLab on the user's copies of the notebooks."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
     chosen = Path(words[0]).expanduser().resolve() if words and not words[0].startswith("-") else None
     if chosen is not None and chosen.exists() and not chosen.is_dir():
         raise BadInput(f"{chosen} is a file; give a folder to work in")
-    place = chosen or paths.workplace()
+    work_folder = chosen or paths.workplace()
     data_before = paths.data()
-    made = copy_missing(place)
-    own = place / paths.OWN_NOTEBOOKS
-    click.echo(f"Your notebooks: {own} ({made} copied now; what you changed stays as it is)")
+    copied = copy_missing(work_folder)
+    notebooks_folder = work_folder / paths.OWN_NOTEBOOKS
+    click.echo(f"Your notebooks: {notebooks_folder} ({copied} copied now; what you changed stays as it is)")
     click.echo(f"Begin with {_FIRST_LAB}. The lessons begin with {outline.LESSONS[0]}.")
     if data_before != paths.data() and any((data_before / "runs").glob("*/*/run.json")):
         click.echo(
@@ -47,43 +47,47 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
         )
     if copy_only:
         return
-    # A kernel's folder is that of its notebook: without this, an installed labkit would write its data there.
-    os.environ["LABKIT_DATA"] = str(place / "data" if chosen and "LABKIT_DATA" not in os.environ else paths.data())
+    # A kernel runs in its notebook's folder. Without LABKIT_DATA, an installed labkit would write its data there.
+    os.environ["LABKIT_DATA"] = str(
+        work_folder / "data" if chosen and "LABKIT_DATA" not in os.environ else paths.data()
+    )
     # So that `labkit` is a command in JupyterLab's terminals and cells.
     os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
     if chosen:
         click.echo(f"In another terminal, first: export LABKIT_DATA={shlex.quote(os.environ['LABKIT_DATA'])}")
-    options = ["--ip=127.0.0.1", "--no-browser", f"--ServerApp.root_dir={place}"]
+    options = ["--ip=127.0.0.1", "--no-browser", f"--ServerApp.root_dir={work_folder}"]
     options.append("--ServerApp.contents_manager_class=labkit.cli.originals.Originals")
     options.append("--MappingKernelManager.kernel_manager_class=labkit.cli.kernels.PrivateKernel")
     options.append(f"--LabApp.default_url=/lab/tree/{paths.OWN_NOTEBOOKS}/{_FIRST_LAB}")
     options.append("--HTMLExporter.filters=clean_html=labkit.cli.export_filter.clean_html")
-    # Where its output is no terminal, Jupyter would start login shells, whose PATH lacks `labkit`.
+    # If its output is not a terminal, Jupyter would start login shells, whose PATH lacks `labkit`.
     options.append(f"--ServerApp.terminado_settings={{'shell_command': [{os.environ.get('SHELL', 'sh')!r}]}}")
     if os.geteuid() == 0:
         options.append("--allow-root")  # Jupyter refuses otherwise; the servers run as an unprivileged user anyway
     os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *options, *words[1 if chosen else 0 :]])
 
 
-def copy_missing(place: Path) -> int:
-    """Copy what a folder to work in lacks of the notebooks, and of the pages and figures that they refer to.
+def copy_missing(work_folder: Path) -> int:
+    """Copy the missing notebooks, and the docs and reference results that they use, into a working folder.
 
-    Returns how many notebooks were copied.
+    Return the number of notebooks copied.
     """
-    # Root's servers run as another user, who must get through to them.
-    (place / "data").mkdir(mode=0o700 if os.geteuid() else 0o711, parents=True, exist_ok=True)
-    _copy_missing(paths.docs().iterdir(), place / "docs")
-    _copy_missing(paths.reference().iterdir(), place / "data" / "reference")
-    own = place / paths.OWN_NOTEBOOKS
-    return _copy_missing(outline.notebooks(), own) + _copy_missing(outline.labs(), own / paths.LABS)
+    # Under root, the servers run as another user, who must be able to traverse this folder.
+    (work_folder / "data").mkdir(mode=0o700 if os.geteuid() else 0o711, parents=True, exist_ok=True)
+    _copy_missing_files(paths.docs().iterdir(), work_folder / "docs")
+    _copy_missing_files(paths.reference().iterdir(), work_folder / "data" / "reference")
+    notebooks_folder = work_folder / paths.OWN_NOTEBOOKS
+    return _copy_missing_files(outline.notebooks(), notebooks_folder) + _copy_missing_files(
+        outline.labs(), notebooks_folder / paths.LABS
+    )
 
 
-def _copy_missing(originals: Iterable[Path], own: Path) -> int:
-    own.mkdir(mode=0o700, exist_ok=True)
-    missing = [path for path in originals if path.is_file() and not (own / path.name).exists()]
+def _copy_missing_files(originals: Iterable[Path], target: Path) -> int:
+    target.mkdir(mode=0o700, exist_ok=True)
+    missing = [path for path in originals if path.is_file() and not (target / path.name).exists()]
     for original in missing:
         content = original.read_bytes()
-        if original.suffix == ".md":  # beside it lie the copies, and no originals
+        if original.suffix == ".md":  # point links at the user's copies; the originals are not in this folder
             content = content.replace(b"](../notebooks/", f"](../{paths.OWN_NOTEBOOKS}/".encode())
-        files.replace(own / original.name, content, mode=0o600, durable=False)
+        files.replace(target / original.name, content, mode=0o600, durable=False)
     return len(missing)

@@ -1,4 +1,4 @@
-"""What a cluster's manager says, beside what its servers say."""
+"""Helpers for commands on clusters with an HA manager: the manager's status, and checks of the arguments."""
 
 from __future__ import annotations
 
@@ -18,74 +18,77 @@ from labkit.ha.managers.managed_cluster import ManagedCluster
 
 
 def whole_numbers(pairs: Mapping[str, str]) -> dict[str, int]:
-    """Timings as they are given in words. Raises BadInput naming each that is no whole number."""
+    """Parse the values of --timing. Raises BadInput naming every value that is not an integer."""
     if wrong := {name: text for name, text in pairs.items() if not text.removeprefix("-").isdecimal()}:
         raise BadInput([f"timing: {name} must be a whole number, not {text!r}" for name, text in wrong.items()])
     return {name: int(text) for name, text in pairs.items()}
 
 
 def view(cluster: ManagedCluster, roles: Mapping[str, str | None]) -> tuple[dict[str, Any], list[LabkitError]]:
-    """What the manager says, as plain values, and what is wrong: beside `roles`, which the servers give themselves."""
-    known = record.read(cluster.name)
-    said: dict[str, Any] = {
+    """Return the manager's view of the cluster as JSON values, and a list of problems.
+
+    `roles` are the roles that the servers themselves report. It is a problem if they disagree with the manager.
+    """
+    saved = record.read(cluster.name)
+    status: dict[str, Any] = {
         "name": cluster.manager,
-        "preset": known.preset if known else None,
-        "timings": dict(known.timings) if known else {},
+        "preset": saved.preset if saved else None,
+        "timings": dict(saved.timings) if saved else {},
         "stores": len(cluster.stores),
         "primary": None,
         "members": [],
     }
     agents = {f"{cluster.title} of {node}": agent for node, agent in cluster.agents.items()}
     agents |= {agent.name: agent for agent in cluster.stores}
-    states = {who: _state(agent) for who, agent in agents.items()}
+    states = {who: _agent_problem(agent) for who, agent in agents.items()}
     if not any(roles.values()) and set(states.values()) <= {"has ended"}:
-        return said, []  # stopped as a whole
+        return status, []  # the whole cluster is stopped
     problems: list[LabkitError] = []
-    if known and not known.ready:
-        helps = cluster.remedy("up", "finishes that")
-        problems.append(ClusterError(f"{cluster.title} was cut off while it took the cluster over", remedy=helps))
-    if silent := [f"{who} {state}" for who, state in states.items() if state]:
-        problems.append(ClusterError(", ".join(silent), remedy=cluster.remedy("up", "starts it again")))
+    if saved and not saved.ready:
+        remedy = cluster.remedy("up", "finishes that")
+        problems.append(ClusterError(f"{cluster.title} was interrupted while taking the cluster over", remedy=remedy))
+    if not_working := [f"{who} {state}" for who, state in states.items() if state]:
+        problems.append(ClusterError(", ".join(not_working), remedy=cluster.remedy("up", "starts it again")))
     try:
         members = cluster.members()
     except ClusterError as error:
-        return said, [*problems, error]
-    said["members"] = [asdict(member) for member in members]
-    said["primary"] = leader = next((member.node for member in members if member.role == "primary"), None)
+        return status, [*problems, error]
+    status["members"] = [asdict(member) for member in members]
+    status["primary"] = leader = next((member.node for member in members if member.role == "primary"), None)
     primaries = [node for node, role in roles.items() if role == "primary"]
     if primaries != ([leader] if leader else []):
-        theirs = " and ".join(primaries) or "no node"
-        reason = f"{cluster.title} calls {leader or 'no node'} primary, but the servers name {theirs}"
+        reported = " and ".join(primaries) or "no node"
+        reason = f"{cluster.title} calls {leader or 'no node'} primary, but the servers name {reported}"
         problems.append(ClusterError(reason))
-    return said, problems
+    return status, problems
 
 
-def _state(agent: Agent) -> str:
-    """What is wrong with a program, the end of a sentence; empty if it works."""
+def _agent_problem(agent: Agent) -> str:
+    """Return "has ended" or "is paused" for an agent process that is not working, and "" otherwise."""
     process = agent.process()
     if process is None:
         return "has ended"
     return "is paused" if process.status() == psutil.STATUS_STOPPED else ""
 
 
-def in_words(said: Mapping[str, Any]) -> str:
-    """One line: who manages, how, and who is primary by its word, if it says anything."""
-    declared = DECLARED[said["name"]]
-    changed = [f"{name}={value}" for name, value in said["timings"].items()]
-    stores = [f"{count(said['stores'], 'member')} of {declared.store}"] if said["stores"] > 1 else []
-    how = ", ".join([f"preset {said['preset']}", *changed, *stores])
-    word = f" says: {said['primary'] or 'no node'} is primary" if said["members"] else ""
-    return f"manager {declared.title} ({how}){word}"
+def in_words(status: Mapping[str, Any]) -> str:
+    """Format one line with the manager's name, its settings and, if it lists any members, its primary."""
+    declared = DECLARED[status["name"]]
+    changed = [f"{name}={value}" for name, value in status["timings"].items()]
+    stores = [f"{count(status['stores'], 'member')} of {declared.store}"] if status["stores"] > 1 else []
+    settings = ", ".join([f"preset {status['preset']}", *changed, *stores])
+    primary_text = f" says: {status['primary'] or 'no node'} is primary" if status["members"] else ""
+    return f"manager {declared.title} ({settings}){primary_text}"
 
 
-def of_each(said: Mapping[str, Any] | None) -> dict[str, str]:
-    """Node -> what the manager says of it, in its own words; empty without one."""
-    return {member["node"]: f"{member['role']}, {member['state']}" for member in (said or {"members": []})["members"]}
+def of_each(status: Mapping[str, Any] | None) -> dict[str, str]:
+    """Return node name -> role and state as the manager reports them; empty without a manager."""
+    return {member["node"]: f"{member['role']}, {member['state']}" for member in (status or {"members": []})["members"]}
 
 
 def check_managed(cluster: object, name: str) -> ManagedCluster:
-    """The cluster as one that has a manager. Raises BadInput if it has none."""
+    """Return the cluster as a ManagedCluster. Raises BadInput if it has no manager."""
     if isinstance(cluster, ManagedCluster):
         return cluster
-    helps = Remedy("up", "has Patroni take it over", name=name, manager="patroni")
-    raise BadInput(f"cluster {name} has no manager that could make another node primary", remedy=helps)
+    remedy = Remedy("up", "has Patroni take it over", name=name, manager="patroni")
+    raise BadInput(f"cluster {name} has no manager that could make another node primary", remedy=remedy)

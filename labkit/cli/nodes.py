@@ -39,19 +39,19 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
     Each gets a fresh copy of the primary's data and a new slot. Use this for a replica that lost its slot, or for an
     old primary after a failover.
     """
-    keeper = _keeper(provider_name)
+    rebuilder = _rebuilding_provider(provider_name)
     with reserved(name, provider_name) as cluster:
         _check_unmanaged(cluster, cluster.remedy("rejoin", "has it take a node back", node=node or "NODE"))
         check_by_hand(cluster)
         primary = cluster.source_for(node) if node else cluster.primary()
-        for each in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
-            target = cluster.node(each)
+        for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
+            target = cluster.node(replica_name)
             rejoining.check_copy(target, primary)  # before it is stopped
             if (discarded := rejoining.discarded(cluster, target, primary)) != 0:
                 warn(target, primary, discarded)
             with rejoining.promise_kept(cluster, target, primary):
-                keeper.rebuild(name, each)
-            click.echo(f"{each} is a new replica of {primary.name}")
+                rebuilder.rebuild(name, replica_name)
+            click.echo(f"{replica_name} is a new replica of {primary.name}")
 
 
 @replicas.command()
@@ -78,7 +78,7 @@ def clean(purge: bool, name: str, provider_name: str) -> None:
 
     Their data and their slots are deleted. `labkit up` makes new replicas.
     """
-    keeper = _keeper(provider_name)
+    rebuilder = _rebuilding_provider(provider_name)
     with reserved(name, provider_name) as cluster:
         _check_unmanaged(cluster, cluster.remedy("down", "removes all of them", purge=True))
         check_by_hand(cluster)
@@ -89,8 +89,8 @@ def clean(purge: bool, name: str, provider_name: str) -> None:
                 f"this deletes the data of {others}; say so with --purge",
                 remedy=cluster.remedy("stop_replicas", "keeps it"),
             )
-        gone = keeper.remove_replicas(name)
-    click.echo(f"removed {', '.join(gone) or 'nothing'}; {primary.name} is alone")
+        removed = rebuilder.remove_replicas(name)
+    click.echo(f"removed {', '.join(removed) or 'nothing'}; {primary.name} is alone")
 
 
 @click.command()
@@ -101,8 +101,8 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
     """Show the end of NODE's log, even if NODE is stopped."""
     text = found(name, provider_name).node(node).control.log_tail(lines)
     if not text:
-        raise ClusterError("there is no log to show: nothing is written yet, or the server is not labkit's", node=node)
-    click.echo(printable(text))  # anybody can write into it: a refused login is logged with its user name
+        raise ClusterError("there is no log to show: nothing is written yet, or the server is attached", node=node)
+    click.echo(printable(text))  # untrusted text: a failed login logs the user name that the client sent
 
 
 @click.command(context_settings={"ignore_unknown_options": True})
@@ -113,30 +113,30 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
 def psql(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""
     cluster = found(name, provider_name)
-    # Whoever has the port of a dead server may ask for the password in clear text. Before 16, psql always answers.
-    is_own = DECLARED[cluster.provider].owns
-    program = binaries.newer_psql(16) if is_own else binaries.psql()
+    # Another process could take a dead server's port and request a cleartext password. psql before 16 cannot refuse.
+    owns_servers = DECLARED[cluster.provider].owns
+    program = binaries.newer_psql(16) if owns_servers else binaries.psql()
     keywords = conninfo_to_dict(cluster.node(node).conninfo("admin", application_name="psql"))
     if cluster.node(node).control.running():
         hand_over(cluster.provider, name)
-    elif is_own:
+    elif owns_servers:
         raise ClusterError("the server is not running", node=node)
-    # Every user can read a command line.
+    # Pass the password in the environment: every user can read a command line.
     password = str(keywords.pop("password", "") or "")
     environment = os.environ | ({"PGPASSWORD": password} if password else {})
-    if is_own:
+    if owns_servers:
         environment["PGREQUIREAUTH"] = SCRAM
     context.exit(subprocess.call([program, "--dbname", make_conninfo("", **keywords), *arguments], env=environment))
 
 
-def _check_unmanaged(cluster: Cluster, helps: Remedy) -> None:
-    """Raises ClusterError if the cluster has a manager: it starts what is stopped, and copies what is missing."""
+def _check_unmanaged(cluster: Cluster, remedy: Remedy) -> None:
+    """Raise ClusterError if the cluster has a manager, which would restart or rebuild the replicas by itself."""
     if isinstance(cluster, ManagedCluster):
-        raise ClusterError(f"{cluster.title} keeps the replicas of cluster {cluster.name}", remedy=helps)
+        raise ClusterError(f"{cluster.title} manages the replicas of cluster {cluster.name}", remedy=remedy)
 
 
-def _keeper(provider_name: str) -> ReplicaKeeper:
-    found = provider(provider_name)
-    if not isinstance(found, ReplicaKeeper):
+def _rebuilding_provider(provider_name: str) -> ReplicaKeeper:
+    source = provider(provider_name)
+    if not isinstance(source, ReplicaKeeper):
         raise BadInput(f"provider {provider_name} does not own its servers: replicas cannot be made or removed there")
-    return found
+    return source

@@ -1,4 +1,4 @@
-"""What JupyterLab does with the folder of the original notebooks: it opens and runs them, and saves nothing there."""
+"""A JupyterLab contents manager that lets users open and run the original notebooks, but not save over them."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from labkit.course import outline
 
 
 class Originals(AsyncLargeFileManager):  # type: ignore[misc]
-    """Jupyter's files, with the originals read-only, whatever the file system allows (as root it allows all)."""
+    """Makes the original notebooks read-only, regardless of file permissions (which do not restrict root)."""
 
     def is_writable(self, path: str) -> bool:
-        """Whether JupyterLab may save there; where not, it neither tries nor saves by itself."""
+        """Return False for an original notebook, so that JupyterLab disables saving and autosave."""
         return not self._is_original(path) and bool(super().is_writable(path))
 
     async def save(self, model: dict[str, Any], path: str = "") -> dict[str, Any]:
-        """Raises HTTPError 403 for an original."""
+        """Save a file. Raises HTTPError 403 for an original notebook."""
         if self._is_original(path):
             raise HTTPError(
                 403, f"{path} is an original: batch runs and reports use it. Work in {paths.OWN_NOTEBOOKS}/ instead."
@@ -28,15 +28,15 @@ class Originals(AsyncLargeFileManager):  # type: ignore[misc]
         saved: dict[str, Any] = await super().save(model, path)
         return saved
 
-    async def get(self, path: str, *how: Any, **more: Any) -> dict[str, Any]:
-        """A file or folder. Among the originals, earlier releases' names of the lessons are for those who type them."""
-        model: dict[str, Any] = await super().get(path, *how, **more)
-        if model["type"] == "directory" and model["content"] and self._place(path) == paths.notebooks().resolve():
-            model["content"] = [each for each in model["content"] if each["name"] in (*outline.LESSONS, paths.LABS)]
+    async def get(self, path: str, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Return a file or folder listing. Notebook names of earlier releases are not listed, but still open."""
+        model: dict[str, Any] = await super().get(path, *args, **kwargs)
+        if model["type"] == "directory" and model["content"] and self._resolve(path) == paths.notebooks().resolve():
+            model["content"] = [entry for entry in model["content"] if entry["name"] in (*outline.LESSONS, paths.LABS)]
         return model
 
     def _is_original(self, path: str) -> bool:
-        return paths.notebooks().resolve() in self._place(path).parents
+        return paths.notebooks().resolve() in self._resolve(path).parents
 
-    def _place(self, path: str) -> Path:
+    def _resolve(self, path: str) -> Path:
         return Path(self.root_dir, path.strip("/")).resolve()

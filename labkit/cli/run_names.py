@@ -12,18 +12,20 @@ from labkit.results import layout
 
 
 def near(path: Path) -> str:
-    """A path from the current folder, if that is shorter."""
+    """Return `path` relative to the current folder if that is shorter, and unchanged otherwise."""
     return min(str(path), os.path.relpath(path), key=len)
 
 
 def namer() -> Callable[[Path], str]:
-    """What gives a run's directory the shortest name by which `labkit report` finds that run and no other."""
-    every = [*layout.runs(paths.runs()), *layout.runs(paths.sample_runs())]
-    known = [(f"{path.parent.name}/{path.name}", path.resolve()) for path in every]
+    """Return a function that maps a run's directory to the shortest name that `labkit report` resolves uniquely."""
+    all_runs = [*layout.runs(paths.runs()), *layout.runs(paths.sample_runs())]
+    known = [(f"{path.parent.name}/{path.name}", path.resolve()) for path in all_runs]
 
     def name(path: Path) -> str:
         for part in (path.name.rpartition("-")[2], path.name):
-            if [found for run_id, found in known if part in run_id] == [path.resolve()] and not Path(part).is_dir():
+            if [directory for run_id, directory in known if part in run_id] == [path.resolve()] and not Path(
+                part
+            ).is_dir():
                 return part
         return shlex.quote(near(path))
 

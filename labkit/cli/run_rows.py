@@ -1,4 +1,4 @@
-"""What `labkit runs` says of one run, as plain values."""
+"""Builds a run's row for `labkit runs`, for the text table or for --json."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from labkit.results.schema import Summary
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run, read_run
 
-_MEASURED = ("measured", "complete")
+_MEASURED_STATUSES = ("measured", "complete")
 
 
 def in_words(path: Path) -> dict[str, Any]:
-    """A run that has no answer says why."""
+    """Return a run's row for the text table. If the run has no result, the row gives the reason."""
     when = label = ""
     try:
         run = read_run(path)
@@ -27,7 +27,7 @@ def in_words(path: Path) -> dict[str, Any]:
             result, note = f"{count(len(run.blocks), 'block')} finished so far", "running"
         elif state != "complete":
             result, note = evidence.why_no_end(run), state
-        elif answer := _answer(run):
+        elif answer := _load_answer(run):
             result, note = answer.short, answer.tag
         else:
             result, note = "nothing was measured", "not valid"
@@ -38,8 +38,8 @@ def in_words(path: Path) -> dict[str, Any]:
 
 
 def for_scripts(path: Path) -> dict[str, Any]:
-    """One run as plain values; one that cannot be read is listed with the reason."""
-    # With pandas, which a list of runs with reports does without.
+    """Return a run's row for --json. An unreadable run is listed with the reason."""
+    # Imported late: these load pandas, which the text table does not need for runs with a stored summary.
     from labkit.analysis.report.findings import disturbed, records
     from labkit.experiments import catalogue
 
@@ -54,15 +54,15 @@ def for_scripts(path: Path) -> dict[str, Any]:
     row |= {"valid": False, "problems": [], "disturbed": None, "label": "", "note": ""}
     try:
         run = read_run(path)
-        kind = catalogue.kind_of(run)
+        experiment = catalogue.kind_of(run)
         row |= {"status": run.status, "state": run.state, "when": run.record.epoch.utc}
         row |= {"problem": evidence.why_no_end(run) if run.state in ("cut off", "failed") else None}
         row |= {"label": run.label, "note": run.record.note}
-        row["parameters"] = {name: run.parameters.get(name) for name in kind.key_parameters}
-        if run.status in _MEASURED:
-            kept = _kept(run)
-            row["headline"] = kept.headline if kept is not None else records(kind.findings.headline(run))
-            row["answer"] = answer.model_dump(mode="json") if (answer := _answer(run)) else None
+        row["parameters"] = {name: run.parameters.get(name) for name in experiment.key_parameters}
+        if run.status in _MEASURED_STATUSES:
+            stored = _stored_summary(run)
+            row["headline"] = stored.headline if stored is not None else records(experiment.findings.headline(run))
+            row["answer"] = answer.model_dump(mode="json") if (answer := _load_answer(run)) else None
             row["problems"] = list(answer.problems) if answer else ["nothing was measured"]
             row["valid"] = run.state == "complete" and not row["problems"]
         row["disturbed"] = disturbed(run)
@@ -73,16 +73,16 @@ def for_scripts(path: Path) -> dict[str, Any]:
     return row
 
 
-def _kept(run: Run) -> Summary | None:
-    """The summary of its report, unless the run went on after that."""
-    kept = run.summary()
-    return kept if kept is not None and kept.status == run.status else None
+def _stored_summary(run: Run) -> Summary | None:
+    """Return the run's stored summary, or None if there is none or the run's status has changed since."""
+    stored = run.summary()
+    return stored if stored is not None and stored.status == run.status else None
 
 
-def _answer(run: Run) -> Answer | None:
-    """Reading every request again is for runs that have no answer kept. Raises LabkitError."""
-    if (kept := _kept(run)) is not None and kept.answer is not None:
-        return kept.answer
+def _load_answer(run: Run) -> Answer | None:
+    """Return the stored Answer, or else compute it, which reads every request again. Raises LabkitError."""
+    if (stored := _stored_summary(run)) is not None and stored.answer is not None:
+        return stored.answer
     from labkit.experiments import catalogue  # with pandas
 
     return None if evidence.nothing_finished(run) else catalogue.answer(run)

@@ -1,4 +1,4 @@
-"""labkit run: drive an experiment. What reads runs is loaded late, so that the first line comes at once."""
+"""`labkit run`: run an experiment. Slow imports are inside the functions, so that the first line appears at once."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from labkit.results.store import Run
 
 
-class _Run(click.Command):
-    """Its help depends on the experiment, which click has not parsed yet when it shows help."""
+class _RunCommand(click.Command):
+    """A command whose help depends on the experiment. Saves the raw arguments: click shows help before parsing them."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[__name__] = list(args)
@@ -37,7 +37,7 @@ class _Run(click.Command):
         helps.experiments(formatter, ctx.meta.get(__name__, ()))
 
 
-@click.command(cls=_Run)
+@click.command(cls=_RunCommand)
 @click.argument("experiment")
 @click.option("-p", "--parameter", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter; repeatable.")
 @click.option(
@@ -64,50 +64,50 @@ def run(
     dry_run: bool,
     label: str,
     note: str,
-    demands: expecting.Demands,
+    expectations: expecting.Demands,
     no_report: bool,
     full: bool,
     as_json: bool,
 ) -> None:
-    """Run EXPERIMENT, print its answer and write its report. Progress goes to standard error.
+    """Run EXPERIMENT, print its summary and write its report. Progress goes to standard error.
 
     \b
     Exit codes:
       0         done and valid
-      1         done, but a threshold is broken, or it is not valid: a wrong answer, over 1 % errors
+      1         done, but a threshold is broken, or it is not valid: a wrong response, over 1 % errors
       2         bad parameters, or it could not run
       130, 143  interrupted by Ctrl-C or SIGTERM; what was measured is kept
     """
     if not dry_run:
         click.echo(f"Preparing to run {experiment}.", err=True)
-    kind, parameters = _checked(experiment, file, pairs, label, note, demands)
+    spec, parameters = _validate_arguments(experiment, file, pairs, label, note, expectations)
     if dry_run:
-        click.echo(_dry_run(kind, parameters))
+        click.echo(_dry_run(spec, parameters))
         return
     if not no_report:
-        click.echo(_how_long(kind, parameters), err=True)
-    # Loaded late: wrong parameters are refused before.
+        click.echo(_describe_duration(spec, parameters), err=True)
+    # Imported late, so that invalid parameters are rejected without the wait.
     from labkit.cli import showing
     from labkit.experiments import catalogue
 
     try:
         with labels.given(label, note):
-            made = _run_experiment(parameters)
-        judged = _judged(made, demands)
-        page = None if no_report else catalogue.report(made, judged)
+            recorded = _run_experiment(parameters)
+        verdicts = _evaluate_thresholds(recorded, expectations)
+        page = None if no_report else catalogue.report(recorded, verdicts)
     except KeyboardInterrupt as error:
         kept = "what was measured until then, if anything, is kept: `labkit runs` lists it"
         click.echo(f"{interrupts.reason(error)}; {kept}", err=True)
         click.get_current_context().exit(interrupts.exit_code(error))
-    showing.finish(made, page, as_json=as_json, full=full, judged=judged)
-    catalogue.verdicts(made, parameters.fail_if)  # raises for a disturbed run, if that was asked
+    showing.finish(recorded, page, as_json=as_json, full=full, judged=verdicts)
+    catalogue.verdicts(recorded, parameters.fail_if)  # raises for a disturbed run, if that was asked
 
 
-def _judged(made: Run, demands: expecting.Demands) -> Decisions | None:
+def _evaluate_thresholds(recorded: Run, expectations: expecting.Demands) -> Decisions | None:
     try:
-        return demands.judged([made])
+        return expectations.judged([recorded])
     except BadInput as error:
-        error.add_note(f"The run is kept: `labkit report {made.id} --expect …` judges it.")
+        error.add_note(f"The run is kept: `labkit report {recorded.id} --expect …` checks it.")
         raise
 
 
@@ -117,7 +117,7 @@ def _run_experiment(parameters: Parameters) -> Run:
 
     try:
         with contextlib.redirect_stdout(sys.stderr):  # standard output is for the result
-            made = by_name.run(parameters)
+            recorded = by_name.run(parameters)
     except BaseException as error:
         interrupts.put_in_order(f"the experiment ended with {type(error).__name__}")
         if isinstance(error, LabkitError | OSError | psutil.AccessDenied) or not isinstance(error, Exception):
@@ -125,63 +125,63 @@ def _run_experiment(parameters: Parameters) -> Run:
         # Python would exit with 1, which here means that the run finished but is not valid.
         raise RunError(f"the experiment failed unexpectedly:\n{traceback.format_exc().rstrip()}") from error
     if not parameters.as_dict().get("run_id"):
-        made.keep_summary(catalogue.summary(made))  # `labkit runs` need not read its requests
-    return made
+        recorded.keep_summary(catalogue.summary(recorded))  # so that `labkit runs` need not read the requests
+    return recorded
 
 
-def _how_long(kind: Experiment, parameters: Parameters) -> str:
-    """Only the time of the defaults is known before the plan is made."""
+def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
+    """Describe the next steps and their duration. Before planning, only the duration with the defaults is known."""
     given = parameters.as_dict()
     if given.get("run_id"):
-        return "Drawing the report of a recorded run; nothing is measured."
+        return "Rendering the report of a recorded run; nothing is measured."
     if outlook := parameters.outlook():
         return outlook
-    does = f"Next: {'set up the servers, ' * (given.get('provider') != 'attach')}measure, write the report."
+    steps = f"Next: {'set up the servers, ' * (given.get('provider') != 'attach')}measure, write the report."
     if limit_s := given.get("time_limit_s"):
-        return f"{does} Measuring ends after about {limit_s:g} s, or sooner."
-    usual = f"about {kind.duration} on 2 cores"
-    if all(given.get(row["name"], row["default"]) == row["default"] for row in kind.parameters.table()):
-        return f"{does} This takes {usual}."
-    return f"{does}\nWith the defaults this takes {usual}; your parameters may change that."
+        return f"{steps} Measuring ends after about {limit_s:g} s, or sooner."
+    usual = f"about {experiment.duration} on 2 cores"
+    if all(given.get(row["name"], row["default"]) == row["default"] for row in experiment.parameters.table()):
+        return f"{steps} This takes {usual}."
+    return f"{steps}\nWith the defaults this takes {usual}; your parameters may change that."
 
 
-def _dry_run(kind: Experiment, parameters: Parameters) -> str:
-    from labkit.experiments import own_queries  # brings the drivers along
+def _dry_run(experiment: Experiment, parameters: Parameters) -> str:
+    from labkit.experiments import own_queries  # imported late: loads the database drivers
     from labkit.experiments.load_parameters import TakesScripts
 
     if not isinstance(parameters, TakesScripts):
-        raise BadInput(f"--dry-run: {kind.name} takes no scripts")
+        raise BadInput(f"--dry-run: {experiment.name} takes no scripts")
     return own_queries.dry_run(parameters)
 
 
-def _checked(
-    name: str, file: Path | None, pairs: tuple[str, ...], label: str, note: str, demands: expecting.Demands
+def _validate_arguments(
+    name: str, file: Path | None, pairs: tuple[str, ...], label: str, note: str, expectations: expecting.Demands
 ) -> tuple[Experiment, Parameters]:
-    """The experiment and its parameters, validated. Raises BadInput with everything that is wrong."""
+    """Return the experiment and its validated parameters. Raises BadInput listing every problem."""
     from labkit.experiments import catalogue
 
     problems = labels.problems(label, note)
     values: dict[str, Any] = {}
-    with _noting(problems):
+    with _collect_problems(problems):
         values |= read_yaml(paths.from_here(file)) if file else {}
-    with _noting(problems):
+    with _collect_problems(problems):
         assignments(pairs)
-    values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)  # these are checked too
-    with _noting(problems):
-        kind = catalogue.experiment(name)
-        parameters = kind.parameters.build(quick.shortened(kind.parameters, values))
-        if demands.thresholds:
+    values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)  # check the well-formed pairs anyway
+    with _collect_problems(problems):
+        experiment = catalogue.experiment(name)
+        parameters = experiment.parameters.build(quick.shortened(experiment.parameters, values))
+        if expectations.thresholds:
             from labkit.experiments.expecting import unplanned
 
-            problems += unplanned(demands.thresholds, parameters)
-    problems += [*demands.problems, *labels.ignored(values, label, note)]
+            problems += unplanned(expectations.thresholds, parameters)
+    problems += [*expectations.problems, *labels.ignored(values, label, note)]
     if problems:
         raise BadInput(problems, subject="command")
-    return kind, parameters
+    return experiment, parameters
 
 
 @contextlib.contextmanager
-def _noting(problems: list[str]) -> Iterator[None]:
+def _collect_problems(problems: list[str]) -> Iterator[None]:
     try:
         yield
     except BadInput as error:

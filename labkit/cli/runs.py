@@ -1,4 +1,4 @@
-"""labkit report, compare, export: read what was recorded."""
+"""Commands that read recorded runs: `labkit report`, `compare` and `export`."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from labkit.results.checkers import evidence
 from labkit.results.store import Run, open_run
 
 
-def _report() -> Any:
-    """The module that draws pages. It is loaded late, so that a wrong name is refused at once."""
+def _import_renderer() -> Any:
+    """Import the report renderer. It is slow to load, and an unknown run name should be rejected without that wait."""
     from labkit.analysis.report import report
 
     return report
@@ -41,41 +41,41 @@ def report_command(
     run_name: str,
     output: Path | None,
     as_pdf: bool,
-    demands: expecting.Demands,
+    expectations: expecting.Demands,
     no_report: bool,
     full: bool,
     as_json: bool,
 ) -> None:
-    """Print the answer of a recorded RUN and write its report again.
+    """Print the summary of a recorded RUN and write its report again.
 
     RUN is a run's label, its id or a part of it, as `labkit runs` shows it, its directory, or `latest`.
 
-    The exit code is 1 if the run is not valid, was cut off, is still running, or has a damaged file. The report then
-    begins with what is wrong. A run without a finished block has no report. A broken threshold gives 1 too.
+    The exit code is 1 if the run is not valid, was interrupted, is still running, or has a damaged file. The report
+    then begins with what is wrong. A run without a finished block has no report. A broken threshold gives 1 too.
     """
     if no_report and (output or as_pdf):
         raise BadInput("--no-report writes no file; leave out -o and --pdf")
-    recorded = demands.open(run_name)
-    demands.checked([recorded])
-    judged = demands.judged([recorded])
+    recorded = expectations.open(run_name)
+    expectations.checked([recorded])
+    verdicts = expectations.judged([recorded])
     if no_report:
-        showing.finish(recorded, None, as_json=as_json, full=full, judged=judged)
+        showing.finish(recorded, None, as_json=as_json, full=full, judged=verdicts)
         return
     if as_pdf:
-        pdf.browser()  # to draw the page takes longer than to say that nothing here can print it
-    page = catalogue.report(recorded, judged)
+        pdf.browser()  # fail before the slow rendering if no browser is installed
+    page = catalogue.report(recorded, verdicts)
     if as_pdf:
         page = pdf.print_page(page)
     if output is not None:
         output.write_bytes(page.read_bytes())
         page = output.resolve()
-    showing.finish(recorded, page, as_json=as_json, full=full, judged=judged)
+    showing.finish(recorded, page, as_json=as_json, full=full, judged=verdicts)
 
 
-def _measured(recorded: Run) -> Run:
-    """The run, if there is something in it to draw. Raises RunUnreadable."""
-    if nothing := evidence.nothing_finished(recorded):
-        raise nothing
+def _require_measurements(recorded: Run) -> Run:
+    """Return the run. Raises RunUnreadable if it has no finished block."""
+    if error := evidence.nothing_finished(recorded):
+        raise error
     return recorded
 
 
@@ -87,69 +87,69 @@ def _measured(recorded: Run) -> Run:
 @full_option
 @as_json_option
 def compare_command(
-    runs_a: str, runs_b: str, demands: expecting.Demands, no_report: bool, full: bool, as_json: bool
+    runs_a: str, runs_b: str, expectations: expecting.Demands, no_report: bool, full: bool, as_json: bool
 ) -> None:
     """Say whether the runs B differ from the runs A, and write a report of both.
 
     A and B are each one run, or several runs with the same parameters, separated by commas. All must be of one
-    experiment. It takes three runs a side to show a difference. If A is `previous`, it is the run before B.
+    experiment. A significant difference needs three runs each in A and B. If A is `previous`, it is the run before B.
     A label stands for all runs that have it.
 
-    With --expect the exit code is 1 if B breaks a threshold, or a run is not valid. Failovers can be compared too then.
+    With --expect the exit code is 1 if B breaks a threshold, or a run is not valid. It also works for failover runs.
     """
-    a, b = compare.named(runs_a, runs_b, demands.open)
+    a, b = compare.named(runs_a, runs_b, expectations.open)
     if a and b:
-        demands.checked(b, a)
+        expectations.checked(b, a)
     if any(run.experiment not in compare.COMPARABLE or run.experiment != [*a, *b][0].experiment for run in (*a, *b)):
-        _each_by_itself(a, b)
-    if a and b and b[0].experiment not in compare.COMPARABLE and (judged := demands.judged(b, a)) is not None:
-        tell(as_json, {"thresholds": judged.as_json()}, str(judged))
+        _print_separate_results(a, b)
+    if a and b and b[0].experiment not in compare.COMPARABLE and (verdicts := expectations.judged(b, a)) is not None:
+        tell(as_json, {"thresholds": verdicts.as_json()}, str(verdicts))
     else:
-        compare.comparable(a, b)  # first: a comparison that is refused leaves no JUnit file
-        judged = demands.judged(b, a)
-        _compared(a, b, judged, no_report=no_report, full=full, as_json=as_json)
-    if judged is not None and not judged.passed:
+        compare.comparable(a, b)  # check first, so that a rejected comparison writes no JUnit file
+        verdicts = expectations.judged(b, a)
+        _print_comparison(a, b, verdicts, no_report=no_report, full=full, as_json=as_json)
+    if verdicts is not None and not verdicts.passed:
         click.get_current_context().exit(1)
 
 
-def _compared(
-    a: list[Run], b: list[Run], judged: Decisions | None, *, no_report: bool, full: bool, as_json: bool
+def _print_comparison(
+    a: list[Run], b: list[Run], verdicts: Decisions | None, *, no_report: bool, full: bool, as_json: bool
 ) -> None:
     for each_run in (*a, *b):
-        _measured(each_run)
+        _require_measurements(each_run)
     answer = two_runs.answer(a, b)
-    if judged is not None:
-        answer = two_runs.with_verdict(judged.applied_to(answer), judged, a, b)
-    page = None if no_report else _report().compared(a, b, answer, judged)
+    if verdicts is not None:
+        answer = two_runs.with_verdict(verdicts.applied_to(answer), verdicts, a, b)
+    page = None if no_report else _import_renderer().compared(a, b, answer, verdicts)
     report = {"report": near(page)} if page else {}
     if as_json:
         ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}
         content: dict[str, Any] = {name: side if len(side) > 1 else side[0] for name, side in ids.items()}
         content |= {"parameters": records(compare.parameters(a, b)), "disturbances": compare.disturbances(a, b)}
         content |= {"differences": records(compare.runs(a, b)), "report": page and str(page)}
-        content |= {} if judged is None else {"thresholds": judged.as_json()}
+        content |= {} if verdicts is None else {"thresholds": verdicts.as_json()}
         click.echo(json.dumps(content | {"answer": answer.model_dump(mode="json")}, ensure_ascii=False, indent=1))
     elif full:
-        ending = {name: ", ".join(run.id for run in side) for name, side in compare.called(a, b)}
-        showing.show_all(answer, [tables.parameters(a, b), tables.two_runs(a, b)], ending | report, judged)
+        footer = {name: ", ".join(run.id for run in side) for name, side in compare.called(a, b)}
+        showing.show_all(answer, [tables.parameters(a, b), tables.two_runs(a, b)], footer | report, verdicts)
     else:
         name = namer()
         one, other = (",".join(name(run.path) for run in side) for side in (a, b))
         first, second = answer.sides
-        ending = {"runs": f"{first} is {one}, {second} is {other}", "more": f"labkit compare {one} {other} --full"}
-        showing.show(answer, ending | report, judged)
+        footer = {"runs": f"{first} is {one}, {second} is {other}", "more": f"labkit compare {one} {other} --full"}
+        showing.show(answer, footer | report, verdicts)
 
 
-def _each_by_itself(a: list[Run], b: list[Run]) -> None:
-    """The short answers of runs that cannot be compared. They go with the refusal, so that stdout stays empty."""
+def _print_separate_results(a: list[Run], b: list[Run]) -> None:
+    """Print the result of each run when the runs cannot be compared. Uses stderr, like the error that follows."""
     name = namer()
     for key, side in compare.called(a, b):
         for run in side:
             try:
-                said = run.answer.short + " (not valid)" * bool(run.answer.problems)
+                result = run.answer.short + " (not valid)" * bool(run.answer.problems)
             except LabkitError:
-                said = "no answer"
-            click.echo(f"{key}  {name(run.path)}  {said}", err=True)
+                result = "no result"
+            click.echo(f"{key}  {name(run.path)}  {result}", err=True)
 
 
 @click.command("export")
@@ -173,4 +173,4 @@ def export_command(run_name: str, name: str, output: Path | None) -> None:
     """
     from labkit.analysis import export as interchange
 
-    click.echo(interchange.export(_measured(open_run(run_name)), name, output))
+    click.echo(interchange.export(_require_measurements(open_run(run_name)), name, output))

@@ -1,4 +1,4 @@
-"""labkit service: the HTTP service over a cluster, for a browser, curl or a load generator."""
+"""`labkit service`: serve a cluster's users table over HTTP, for a browser, curl or a load generator."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from labkit.loadgen.routing import serving
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS
 
 _ARMS = {arm.name: arm for arm in (REPLICAS, PRIMARY_ONLY, ALL_NODES)}
-_USERS = 10_000  # made where there are none, in a second
+_SEED_USERS = 10_000  # rows to seed if the table is missing; takes about a second
 
 
 @click.command()
@@ -59,7 +59,7 @@ def service(
     connections. /docs describes them, /metrics is for Prometheus. If there is no users table, one
     with 10,000 rows is created.
     """
-    from labkit.experiments.load_parameters import SPARE_CONNECTIONS  # brings numpy along; no other command needs it
+    from labkit.experiments.load_parameters import SPARE_CONNECTIONS  # imported late: loads numpy
     from labkit.loadgen.service import ServedNode, ServiceSpec, running
     from labkit.loadgen.service.spec import OPEN_TO_ALL
 
@@ -77,7 +77,7 @@ def service(
                 f"{SPARE_CONNECTIONS} are left to others",
                 remedy=Remedy("again", connections=(allowed - SPARE_CONNECTIONS) * len(nodes)),
             )
-    user, search = _examples(cluster, nodes[0][0])
+    user, search = _example_requests(cluster, nodes[0][0])
     served = tuple(ServedNode(node.name, node.own_conninfo("app"), share) for node, share in nodes)
     spec = ServiceSpec(served, policy, host, port, max_lag_bytes=max_lag_bytes)
     try:
@@ -93,18 +93,18 @@ def service(
         click.echo("the service has ended")
 
 
-def _examples(cluster: Cluster, node: Node) -> tuple[str, str]:
-    """The id of a user, and a search that finds them; users are made where there is no table. Raises ClusterError."""
+def _example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
+    """Return a user's id and a query string that finds the user. Seeds a missing table. Raises ClusterError."""
     with node.session() as connection:
-        is_there = connection.execute("SELECT to_regclass('users') IS NOT NULL").fetchone()
-    if is_there != (True,):
-        from labkit.loadgen import dataset  # brings numpy along
+        table_exists = connection.execute("SELECT to_regclass('users') IS NOT NULL").fetchone()
+    if table_exists != (True,):
+        from labkit.loadgen import dataset  # imported late: loads numpy
 
-        dataset.seed(cluster, dataset.DatasetSpec(_USERS))
-        click.echo(f"cluster {cluster.name} had no users; it has {count(_USERS, 'user')} now")
+        dataset.seed(cluster, dataset.DatasetSpec(_SEED_USERS))
+        click.echo(f"cluster {cluster.name} had no users; it has {count(_SEED_USERS, 'user')} now")
     with node.session() as connection:
         query = "SELECT id::text, left(first_name, 2), left(second_name, 2) FROM users LIMIT 1"
-        found = connection.execute(query).fetchone()
-    if found is None:
+        row = connection.execute(query).fetchone()
+    if row is None:
         raise ClusterError("its table `users` is empty", node=node.name)
-    return found[0], urlencode({"first_name": found[1], "last_name": found[2]})
+    return row[0], urlencode({"first_name": row[1], "last_name": row[2]})

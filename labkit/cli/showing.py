@@ -1,4 +1,4 @@
-"""What a terminal shows of an answer, and of where its report is."""
+"""Prints the summary of a run in the terminal, followed by the path of its report."""
 
 from __future__ import annotations
 
@@ -19,35 +19,35 @@ from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
 
 LINES = 15
-"""What is printed after a run fits so many lines of `WIDTH` columns."""
+"""The summary printed after a run must fit in this many lines of `TERMINAL_WIDTH` columns."""
 
 
 def finish(run: Run, page: Path | None, *, as_json: bool, full: bool, judged: Decisions | None = None) -> None:
-    """Say what a run found. Exits with 1 if it is not valid, or does not pass its thresholds."""
+    """Print a run's summary. Exit with 1 if the run is not valid or fails its thresholds."""
     if as_json:
         summary = catalogue.summary(run)
-        more = {"report": page and str(page)} | ({} if judged is None else {"thresholds": judged.as_json()})
-        click.echo(json.dumps(summary.as_json() | more, ensure_ascii=False, indent=1))
+        extra = {"report": page and str(page)} | ({} if judged is None else {"thresholds": judged.as_json()})
+        click.echo(json.dumps(summary.as_json() | extra, ensure_ascii=False, indent=1))
         valid = summary.valid
     else:
         answer, findings = catalogue.answer(run), catalogue.kind_of(run).findings
         if judged is not None:
             answer = judged.applied_to(answer)
-        # Scripts read the lines `run` and `report`, some of them as the last two.
-        ending = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
-        ending = {name: text for name, text in ending.items() if text} | ({"report": near(page)} if page else {})
+        # Keep `run` and `report` as the last two lines: users' scripts rely on that.
+        footer = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
+        footer = {name: text for name, text in footer.items() if text} | ({"report": near(page)} if page else {})
         if full:
-            show_all(answer, [findings.table(run)], ending, judged)
+            show_all(answer, [findings.table(run)], footer, judged)
         else:
-            show(answer, {"more": f"labkit report {namer()(run.path)} --full"} | ending, judged)
+            show(answer, {"more": f"labkit report {namer()(run.path)} --full"} | footer, judged)
         valid = not answer.problems
     if not (valid if judged is None else judged.passed):
         click.get_current_context().exit(1)
 
 
-def show(answer: Answer, ending: Mapping[str, str], judged: Decisions | None = None) -> None:
-    """Print an answer and the lines below it. A path is never cut: a long one takes room from the answer."""
-    below = _lines(ending)
+def show(answer: Answer, footer: Mapping[str, str], judged: Decisions | None = None) -> None:
+    """Print the short summary and its footer. Paths are never truncated: a long one shortens the summary instead."""
+    below = _footer_lines(footer)
     room = LINES - sum(math.ceil(len(line) / WIDTH) for line in below)
     above = text.text(answer, most=room - 1, bold=_bold)
     if judged is not None:
@@ -58,16 +58,16 @@ def show(answer: Answer, ending: Mapping[str, str], judged: Decisions | None = N
 
 
 def show_all(
-    answer: Answer, tables: Iterable[pd.DataFrame], ending: Mapping[str, str], judged: Decisions | None = None
+    answer: Answer, tables: Iterable[pd.DataFrame], footer: Mapping[str, str], judged: Decisions | None = None
 ) -> None:
-    """Print all of an answer, and its tables."""
-    whole = [wide_tables.fitted(table) for table in tables if not table.empty] + [str(judged)] * (judged is not None)
-    click.echo("\n\n".join([text.full(answer, bold=_bold), *whole, "\n".join(_lines(ending))]))
+    """Print the full summary, its tables and the footer."""
+    parts = [wide_tables.fitted(table) for table in tables if not table.empty] + [str(judged)] * (judged is not None)
+    click.echo("\n\n".join([text.full(answer, bold=_bold), *parts, "\n".join(_footer_lines(footer))]))
 
 
-def _lines(ending: Mapping[str, str]) -> list[str]:
-    return [f"{name:<7} {value}" for name, value in ending.items()]
+def _footer_lines(footer: Mapping[str, str]) -> list[str]:
+    return [f"{name:<7} {value}" for name, value in footer.items()]
 
 
 def _bold(line: str) -> str:
-    return click.style(line, bold=True)  # click.echo removes it where there is no terminal
+    return click.style(line, bold=True)  # click.echo strips the style if the output is not a terminal

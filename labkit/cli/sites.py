@@ -1,4 +1,4 @@
-"""labkit site: lessons, manual and runs as static pages."""
+"""`labkit site`: write the lessons, the manual and runs as static pages."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ def site(runs: tuple[str, ...], output: Path, own: str) -> None:
     RUN is a run, as for `labkit report`, or a folder of runs. For a class, give a folder that holds one folder per
     machine. The samples that come with labkit are always included, because the lessons show them.
     """
-    # Sphinx and nbconvert take seconds to load: wrong names are refused before.
+    # Imported late: Sphinx and nbconvert take seconds to load.
     iri_grammar.build_on_demand()
     from labkit.course.site.build import build
 
-    found = collect(runs)
-    machines = sorted({each.machine for each in found})
+    collected = collect(runs)
+    machines = sorted({each.machine for each in collected})
     if own not in (HERE, *machines):
         click.echo(f"--own {own}: no run is highlighted; the machines are {', '.join(machines)}", err=True)
-    page, warnings = build(found, output, own)
+    page, warnings = build(collected, output, own)
     for warning in warnings:
         click.echo(printable(warning), err=True)
     click.echo(f"site  {page}")

@@ -1,4 +1,4 @@
-"""How errors and remedies read in a shell: lines that can be typed."""
+"""Formats errors and remedies for the terminal, with each remedy as a shell command."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from labkit.errors import LabkitError
 
 
 def explain(error: LabkitError) -> str:
-    """An error for the terminal: the reason, lines that help, the log; below them what was added on its way."""
+    """Format an error for the terminal: its reason, remedies and log excerpt, then any exception notes."""
     return "\n".join([wording.explain(error, wording.in_shell), *map(wording.printable, error.notes)])
 
 
 def suggest(remedies: Sequence[Remedy]) -> str:
-    """Remedies for the terminal, one sentence."""
+    """Format remedies for the terminal as one sentence."""
     return wording.suggest(remedies, wording.in_shell)
