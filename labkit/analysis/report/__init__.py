@@ -1,4 +1,8 @@
-"""Tables and pages: what a reader of a run sees."""
+"""HTML reports of runs and comparisons, and the formatted tables that reports and notebooks show.
+
+`template` executes a Markdown template as a notebook, `sections` and `page` render that as one HTML file, and `report`
+is the entry point. `tables` and `sentences` are public.
+"""
 
 import lazy_loader
 

@@ -1,4 +1,4 @@
-"""The tables of a run as CSV, for links that hold their file within them."""
+"""A run's tables as CSV files, embedded in the report as data: URLs."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from labkit.analysis.statistics import compare
 from labkit.results.schema import Summary
 from labkit.results.store import Run
 
-_ROWS = {"blocks": "one row for each block of the load", "trials": "one row for each trial"}
+_ROW_DESCRIPTIONS = {"blocks": "one row for each block of the load", "trials": "one row for each trial"}
 
 
 @dataclass(frozen=True)
 class Download:
-    """A CSV file, and what its rows are."""
+    """A downloadable CSV file. `rows` describes its rows to the reader, and `text` is its content."""
 
     name: str
     rows: str
@@ -28,27 +28,31 @@ class Download:
 
     @property
     def address(self) -> str:
-        """The file as a URL."""
+        """The file as a data: URL."""
         return f"data:text/csv;charset=utf-8,{quote(self.text, safe=',:/')}"
 
 
 def of_run(run: Run, summary: Summary) -> list[Download]:
-    """Its results, and the blocks, trials or seconds that they come from."""
-    found = _frame("headline", "the results", pd.DataFrame(summary.headline))
-    found += _frame("differences", "the differences with their ranges", pd.DataFrame(summary.differences))
+    """Return CSV files of a run's results, and of the blocks, trials or seconds that they are computed from."""
+    csv_files = _frame_download("headline", "the results", pd.DataFrame(summary.headline))
+    csv_files += _frame_download(
+        "differences", "the differences with their confidence intervals", pd.DataFrame(summary.differences)
+    )
     for name in export.tables(run) if run.blocks else ():
         file = io.StringIO()
         export.FORMATS[name][1](run, file)
-        found.append(Download(f"{name}.csv", _ROWS[name], file.getvalue()))
-    found += _frame("turns", "one row for each batch of interleaved turns", frames.interleaved(run))
-    return found + (_frame("seconds", "throughput and latency over time", per_second(run)) if has_time(run) else [])
+        csv_files.append(Download(f"{name}.csv", _ROW_DESCRIPTIONS[name], file.getvalue()))
+    csv_files += _frame_download("turns", "one row for each batch of interleaved turns", frames.interleaved(run))
+    return csv_files + (
+        _frame_download("seconds", "throughput and latency over time", per_second(run)) if has_time(run) else []
+    )
 
 
 def of_sides(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
-    """The results of two sides, and their differences."""
-    sides = _frame("headline", "the results of each side", compare.pooled(a, b))
-    return sides + _frame("differences", "the differences with their ranges", compare.runs(a, b))
+    """Return CSV files of the results of baseline and candidate, and of their differences."""
+    sides = _frame_download("headline", "the results of each side", compare.pooled(a, b))
+    return sides + _frame_download("differences", "the differences with their confidence intervals", compare.runs(a, b))
 
 
-def _frame(name: str, rows: str, frame: pd.DataFrame) -> list[Download]:
+def _frame_download(name: str, rows: str, frame: pd.DataFrame) -> list[Download]:
     return [Download(f"{name}.csv", rows, export.as_csv(frame, "%.7g"))] if len(frame) else []

@@ -1,4 +1,4 @@
-"""Executed notebooks as plain JSON: nbformat takes longer to import than a page to write."""
+"""Reads and writes notebooks as plain JSON, because importing nbformat takes longer than rendering a report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Document = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class Executed:
-    """An executed notebook: its document, where it lies, and the run it displayed, if any."""
+    """An executed notebook: its JSON document, its path, and the run that it displayed, if any."""
 
     notebook: Document
     path: Path
@@ -28,9 +28,9 @@ def read(path: Path) -> dict[str, Any]:
     return document
 
 
-def text(written: str | list[str]) -> str:
-    """A notebook's file holds a text whole, or as a list of its lines."""
-    return written if isinstance(written, str) else "".join(written)
+def text(value: str | list[str]) -> str:
+    """Return a cell's source or output as one string. The notebook format also allows a list of lines."""
+    return value if isinstance(value, str) else "".join(value)
 
 
 def tags(cell: Document) -> list[str]:
@@ -43,7 +43,7 @@ def outputs(document: Document) -> Iterator[Document]:
 
 
 def displayed(document: Document) -> Run | None:
-    """The run that a notebook displayed, known by its own entry among the output's types."""
+    """Return the run that a notebook displayed, found by the MIME type RUN_MIME in its outputs, or None."""
     for output in outputs(document):
         if RUN_MIME in output.get("data", {}):
             return read_run(Path(output["data"][RUN_MIME]["path"]))

@@ -1,4 +1,4 @@
-"""What a report asks of an experiment: the protocols of its modules `findings` and `answer`, and a run in short."""
+"""The protocols for an experiment's `findings` and `answer` modules, and the run summary that is built from them."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from labkit.results.store import Run
 
 
 class Findings(Protocol):
-    """The figures of one kind of run. All are pure functions of the run; a module with these names will do."""
+    """The results of one experiment. Each is a pure function of the run; a module with these functions qualifies."""
 
     def headline(self, run: Run, /) -> pd.DataFrame:
-        """The figures to compute with."""
+        """Return the main results as numbers."""
         ...
 
     def table(self, run: Run, /) -> pd.DataFrame:
-        """The figures to read."""
+        """Return the results formatted for display."""
         ...
 
     def validity(self, run: Run, /) -> list[str]:
-        """What makes the run worthless, one sentence each; empty if nothing does."""
+        """Return the reasons why the run is not valid, one sentence each; empty for a valid run."""
         ...
 
 
@@ -36,55 +36,55 @@ class Compares(Protocol):
     """Findings of experiments that compare arms."""
 
     def differences(self, run: Run, /) -> pd.DataFrame:
-        """What each arm changed against the first, with intervals."""
+        """Return each arm's change from the first arm, with confidence intervals."""
         ...
 
 
 class Answers(Protocol):
-    """What is said of one kind of run."""
+    """The summary text and main chart of one experiment."""
 
     def answer(self, run: Run, /) -> Answer:
-        """What it found. `completed` adds what can be wrong with runs of any kind."""
+        """Return the run's summary. `complete_answer` adds the problems and warnings common to all experiments."""
         ...
 
     def picture(self, run: Run, /) -> Chart | None:
-        """The one figure that shows it; None if there is nothing to draw."""
+        """Return the main chart, or None if there is nothing to plot."""
         ...
 
 
 def problems(run: Run, findings: Findings) -> list[str]:
-    """What makes the run worthless, each once: outages come first, then what is missing of it or damaged."""
+    """Return the distinct reasons why a run is not valid: outages first, then missing or damaged data."""
     return list(dict.fromkeys([*outages.problems(run), *evidence.problems(run), *findings.validity(run)]))
 
 
 def disturbed(run: Run) -> bool | None:
-    """Whether other programs took CPU while it was measured; None if that is not known."""
+    """Return whether other programs used CPU during the measurement, or None if that is unknown."""
     unknown = unaccounted(run) or not run.blocks or run.experiment == IMPORTED
     return True if disturbed_blocks(run) else None if unknown else False
 
 
 def completed(run: Run, findings: Findings, answer: Answer) -> Answer:
-    """An experiment's answer with its outages, why the run is not valid, and what is known of the machine."""
+    """Add the run's outages, validity problems and warnings about the machine to an experiment's Answer."""
     if down := outages.summary(run):
-        # The problems, which are shown above the answer, have the duration of the other outages.
+        # Describe only injected outages here. The others are listed, with their duration, among the problems.
         says = " ".join(f"{outage}." for outage in outages.outages(run) if outage.is_injected) or f"{down}."
         answer = answer.changed(says=says, adds=answer.heading, short=f"{down}; {answer.short}")
-    timed = any(isinstance(row.value, float) for row in answer.rows)  # noise changes no count
-    whole = {
+    has_timings = any(isinstance(row.value, float) for row in answer.rows)  # CPU noise does not affect counts
+    updates = {
         "short": changes.fitted(answer.short),
         "problems": problems(run, findings),
         "doubts": [
             *doubts.with_disturbance(run, answer.doubts),
             *doubts.unaccounted(run),
-            *(doubts.noise(run) * timed),
+            *(doubts.noise(run) * has_timings),
         ],
         "notes": [*answer.notes, *searches.found(run)],
     }
-    return Answer.model_validate(answer.model_dump() | whole)
+    return Answer.model_validate(answer.model_dump() | updates)
 
 
 def summary(run: Run, findings: Findings, answer: Answer) -> Summary:
-    """What a script wants to know of a run."""
+    """Build the machine-readable summary of a run."""
     return Summary(
         id=run.id,
         path=str(run.path),
@@ -92,7 +92,7 @@ def summary(run: Run, findings: Findings, answer: Answer) -> Summary:
         valid=not answer.problems,
         problems=list(answer.problems),
         disturbed=disturbed(run),
-        answer=Answer.model_validate(answer.model_dump()),  # with its defaults: scripts find every key
+        answer=Answer.model_validate(answer.model_dump()),  # include defaults, so that the JSON has every key
         headline=records(findings.headline(run)),
         differences=records(findings.differences(run)) if isinstance(findings, Compares) else [],
         verdicts=list(text.sentences(answer)),
@@ -100,7 +100,7 @@ def summary(run: Run, findings: Findings, answer: Answer) -> Summary:
 
 
 def unknown(run: Run, reason: str) -> Summary:
-    """The same where a part is damaged that the findings rest on: nothing is known but what is wrong."""
+    """Build the summary of a run whose results cannot be computed because data is damaged. It lists only problems."""
     return Summary(
         id=run.id,
         path=str(run.path),
@@ -115,6 +115,6 @@ def unknown(run: Run, reason: str) -> Summary:
 
 
 def records(frame: pd.DataFrame) -> list[dict[str, Any]]:
-    """Rows as dictionaries that JSON can hold."""
+    """Return a DataFrame's rows as JSON-serializable dictionaries, with None for missing values."""
     plain = frame.astype(object).where(frame.notna(), None)
     return [{str(name): value for name, value in row.items()} for row in plain.to_dict("records")]

@@ -1,4 +1,4 @@
-"""What other load generators measured, in one table with runs of labkit's and the original report's figures."""
+"""A table that compares k6 summaries with labkit's runs and with the figures of the original report."""
 
 from __future__ import annotations
 
@@ -21,58 +21,62 @@ from labkit.results.k6 import Iterations
 from labkit.results.schema import LoadBlock, Reported
 from labkit.results.store import Run, RunStore, read_run
 
-_SAME_QUESTION = ("service", "read-scaling")
+_COMPARABLE_EXPERIMENTS = ("service", "read-scaling")
 
 
 def beside(tests: Mapping[str, Reported], workload: str, runs: Sequence[Run]) -> pd.DataFrame:
-    """One row per test, then per arm of each run, then per arm of the original report; for one workload.
+    """Return one workload's results: a row per k6 test, per arm of each run, and per arm of the original report.
 
-    Of a run through a service only its two arms: the others tell of pool sizes, policies and the way past the service.
+    A `service` run contributes only its two main arms; its others vary the pool size or policy, or bypass the service.
 
-    source: str, the test's name, the run's id or `original`. arm: str, "" for a test. counted: str, `requests`, or
-    `iterations` for a test without HTTP. The others are those of `frames.headline`, NaN where they are unknown.
+    Columns: `source` is the test's name, the run's id or `original`. `arm` is "" for a test. `counted` is `requests`,
+    or `iterations` for a test without HTTP. The others are those of `frames.headline`, NaN where unknown.
     """
     rows: list[Any] = [
         {"source": name, "arm": "", "counted": "iterations" if isinstance(test, Iterations) else "requests"}
-        | _figures(test)
+        | _test_metrics(test)
         for name, test in tests.items()
     ]
-    known = [(run.id, _of_users(run)) for run in runs] + [("original", frames.reference())]
-    for source, found in known:
-        mine = found[found["workload"] == workload]
-        rows += mine.assign(source=source, counted="requests").to_dict("records")
+    sources = [(run.id, _main_arms_headline(run)) for run in runs] + [("original", frames.reference())]
+    for source, headline in sources:
+        of_workload = headline[headline["workload"] == workload]
+        rows += of_workload.assign(source=source, counted="requests").to_dict("records")
     return pd.DataFrame(rows, columns=["source", "arm", *tables.FIGURES, "counted"])
 
 
-def _of_users(run: Run) -> pd.DataFrame:
-    found = frames.headline(run)
-    return found[found["arm"].isin(compare.ARMS)] if run.experiment == "service" else found
+def _main_arms_headline(run: Run) -> pd.DataFrame:
+    headline = frames.headline(run)
+    return headline[headline["arm"].isin(compare.ARMS)] if run.experiment == "service" else headline
 
 
-def table(found: pd.DataFrame) -> pd.DataFrame:
-    """`beside` to read: a column for each of its rows."""
-    read = pd.DataFrame(tables.figures(found, *tables.FIGURES))
-    arms = [arm_words(arm) if arm else "" for arm in found["arm"]]
-    arms = ["(iterations)" if what == "iterations" else arm for arm, what in zip(arms, found["counted"], strict=True)]
-    return read.set_axis(pd.MultiIndex.from_arrays([found["source"], arms])).rename_axis([None, None]).transpose()
+def table(results: pd.DataFrame) -> pd.DataFrame:
+    """Format the result of `collect_results` for display, with one column for each of its rows."""
+    formatted = pd.DataFrame(tables.figures(results, *tables.FIGURES))
+    arms = [arm_words(arm) if arm else "" for arm in results["arm"]]
+    arms = ["(iterations)" if unit == "iterations" else arm for arm, unit in zip(arms, results["counted"], strict=True)]
+    return (
+        formatted.set_axis(pd.MultiIndex.from_arrays([results["source"], arms])).rename_axis([None, None]).transpose()
+    )
 
 
 def newest(workload: str) -> Run | None:
-    """The newest complete run that asked the original report's question of this workload, one's own before the samples;
-    None if there is none."""
+    """Return the newest complete `service` or `read-scaling` run of a workload, or None.
+
+    The user's own runs take precedence over the samples.
+    """
     for root in (paths.runs(), paths.sample_runs()):
         for path in reversed(list(RunStore(root).paths())):
-            if path.parent.name in _SAME_QUESTION:
-                with contextlib.suppress(RunUnreadable):  # `labkit runs` says why
+            if path.parent.name in _COMPARABLE_EXPERIMENTS:
+                with contextlib.suppress(RunUnreadable):  # `labkit runs` reports unreadable runs
                     run = read_run(path)
                     if run.status == "complete" and any(b.workload == workload for b in run.blocks_of(LoadBlock)):
                         return run
     return None
 
 
-def _figures(test: Reported) -> dict[str, Any]:
-    """As of a block of labkit's, of which nothing else is known."""
-    facts = LoadBlock(
+def _test_metrics(test: Reported) -> dict[str, Any]:
+    """Compute a k6 test's metrics by wrapping it in a LoadBlock whose other fields are placeholders."""
+    load_block = LoadBlock(
         block=0,
         workload="",
         arm="",
@@ -87,7 +91,7 @@ def _figures(test: Reported) -> dict[str, Any]:
         connections={},
         reported=test,
     )
-    block = MeasuredBlock(facts, begins_s=0.0)
+    block = MeasuredBlock(load_block, begins_s=0.0)
     block.report(test)
-    known = requests.figures([block])
-    return {name: known[name] for name in tables.FIGURES}
+    metrics = requests.figures([block])
+    return {name: metrics[name] for name in tables.FIGURES}

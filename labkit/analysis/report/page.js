@@ -1,6 +1,6 @@
-// What a reader can do with a report. The page says everything without it.
+// Interactive features of a report: copying, sorting, tooltips and zoom. All content is readable without this script.
 "use strict";
-const SIZE = 10000; // of a plot's drawing, in both directions
+const SIZE = 10000; // width and height of a plot's SVG viewBox
 const all = (selector, within = document) => [...within.querySelectorAll(selector)];
 
 function make(name, className = "", text = "") {
@@ -13,7 +13,7 @@ function button(className, text, action) {
   return made;
 }
 
-// Sections: a link opens the one it leads to, and paper shows all.
+// Sections: following a link expands its target, and printing expands all sections.
 function reveal(hash) {
   const target = hash && document.getElementById(decodeURIComponent(hash.slice(1)));
   if (!target) return;
@@ -27,13 +27,13 @@ let folded = [];
 addEventListener("beforeprint", () => (folded = all("details.section:not([open])")).forEach((each) => (each.open = true)));
 addEventListener("afterprint", () => folded.forEach((each) => (each.open = false)));
 
-// Copying.
-function copier(what, text) {
+// Copy buttons.
+function copyButton(what, text) {
   const made = button("copy", "", async () => {
     try {
       await navigator.clipboard.writeText(text());
     } catch {
-      // A page that came by plain HTTP has no clipboard object.
+      // navigator.clipboard is unavailable on pages served over plain HTTP.
       const field = document.body.appendChild(make("textarea", "offstage", text()));
       field.select();
       const done = document.execCommand("copy");
@@ -47,16 +47,16 @@ function copier(what, text) {
   made.ariaLabel = made.title = `Copy ${what}`;
   return made;
 }
-for (const code of all(".command code")) code.after(copier("the command", () => code.textContent));
+for (const code of all(".command code")) code.after(copyButton("the command", () => code.textContent));
 
-// Tables: a click on a column's head sorts up, then down, then back.
+// Tables: clicking a column header cycles through ascending, descending and original order.
 const UNITS = { µs: 1e-6, ms: 1e-3, min: 60, kB: 1e3, MB: 1e6, GB: 1e9, KiB: 2 ** 10, MiB: 2 ** 20, GiB: 2 ** 30 };
-function amount(text) {
+function parseQuantity(text) {
   const found = text.replaceAll("−", "-").match(/^[×<>≤≥\s]*([+-]?\d[\d,]*\.?\d*)(?![\w/])\s*(\S*)/);
   return found ? Number(found[1].replaceAll(",", "")) * (UNITS[found[2]] ?? 1) : NaN;
 }
 
-// The cells of each row by column; one that spans several rows or columns is in each of them.
+// Return the cells as a matrix. A cell that spans several rows or columns appears at each position.
 function grid(rows) {
   const found = rows.map(() => []);
   rows.forEach((row, y) => {
@@ -69,8 +69,8 @@ function grid(rows) {
   return found;
 }
 
-// For a spreadsheet, which would run text that begins like a formula.
-function tabbed(cells) {
+// Join cells with tabs for a spreadsheet. Escape text that it would otherwise evaluate as a formula.
+function toTabSeparated(cells) {
   const texts = cells.map((cell) => cell.textContent.trim().replace(/\s+/g, " "));
   return texts.map((text) => (/^["=@+-]/.test(text) && !/^[+-][\d,.]+( %)?$/.test(text) ? `'${text}` : text)).join("\t");
 }
@@ -80,25 +80,25 @@ function sortable(table) {
   const rows = [...body.rows];
   const cells = new Map(grid(rows).map((line, y) => [rows[y], line]));
   const head = grid(heads);
-  const whole = () => [...head, ...[...body.rows].map((row) => cells.get(row))].map(tabbed).join("\n");
+  const whole = () => [...head, ...[...body.rows].map((row) => cells.get(row))].map(toTabSeparated).join("\n");
   const tool = (row, name, ...content) => row.appendChild(make(name, "tools")).append(...content);
-  for (const row of rows) tool(row, "td", copier("this row", () => tabbed(cells.get(row))));
-  for (const row of heads) tool(row, "th", row === heads.at(-1) ? copier("the table", whole) : "");
+  for (const row of rows) tool(row, "td", copyButton("this row", () => toTabSeparated(cells.get(row))));
+  for (const row of heads) tool(row, "th", row === heads.at(-1) ? copyButton("the table", whole) : "");
   if (rows.length < 2) return;
 
   function sort(column, cell) {
     const order = { ascending: "descending", descending: null }[cell.ariaSort] ?? (cell.ariaSort ? null : "ascending");
     for (const each of all("th", table)) each.ariaSort = each === cell ? order : null;
     for (const row of rows) {
-      // Rows that shared a name part now, so each gets its own.
+      // Sorting separates rows that share a label through rowspan, so give each row its own copy.
       const own = [...new Set(cells.get(row))].map((each) => Object.assign(each.cloneNode(true), { rowSpan: 1 }));
       row.replaceChildren(...own, row.lastElementChild);
     }
     const text = (row) => cells.get(row)[column]?.textContent.trim() ?? "";
-    const kind = (said) => (/^–?$/.test(said) ? 2 : Number(Number.isNaN(amount(said)))); // numbers, words, unknown
+    const kind = (said) => (/^–?$/.test(said) ? 2 : Number(Number.isNaN(parseQuantity(said)))); // numbers, words, unknown
     const compare = (a, b) =>
       kind(a) - kind(b) ||
-      (order === "ascending" ? 1 : -1) * (amount(a) - amount(b) || a.localeCompare(b, "en", { numeric: true }));
+      (order === "ascending" ? 1 : -1) * (parseQuantity(a) - parseQuantity(b) || a.localeCompare(b, "en", { numeric: true }));
     body.append(...(order ? [...rows].sort((a, b) => compare(text(a), text(b))) : rows));
   }
   (head[0] ?? []).forEach((_, column) => {
@@ -108,8 +108,8 @@ function sortable(table) {
 }
 all(".scrolls table:has(tbody tr)").forEach(sortable);
 
-// Plots: a click on a name hides its series, or its arm.
-function hider(key, scope) {
+// Plots: clicking a legend entry hides or shows its series or arm.
+function makeLegendToggle(key, scope) {
   const toggle = () => {
     const off = key.ariaPressed === "true";
     for (const each of all("[data-name]", scope)) {
@@ -122,28 +122,28 @@ function hider(key, scope) {
   key.addEventListener("click", toggle);
   key.addEventListener("keydown", (event) => ["Enter", " "].includes(event.key) && (event.preventDefault(), toggle()));
 }
-for (const key of all(":is(figure.plot, .panels) .legend [data-name]")) hider(key, key.closest("figure"));
+for (const key of all(":is(figure.plot, .panels) .legend [data-name]")) makeLegendToggle(key, key.closest("figure"));
 for (const views of all(".views:has(.area)")) {
   const arms = new Set(all(".plot[data-name]", views).map((plot) => plot.dataset.name));
   const line = make("div", "legend arms");
   for (const arm of arms.size > 1 ? arms : []) {
     const key = line.appendChild(make("span", "", arm));
     key.dataset.name = arm;
-    hider(key, views);
+    makeLegendToggle(key, views);
   }
   line.append(make("small", "", "Point at a plot to read it, drag to zoom."));
   views.querySelector("figure").before(line);
-  if (views.matches(".choice")) views.prepend(line); // a button and its chart must stay neighbours
+  if (views.matches(".choice")) views.prepend(line); // each radio button must stay adjacent to its chart
 }
 
-// An axis as its plot describes it: from a share of its length to the value there, and back.
+// Parse a plot's data-x or data-y attribute. Return converters between a fraction of the axis length and a value.
 function axis(described) {
   const [first, last, kind, ...unit] = described.split(" ");
   const [to, from] = kind === "log" ? [Math.log, Math.exp] : [Number, Number];
   const [low, high] = [to(first), to(last)];
   const value = (share) => from(low + share * (high - low));
   const say = (share, most) => {
-    // No more digits than the drawing holds.
+    // Round to the resolution of the SVG coordinates.
     const step = 10 ** Math.ceil(Math.log10(value(share + 1 / SIZE) - value(share)));
     const rounded = Math.round(value(share) / step) * step + 0;
     return `${rounded.toLocaleString("en-US", { maximumSignificantDigits: most })} ${unit.join(" ")}`.trim();
@@ -151,7 +151,7 @@ function axis(described) {
   return { value, say, share: (at) => (to(at) - low) / (high - low) };
 }
 
-// The span of each plot that is in view, as shares of its whole width.
+// The visible x range of each plot, as fractions of its full width.
 const spans = new Map();
 const spanOf = (area) => spans.get(area) ?? [0, 1];
 
@@ -165,15 +165,15 @@ function points(path) {
   return pairs.map(([, x, y]) => ({ x: x / SIZE, y: 1 - y / SIZE }));
 }
 
-// What is nearest to the pointer: a dot with its own words, or else a point of every series.
-function reading(area, event) {
+// Return the tooltip for the pointer's position: the text of a nearby dot, or else the nearest point of every series.
+function tooltipAt(area, event) {
   const [x, y, at] = [axis(area.dataset.x), axis(area.dataset.y), shareAt(area, event.clientX)];
   const away = (dot) => {
     const box = dot.getBoundingClientRect();
     return Math.hypot(box.x + box.width / 2 - event.clientX, box.y + box.height / 2 - event.clientY);
   };
   const [dot] = all(".dot:not(.off, .outside)", area).sort((a, b) => away(a) - away(b));
-  if (dot && away(dot) < 20) return { x: null, lines: [dot.dataset.said] };
+  if (dot && away(dot) < 20) return { x: null, lines: [dot.dataset.tooltip] };
   const found = all("g:not(.off) > path:not(.range)", area).flatMap((path) => {
     const [name, every] = [path.parentElement.dataset.name, points(path)];
     if (!path.matches(".columns")) {
@@ -192,9 +192,9 @@ function reading(area, event) {
 }
 
 const [tip, cursor, band] = [make("div", "tip"), make("span", "cursor"), make("span", "band")];
-function point(area, event) {
-  const [read, [from, until]] = [reading(area, event), spanOf(area)];
-  if (!read) return leave();
+function showTooltip(area, event) {
+  const [read, [from, until]] = [tooltipAt(area, event), spanOf(area)];
+  if (!read) return hideTooltip();
   tip.replaceChildren(...read.lines.map((line) => make("div", "", line)));
   document.body.append(tip);
   tip.style.left = `${Math.max(0, Math.min(event.clientX + 14, document.documentElement.clientWidth - tip.offsetWidth))}px`;
@@ -204,14 +204,14 @@ function point(area, event) {
   area.append(cursor);
 }
 
-function leave() {
+function hideTooltip() {
   tip.remove();
   cursor.remove();
 }
 
-// Where the elements of a plot were before it was zoomed.
+// The positions of a plot's elements before zooming.
 const places = new WeakMap();
-function show(area, [from, until]) {
+function showRange(area, [from, until]) {
   const [x, zoomed] = [axis(area.dataset.x), until - from < 1];
   const place = (share) => (share - from) / (until - from);
   spans.set(area, [from, until]);
@@ -234,12 +234,12 @@ function show(area, [from, until]) {
   }
 }
 
-// All plots of a figure zoom together, to the same values; without a span they show everything again.
+// Zoom all plots of a figure to the same x range. Without `values`, reset the zoom.
 function zoom(inner, values) {
   const figure = inner.closest(".overview") ?? inner; // the metrics of an overview share their time axis
   for (const area of all(".area", figure)) {
     const shares = values?.map((value) => Math.min(1, Math.max(0, axis(area.dataset.x).share(value))));
-    show(area, shares && shares[1] > shares[0] ? shares : [0, 1]);
+    showRange(area, shares && shares[1] > shares[0] ? shares : [0, 1]);
   }
   figure.querySelector(".back")?.remove();
   if (!values) return;
@@ -251,7 +251,7 @@ function zoom(inner, values) {
 for (const area of all(".area[data-x]")) {
   let began = null;
   for (const dot of all(".dot", area)) {
-    dot.dataset.said = dot.title;
+    dot.dataset.tooltip = dot.title;
     dot.removeAttribute("title");
   }
   const end = () => {
@@ -262,10 +262,10 @@ for (const area of all(".area[data-x]")) {
     if (event.button) return;
     began = event.clientX;
     area.setPointerCapture(event.pointerId);
-    point(area, event);
+    showTooltip(area, event);
   });
   area.addEventListener("pointermove", (event) => {
-    point(area, event);
+    showTooltip(area, event);
     if (began === null) return;
     const { left, right } = area.getBoundingClientRect();
     const [from, until] = [Math.max(left, Math.min(began, event.clientX)), Math.min(right, Math.max(began, event.clientX))];
@@ -275,12 +275,12 @@ for (const area of all(".area[data-x]")) {
     const shares = [began ?? event.clientX, event.clientX].map((at) => shareAt(area, at)).sort((a, b) => a - b);
     if (began !== null && Math.abs(event.clientX - began) > 6 && shares[1] - shares[0] > 5 / SIZE) {
       zoom(area.closest("figure"), shares.map(axis(area.dataset.x).value));
-      leave();
+      hideTooltip();
     }
     end();
   });
-  area.addEventListener("pointercancel", () => (end(), leave()));
-  area.addEventListener("pointerleave", (event) => event.pointerType === "mouse" && leave());
+  area.addEventListener("pointercancel", () => (end(), hideTooltip()));
+  area.addEventListener("pointerleave", (event) => event.pointerType === "mouse" && hideTooltip());
   area.addEventListener("dblclick", () => zoom(area.closest("figure")));
 }
-addEventListener("pointerdown", leave, { capture: true }); // a finger never leaves a plot
+addEventListener("pointerdown", hideTooltip, { capture: true }); // a touch does not hide the tooltip on pointerleave

@@ -1,4 +1,4 @@
-"""The page of a report: the answer, the main metrics over time, then the notebook's sections, folded."""
+"""The HTML page of a report: the summary, the main metrics over time, then the notebook's sections, collapsed."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from labkit.analysis.thresholds.results import Decisions
 from labkit.results.schema.answer import Answer
 
 _HERE = Path(__file__).parent
-_REPEATS_THE_ANSWER = "What we learned"
-_OVER_TIME, _NOTES, _DATA = "All metrics over time", "Notes and doubts", "Raw data (CSV)"
-_METHOD = (INTRODUCTION, "The run", "What you need", "Parameters", "Where this was measured", "Terms")
-_FIXED = ("made", "replay", "over-time", "details", "method")  # ids of the page's own parts
+_CONCLUSION_HEADING = "What we learned"
+_OVER_TIME, _NOTES, _DATA = "All metrics over time", "Notes and warnings", "Raw data (CSV)"
+_METHOD_HEADINGS = (INTRODUCTION, "The run", "What you need", "Parameters", "Where this was measured", "Terms")
+_RESERVED_IDS = ("made", "replay", "over-time", "details", "method")  # ids of the page's own parts
 
 
 @dataclass(frozen=True)
 class Front:
-    """What a page shows besides its notebook.
+    """The content of a report that does not come from its notebook.
 
-    `facts` make its first line. `replay` and `over_time` are shown without a click; `every_metric` is drawn for a
-    section of its own unless the notebook has such a chart. `home` is a page that lists this one.
+    `facts` form the first line. `replay` and `over_time` are always visible. `every_metric` is rendered in a section of
+    its own, unless the notebook already has such a chart. `home` is the URL of an index page that links to this one.
     """
 
     answer: Answer | None = None
@@ -52,38 +52,45 @@ class Front:
 
 
 def page(notebook: Document, front: Front) -> str:
-    """One file. Its policy lets the browser run our scripts alone, and request nothing."""
-    title, found = sections(notebook, without=_REPEATS_THE_ANSWER if front.answer else "")
-    results = [each for each in found if each.heading not in _METHOD]
-    if front.every_metric and not any(CHOICE in part for each in found for part in each.parts):
+    """Render a self-contained HTML page. Its Content-Security-Policy allows only our scripts, and no requests."""
+    title, all_sections = sections(notebook, without=_CONCLUSION_HEADING if front.answer else "")
+    results = [entry for entry in all_sections if entry.heading not in _METHOD_HEADINGS]
+    if front.every_metric and not any(CHOICE in part for entry in all_sections for part in entry.parts):
         results.append(Section(_OVER_TIME, [tag("div.lk", front.every_metric().html())]))
-    results += [each for each in (_notes(front.answer), _data(front.downloads)) if each.parts]
-    method = sorted((each for each in found if each.heading in _METHOD), key=lambda each: _METHOD.index(each.heading))
-    names = _names([*results, *method])
-    anchors = {each.heading: name for each, name in zip([*results, *method], names, strict=True)}
-    folded = [_folded(each, name) for each, name in zip([*results, *method], names, strict=True)]
+    results += [entry for entry in (_notes_section(front.answer), _downloads_section(front.downloads)) if entry.parts]
+    method = sorted(
+        (entry for entry in all_sections if entry.heading in _METHOD_HEADINGS),
+        key=lambda entry: _METHOD_HEADINGS.index(entry.heading),
+    )
+    names = _section_ids([*results, *method])
+    anchors = {entry.heading: name for entry, name in zip([*results, *method], names, strict=True)}
+    folded = [_collapsed_section(entry, name) for entry, name in zip([*results, *method], names, strict=True)]
     links = [("Replay", "replay")] * bool(front.replay) + [("Over time", "over-time")] * bool(front.over_time)
-    links += [*((each.heading, anchors[each.heading]) for each in results), *[("Method", "method")] * bool(method)]
+    links += [*((entry.heading, anchors[entry.heading]) for entry in results), *[("Method", "method")] * bool(method)]
     title = front.answer.question if front.answer else title or "labkit"
     main = tag(
         "main",
-        _facts(front),
-        _thresholds(front.judged),
+        _render_facts(front),
+        _render_thresholds(front.judged),
         html.html(front.answer, front.picture, lambda section: anchors.get(section, ""))
         if front.answer
         else tag("h1", title),
-        tag("div.onward", tag("nav", [tag("a", words, href=f"#{name}") for words, name in links]), _command(front)),
-        _replay(front.replay),
-        tag("section", _group("Over time", "over-time"), tag("div.lk", front.over_time.html()))
+        tag(
+            "div.onward",
+            tag("nav", [tag("a", words, href=f"#{name}") for words, name in links]),
+            _render_command(front),
+        ),
+        _render_replay(front.replay),
+        tag("section", _group_heading("Over time", "over-time"), tag("div.lk", front.over_time.html()))
         if front.over_time
         else "",
-        tag("section", _group("Details", "details"), folded[: len(results)]) if results else "",
-        tag("section", _group("Set-up and method", "method"), folded[len(results) :]) if method else "",
+        tag("section", _group_heading("Details", "details"), folded[: len(results)]) if results else "",
+        tag("section", _group_heading("Set-up and method", "method"), folded[len(results) :]) if method else "",
     )
-    return _document(title, main + tag("footer", front.footer))
+    return _html_document(title, main + tag("footer", front.footer))
 
 
-def _document(title: str, body: Markup) -> str:
+def _html_document(title: str, body: Markup) -> str:
     css, script = ((_HERE / name).read_text(encoding="utf-8") for name in ("page.css", "page.js"))
     scripts = [script, *([animation.script()] if REPLAYED in body else [])]
     digests = (base64.b64encode(hashlib.sha256(each.encode()).digest()).decode() for each in scripts)
@@ -107,9 +114,9 @@ def _document(title: str, body: Markup) -> str:
 """
 
 
-def _thresholds(judged: Decisions | None) -> Markup:
-    """Above the answer: whoever comes from CI asks first what failed. Unfolded unless all held."""
-    if judged is None:
+def _render_thresholds(verdicts: Decisions | None) -> Markup:
+    """Render the threshold verdicts, expanded unless all held. They come first, for readers who arrive from CI."""
+    if verdicts is None:
         return Markup()
     tones = {"broken": "red", "cannot tell": "yellow", "held": "green"}
     rows = [
@@ -120,63 +127,63 @@ def _thresholds(judged: Decisions | None) -> Markup:
             tag("strong", html.unbroken(row.measured)),
             tag("span", " · ".join(filter(None, (row.subject, row.remark)))),
         )
-        for row in judged.worst_first
+        for row in verdicts.worst_first
     ]
-    tone = tones[judged.worst_first[0].verdict] if judged.passed else "red"
-    parts = tag("summary", f"Thresholds. {judged.heading}"), tag("ul", rows), tag("p", " ".join(judged.notes))
+    tone = tones[verdicts.worst_first[0].verdict] if verdicts.passed else "red"
+    parts = tag("summary", f"Thresholds. {verdicts.heading}"), tag("ul", rows), tag("p", " ".join(verdicts.notes))
     return tag("div.lk", tag("details.thresholds", parts, data_tone=tone, open=None if tone == "green" else "open"))
 
 
-def _replay(replay: Replay | None) -> Markup:
+def _render_replay(replay: Replay | None) -> Markup:
     if not replay:
         return Markup()
-    heading = _group("Replay: what would be lost if a copy took over now?", "replay")
+    heading = _group_heading("Replay: what would be lost if a replica took over now?", "replay")
     return tag("section.replay", heading, Markup(replay.html(with_script=False)))
 
 
-def _names(every: Sequence[Section]) -> list[str]:
-    """An id for each section, made of its heading."""
-    taken = list(_FIXED)
-    for section in every:
+def _section_ids(page_sections: Sequence[Section]) -> list[str]:
+    """Derive a unique HTML id for each section from its heading."""
+    taken = list(_RESERVED_IDS)
+    for section in page_sections:
         name = plain = re.sub(r"[^\w-]+", "-", section.heading.lower()).strip("-") or "section"
         while name in taken:
             name = f"{plain}-{len(taken)}"
             plain = name
         taken.append(name)
-    return taken[len(_FIXED) :]
+    return taken[len(_RESERVED_IDS) :]
 
 
-def _link(name: str, heading: str) -> Markup:
+def _permalink(name: str, heading: str) -> Markup:
     return tag("a.here", "#", href=f"#{name}", aria_label=f"Link to {heading}")
 
 
-def _group(heading: str, name: str) -> Markup:
-    return tag("h2", heading, _link(name, heading), id=name)
+def _group_heading(heading: str, name: str) -> Markup:
+    return tag("h2", heading, _permalink(name, heading), id=name)
 
 
-def _folded(section: Section, name: str) -> Markup:
-    """The id is on what is hidden: a browser then unfolds the section for a link to it, also without a script."""
-    heading = tag("h3", html.with_code(section.heading), _link(name, section.heading))
+def _collapsed_section(section: Section, name: str) -> Markup:
+    """Render a collapsed section. The id is on the hidden content, so a link to it expands it without JavaScript."""
+    heading = tag("h3", html.with_code(section.heading), _permalink(name, section.heading))
     return tag("details.section", tag("summary", heading), tag("div", section.parts, id=name))
 
 
-def _facts(front: Front) -> Markup:
+def _render_facts(front: Front) -> Markup:
     facts = [*front.facts, *([front.answer.setup] if front.answer and front.answer.setup else [])]
     home = tag("a.home", "← all runs", href=front.home) if front.home else ""
     return tag("p.facts", home, tag("b", facts[:1]), [f" · {html.unbroken(fact)}" for fact in facts[1:]])
 
 
-def _command(front: Front) -> Markup:
+def _render_command(front: Front) -> Markup:
     return tag("p.command", tag("code", front.command, tabindex=0), id="made") if front.command else Markup()
 
 
-def _notes(answer: Answer | None) -> Section:
-    """What the first screen has no room for."""
-    said = [*(f"{doubt.phrase}." for doubt in answer.doubts[1:]), *answer.notes] if answer else []
-    return Section(_NOTES, [tag("ul", [tag("li", html.with_code(each)) for each in said])] if said else [])
+def _notes_section(answer: Answer | None) -> Section:
+    """Build the section for the warnings and notes that do not fit on the first screen."""
+    notes = [*(f"{warning.phrase}." for warning in answer.doubts[1:]), *answer.notes] if answer else []
+    return Section(_NOTES, [tag("ul", [tag("li", html.with_code(each)) for each in notes])] if notes else [])
 
 
-def _data(downloads: Sequence[Download]) -> Section:
+def _downloads_section(downloads: Sequence[Download]) -> Section:
     files = [
         tag("li", tag("a", each.name, href=each.address, download=each.name), f": {each.rows}") for each in downloads
     ]

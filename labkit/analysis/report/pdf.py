@@ -1,4 +1,4 @@
-"""A report as PDF, printed by a browser of this machine."""
+"""Prints a report to PDF with a locally installed Chromium or Chrome."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _DEADLINE_S = 120
 
 
 def browser() -> str:
-    """The program that prints pages. Raises LabkitError without Chromium or Chrome."""
+    """Return the path of Chromium or Chrome. Raises LabkitError if neither is on PATH."""
     program = next((found for name in _BROWSERS if (found := shutil.which(name))), None)
     if program is None:
         install = Remedy("install", system="chromium")
@@ -25,14 +25,17 @@ def browser() -> str:
 
 
 def print_page(page: Path) -> Path:
-    """Write an HTML page as PDF beside it; returns the PDF's path. Raises LabkitError, as `browser` does."""
+    """Print an HTML file to a PDF next to it and return the PDF's path.
+
+    Raises LabkitError if there is no browser or printing fails.
+    """
     program = browser()
     target = page.with_suffix(".pdf")
     target.unlink(missing_ok=True)
     with tempfile.TemporaryDirectory(prefix="labkit-") as profile:
         options = ["--headless", "--no-pdf-header-footer", f"--user-data-dir={profile}", f"--print-to-pdf={target}"]
         if hasattr(os, "geteuid") and os.geteuid() == 0:
-            options.append("--no-sandbox")  # it refuses to run as root otherwise; the page is our own
+            options.append("--no-sandbox")  # Chromium refuses to run as root otherwise; the page is our own
         try:
             done = subprocess.run(
                 [program, *options, page.resolve().as_uri()],

@@ -1,4 +1,4 @@
-"""A run's report: its template is executed, and becomes one HTML file that begins with the answer and opens offline."""
+"""Writes the report of a run or a comparison: one HTML file that begins with the summary and works offline."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from labkit.results.schema import Summary
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
 
-_FIRST = ("throughput", "latency")
+_MAIN_METRICS = ("throughput", "latency")
 
 
 def export(executed: Path, html: Path, front: Front | None = None) -> Path:
-    """Write an executed notebook as one HTML file that requests nothing from anywhere; `front` comes before it."""
+    """Write an executed notebook as one self-contained HTML file, with the content of `front` at the top."""
     html.parent.mkdir(parents=True, exist_ok=True)
     files.replace(html, page.page(read(executed), front or Front()), durable=False)
     return html
@@ -44,7 +44,7 @@ def publish(
     command: str = "",
     judged: Decisions | None = None,
 ) -> Path:
-    """Write the report and the summary of a run, with the command that repeats it; returns the report's path."""
+    """Store a run's summary and write its report. Return the report's path. `command` repeats the run."""
     run.keep_summary(summary)
     return export_run(executed.path, run.page, run, summary, picture, command, judged=judged)
 
@@ -59,56 +59,56 @@ def export_run(
     home: str = "",
     judged: Decisions | None = None,
 ) -> Path:
-    """Write the report of a run from its executed notebook, anywhere. `home` is a page that lists it among others."""
+    """Write a run's report from its executed notebook to `html`. `home` is the URL of an index page of reports."""
     timed = has_time(run)
     front = Front(
         answer=judged.applied_to(summary.answer) if judged is not None and summary.answer else summary.answer,
         picture=picture,
-        facts=[*filter(None, [run.label]), *_facts([run]), *filter(None, [run.record.note])],
+        facts=[*filter(None, [run.label]), *_header_facts([run]), *filter(None, [run.record.note])],
         command=command,
         over_time=overview(run) if timed else None,
         every_metric=(lambda: over_time(run)) if timed else None,
         downloads=downloads.of_run(run, summary),
         footer=f"Recorded with labkit as {run.id} ({run.state})",
         home=home,
-        replay=_replay(run),
+        replay=_load_replay(run),
         judged=judged,
     )
     return export(executed, html, front)
 
 
-def _replay(run: Run) -> Replay | None:
-    with contextlib.suppress(RunUnreadable):  # the answer names the part that is damaged
+def _load_replay(run: Run) -> Replay | None:
+    with contextlib.suppress(RunUnreadable):  # the summary already names the damaged file
         return replay(run)
     return None
 
 
 def compared(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged: Decisions | None = None) -> Path:
-    """Write the page with the answer of the runs b against the runs a, beside the last of b; returns its path."""
+    """Write the report that compares the runs `b` with the runs `a` next to the last run of `b`. Return its path."""
     notebook, html = b[-1].comparison(a)
-    named = [",".join(run.id for run in side) for side in (a, b)]
-    made = execute(comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
+    ids = [",".join(run.id for run in side) for side in (a, b)]
+    executed = execute(comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
     front = Front(
         answer=answer,
         picture=two_runs.picture(answer),
-        facts=[*_facts([*a, *b]), *(f"{name} is {_ends(side)}" for name, side in (("A", a), ("B", b)))],
-        command=f"labkit compare {named[0]} {named[1]}",
-        over_time=over_time(a, b, metrics=_FIRST) if all(map(has_time, (*a, *b))) else None,
+        facts=[*_header_facts([*a, *b]), *(f"{name} is {_short_ids(side)}" for name, side in (("A", a), ("B", b)))],
+        command=f"labkit compare {ids[0]} {ids[1]}",
+        over_time=over_time(a, b, metrics=_MAIN_METRICS) if all(map(has_time, (*a, *b))) else None,
         downloads=downloads.of_sides(a, b),
-        footer=f"A {named[0]}; B {named[1]}".replace(",", ", "),
+        footer=f"A {ids[0]}; B {ids[1]}".replace(",", ", "),
         judged=judged,
     )
-    return export(made.path, html, front)
+    return export(executed.path, html, front)
 
 
-def _ends(side: Sequence[Run]) -> str:
-    """The ends of the runs' names, by which `labkit runs` lists them, and their label."""
-    ends = ", ".join(run.path.name.rpartition("-")[2] for run in side)
-    return f"“{label}” ({ends})" if (label := label_of(side)) else ends
+def _short_ids(side: Sequence[Run]) -> str:
+    """Return the runs' short ids, as `labkit runs` lists them, with their label if they have one."""
+    ids = ", ".join(run.path.name.rpartition("-")[2] for run in side)
+    return f"“{label}” ({ids})" if (label := label_of(side)) else ids
 
 
-def _facts(runs: Sequence[Run]) -> list[str]:
-    """Experiment, date, PostgreSQL's version and cores, as far as they were noted."""
+def _header_facts(runs: Sequence[Run]) -> list[str]:
+    """Return the experiment, date, PostgreSQL version and core count of the runs, where recorded."""
     records = [run.record for run in runs]
     days = [dt.datetime.fromisoformat(record.epoch.utc) for record in records]
     facts = (

@@ -1,4 +1,4 @@
-"""The cells of an executed notebook as HTML, cut into sections at its `## ` headings."""
+"""Renders the cells of an executed notebook as HTML, split into sections at the `## ` headings."""
 
 from __future__ import annotations
 
@@ -10,72 +10,84 @@ from dataclasses import dataclass, field
 import mistune
 from markupsafe import Markup
 
+from labkit._internal import paths
 from labkit.analysis import animation
 from labkit.analysis.charts.markup import tag, unstyled
-from labkit.analysis.report import executed, figures, html_tables, links
+from labkit.analysis.report import executed, html_tables
 from labkit.analysis.report.executed import Document
 from labkit.analysis.words import OMITTED
 from labkit.results.store import RUN_MIME
 
 INTRODUCTION = "About this experiment"
-"""The heading of what stands before a notebook's first section."""
+"""The heading for content that precedes a notebook's first section."""
 REPLAYED = "<div data-labkit-replay"
-"""How the markup of a replay begins."""
+"""The prefix that identifies the HTML of a failover replay."""
 IN_PERSON = {"by-hand", "hands-on", "exercises", "more"}
-"""Tags of cells that make sense only to those who work in the notebook."""
-_LEFT_OUT = {*IN_PERSON, "course", "lesson", "shown", "replay", "injected-parameters"}
+"""Tags of cells that are useful only in a live notebook."""
+_OMITTED_TAGS = {*IN_PERSON, "course", "lesson", "shown", "replay", "injected-parameters"}
 _PHONE_PX, _PAGE_PX = 370, 960
-_COLOURS = re.compile(r"\x1b\[[\d;]*m")
+_ANSI_COLOURS = re.compile(r"\x1b\[[\d;]*m")
 _EMPTY_TABLE = re.compile(rf'<table[^>]* class="[^"]*\b{OMITTED}\b')
 _markdown = mistune.create_markdown(escape=False, plugins=["table"])
+# A Markdown link to another local file: [text](file#heading), but not a URL or an anchor in the same page.
+_FILE_LINK = re.compile(r"\[([^\]]+)\]\((?!https?://|#)([^)#\s]*)(?:#([^)\s]+))?\)")
+_LOCAL_LINK = re.compile(r"\[([^\]]+)\]\((?!https?://)[^)\s]*\)")
+_GLOSSARY = "glossary.md"
 
 
 @dataclass
 class Section:
-    """A heading and what stands under it."""
+    """A heading and the HTML fragments below it."""
 
     heading: str
     parts: list[Markup] = field(default_factory=list)
 
 
 def sections(document: Document, without: str) -> tuple[str, list[Section]]:
-    """The notebook's first heading, and its sections but the one named. The last explains the terms that they use."""
-    title, found = "", [Section(INTRODUCTION)]  # a heading that comes again goes on with its section
-    cells = [cell for cell in document["cells"] if not _LEFT_OUT.intersection(executed.tags(cell))]
+    """Return a notebook's title and its sections, omitting the one headed `without`.
+
+    The last section is a glossary of the terms used.
+    """
+    title, ordered = "", [Section(INTRODUCTION)]  # a repeated heading continues its earlier section
+    cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(executed.tags(cell))]
     cells = _without_empty_tables(cells)
-    texts, glossary = links.inward([executed.text(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"])
-    written, embedded = iter(texts), figures.embedding()
+    texts, glossary = _rewrite_links(
+        [executed.text(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"]
+    )
+    markdown_texts, embed_svg = iter(texts), html_tables.embedding()
 
     def named(heading: str) -> Section:
-        return next((section for section in found if section.heading == heading), None) or Section(heading)
+        return next((section for section in ordered if section.heading == heading), None) or Section(heading)
 
     def add(text: str) -> None:
-        for place, part in enumerate(re.split(r"(?m)^## +(.+)$", text)):
-            if place % 2:
-                found.append(named(part.strip()))
+        for index, part in enumerate(re.split(r"(?m)^## +(.+)$", text)):
+            if index % 2:
+                ordered.append(named(part.strip()))
             elif part.strip():
-                found[-1].parts.append(Markup(_markdown(part)))
+                ordered[-1].parts.append(Markup(_markdown(part)))
 
     for cell in cells:
         if "parameters" in executed.tags(cell):
-            source = executed.text(cell["source"]) if cell["cell_type"] == "code" else html.unescape(next(written))
-            found.insert(-1, listed := named("Parameters"))
+            source = (
+                executed.text(cell["source"]) if cell["cell_type"] == "code" else html.unescape(next(markdown_texts))
+            )
+            ordered.insert(-1, listed := named("Parameters"))
             lines = re.findall(r"(?m)^\w+ = .+", source)
-            listed.parts.append(_folded("the parameters with their defaults", "\n".join(lines)))
+            listed.parts.append(_collapsed_code("the parameters with their defaults", "\n".join(lines)))
         elif cell["cell_type"] == "code":
-            found[-1].parts += _code(cell, embedded)
+            ordered[-1].parts += _render_code_cell(cell, embed_svg)
         elif cell["cell_type"] == "markdown":
-            text = next(written)
+            text = next(markdown_texts)
             if not title and (first := re.search(r"(?m)^# +(.+)$", text)):
                 title, text = first[1].strip(), text.replace(first[0], "", 1)
             add(text)
     add(glossary)
-    once = {section.heading: section for section in found}
-    return title, [section for section in once.values() if section.parts and section.heading != without]
+    unique = {section.heading: section for section in ordered}
+    return title, [section for section in unique.values() if section.parts and section.heading != without]
 
 
 def _without_empty_tables(cells: list[Document]) -> list[Document]:
-    """Drop each cell whose table has nothing to show, and the text before it up to its heading."""
+    """Drop each cell whose table is empty, and reduce the Markdown cell before it to its headings."""
     kept: list[Document] = []
     for cell in cells:
         outputs = [executed.text(each.get("data", {}).get("text/html", "")) for each in cell.get("outputs", ())]
@@ -87,42 +99,79 @@ def _without_empty_tables(cells: list[Document]) -> list[Document]:
     return kept
 
 
-def _code(cell: Document, embedded: Callable[[str, str], str]) -> list[Markup]:
-    """What a cell shows, then its code, folded."""
-    code = _folded("code", executed.text(cell["source"]))
-    return [*(_output(output, embedded) for output in cell["outputs"]), code]
+def _render_code_cell(cell: Document, embed_svg: Callable[[str, str], str]) -> list[Markup]:
+    """Render a code cell's outputs, followed by its collapsed source."""
+    code = _collapsed_code("code", executed.text(cell["source"]))
+    return [*(_render_output(output, embed_svg) for output in cell["outputs"]), code]
 
 
-def _folded(name: str, source: str) -> Markup:
+def _collapsed_code(name: str, source: str) -> Markup:
     return tag("details.code", tag("summary", name), tag("pre", source))
 
 
-def _output(output: Document, embedded: Callable[[str, str], str]) -> Markup:
-    """Nothing of the run itself, whose answer heads the page, nor of progress bars and warnings."""
+def _render_output(output: Document, embed_svg: Callable[[str, str], str]) -> Markup:
+    """Render one cell output. Skip progress bars, stderr, and the run itself, whose summary is already at the top."""
     data = output.get("data", {})
     if output["output_type"] == "error":
-        return tag("pre.error", _COLOURS.sub("", "\n".join(output["traceback"])))
+        return tag("pre.error", _ANSI_COLOURS.sub("", "\n".join(output["traceback"])))
     if output["output_type"] == "stream":
         return tag("pre.printed", executed.text(output["text"])) if output["name"] == "stdout" else Markup()
     if RUN_MIME in data or "application/vnd.jupyter.widget-view+json" in data:
         return Markup()
     if "text/html" in data:
-        return _html(executed.text(data["text/html"]))
+        return _render_html(executed.text(data["text/html"]))
     if "image/svg+xml" in data:
         svg, alt = executed.text(data["image/svg+xml"]), output["metadata"].get("image/svg+xml", {}).get("alt", "")
-        return tag(f"figure.drawn.{'wide' * (figures.least_width(svg) > 400)}", Markup(embedded(svg, alt)), tabindex=0)
+        return tag(
+            f"figure.drawn.{'wide' * (html_tables.least_width(svg) > 400)}", Markup(embed_svg(svg, alt)), tabindex=0
+        )
     if "text/markdown" in data:
         return Markup(_markdown(executed.text(data["text/markdown"])))
     return tag("pre.printed", executed.text(data["text/plain"])) if "text/plain" in data else Markup()
 
 
-def _html(shown: str) -> Markup:
-    if shown.startswith(REPLAYED):  # the page has the script once
-        return Markup(shown.removesuffix(f"<script>{animation.script()}</script>"))
-    if (chart := unstyled(shown)) != shown:
+def _render_html(fragment: str) -> Markup:
+    if fragment.startswith(REPLAYED):  # the page includes the script only once
+        return Markup(fragment.removesuffix(f"<script>{animation.script()}</script>"))
+    if (chart := unstyled(fragment)) != fragment:
         return Markup(chart)
-    least = html_tables.width(shown)
+    min_width = html_tables.width(fragment)
     # pandas indents its tables, and adds a style sheet to some.
-    table = re.sub(r">\n\s*<", "><", re.sub(r"(?s)<style scoped>.*?</style>", "", html_tables.with_sentences(shown)))
-    classes = f"{'beyond-phone' * (least > _PHONE_PX)}.{'beyond-page' * (least > _PAGE_PX)}"
+    table = re.sub(r">\n\s*<", "><", re.sub(r"(?s)<style scoped>.*?</style>", "", html_tables.with_sentences(fragment)))
+    classes = f"{'beyond-phone' * (min_width > _PHONE_PX)}.{'beyond-page' * (min_width > _PAGE_PX)}"
     return tag(f"div.scrolls.{classes}", Markup(table), tabindex=0)
+
+
+def _rewrite_links(texts: list[str]) -> tuple[list[str], str]:
+    """Rewrite the links in Markdown cells, so that the report works as a single file in any location.
+
+    A glossary link points to the term's definition in the page, and a link to any other file becomes plain text. Return
+    the new texts and a glossary section for the terms used, which is "" if there are none.
+    """
+    known, used = terms(), set[str]()
+
+    def rewrite(link: re.Match[str]) -> str:
+        words, file, heading = link.groups()
+        if not file.endswith(_GLOSSARY) or heading not in known:
+            return words
+        used.add(heading)
+        return f"[{words}](#term-{heading})"
+
+    rewritten = [_FILE_LINK.sub(rewrite, text) for text in texts]
+    lines = [
+        f'<a id="term-{anchor}"></a>**{name}**: {definition}'
+        for anchor, (name, definition) in known.items()
+        if anchor in used
+    ]
+    return rewritten, "\n\n".join(["## Terms", *lines]) if lines else ""
+
+
+def terms() -> dict[str, tuple[str, str]]:
+    """Parse docs/glossary.md into anchor -> (term, definition). Local links in definitions become plain text."""
+    page = (paths.docs() / _GLOSSARY).read_text(encoding="utf-8")
+    glossary = {}
+    for section in re.split(r"(?m)^## ", page)[1:]:
+        name, definition = section.split("\n", 1)
+        text = re.sub(r"<a id=.*?></a>", "", definition).strip()
+        glossary[name.lower().replace(" ", "-").replace("'", "")] = (name, _LOCAL_LINK.sub(r"\1", text))
+    return glossary

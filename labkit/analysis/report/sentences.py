@@ -1,4 +1,4 @@
-"""The answer of a comparison as sentences, for notebooks."""
+"""The conclusion of a comparison as sentences, for notebooks."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ deprecation.names(__name__)
 
 
 def two_runs(a: Side, b: Side, metrics: Sequence[str] = ()) -> Sentences:
-    """Whether the runs B differ from the runs A. `metrics` are some of `compare.METRICS`."""
+    """Describe whether the runs B differ from the runs A. `metrics` is a subset of `compare.METRICS`."""
     return text.sentences(answer(a, b, metrics))

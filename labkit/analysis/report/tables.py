@@ -1,6 +1,6 @@
-"""Frames as tables to read: numbers rounded, units in the labels, one DataFrame of text each.
+"""Result tables for display: DataFrames of text, with rounded numbers and units in the labels.
 
-pandas escapes the cells when it shows such a frame as HTML, so text that a server sent is safe in it.
+pandas escapes the cells when it renders a DataFrame as HTML, so text that came from a server is safe in them.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ FIGURES = {
     "max_ms": "max, ms",
     "errors": "errors",
 }
-"""The figures that every load has, and their labels."""
-_OPEN_FIGURES = {
+"""Column name -> label, for the metrics that every load test has."""
+_OPEN_LOOP_FIGURES = {
     "offered_per_s": "asked for/s",
     "dropped": "dropped",
     "service_p50_ms": "service p50, ms",
@@ -46,93 +46,103 @@ _OPEN_FIGURES = {
 
 
 def figures(frame: pd.DataFrame, *names: str) -> dict[str, pd.Series[str]]:
-    """Columns of figures, such as `requests_per_s` and `p99_ms`, to read: label -> numbers as text."""
-    return {(FIGURES | _OPEN_FIGURES)[name]: frame[name].map(number) for name in names}
+    """Format metric columns, such as `requests_per_s` and `p99_ms`. Return label -> column of text."""
+    return {(FIGURES | _OPEN_LOOP_FIGURES)[name]: frame[name].map(number) for name in names}
 
 
 def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.DataFrame:
-    """Columns to read, made of a frame: its workloads and arms name the rows, and `more` of its columns."""
+    """Build a table from `columns`, indexed by the workload, the arm and the `more` columns of `frame`."""
     names = [frame["workload"], frame["arm"].map(arm_words), *(frame[name] for name in more)]
     return pd.DataFrame(columns).set_index(names).rename_axis([None] * len(names))
 
 
 def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
-    """Every figure of every arm, the difference with its 95 % interval, and the original report's figures.
+    """Tabulate every metric of every arm, the difference with its 95 % CI, and the original report's figures.
 
-    Rows: workload and figure. Columns: the arms of this run, each over all requests of its rounds; `typical round`,
-    the geometric means of the rounds' figures, which the answer shows too; `paired difference` and `95 % interval`,
-    the change between these two as `compare.arms` has it (with several comparisons, one column for each holds all
-    three); then the original report's figures, whose single runs give no interval. An open workload adds what was asked
-    for, what was dropped, and the service time (latency without waiting). `arms`: only these, and what is compared
-    among them.
+    Rows are workload and metric. The first columns are the run's arms, each over all requests of its rounds. `typical
+    round` has the geometric means of the rounds, as in the summary. `paired difference` and `95 % interval` give the
+    change between these means, from `compare.arms`. With several comparisons, each has one column that holds all three.
+    The original report's figures come last; they are single runs and have no confidence interval.
+
+    An open-loop workload adds the offered rate, the dropped requests and the service time (latency without queueing).
+    `arms` limits the table to these arms and the comparisons among them.
     """
-    labels = FIGURES | (_OPEN_FIGURES if frames.is_open(run) else {})
-    here, there = _of(frames.headline(run), arms), frames.reference(run)
-    shown, compared = set(here["arm"]), compare.arms(run)
+    labels = FIGURES | (_OPEN_LOOP_FIGURES if frames.is_open(run) else {})
+    measured, reference = _filter_arms(frames.headline(run), arms), frames.reference(run)
+    shown, compared = set(measured["arm"]), compare.arms(run)
     compared = compared[compared["arm"].isin(shown) & compared["against"].isin(shown)]
     alone = sum({pair.arm, pair.against} <= shown for pair in compare.comparisons(run)) == 1
     rounds = frames.rounds(run)
     rows: dict[tuple[str, str], dict[str, str]] = {}
-    for workload in dict.fromkeys(here["workload"]):
-        mine = here[here["workload"] == workload].set_index("arm")
-        original = there[there["workload"] == workload].set_index("arm")
+    for workload in dict.fromkeys(measured["workload"]):
+        by_arm_name = measured[measured["workload"] == workload].set_index("arm")
+        original = reference[reference["workload"] == workload].set_index("arm")
         for figure, label in labels.items():
-            row = {arm_words(arm): number(value) for arm, value in mine[figure].items()}
-            for found in each(matching(compared, workload=workload, metric=figure)):
-                row |= _difference(found, _typical(run, rounds, found), alone=alone)
+            row = {arm_words(arm): number(value) for arm, value in by_arm_name[figure].items()}
+            for comparison in each(matching(compared, workload=workload, metric=figure)):
+                row |= _difference_cells(comparison, _format_typical_round(run, rounds, comparison), alone=alone)
             if figure in original:
                 row |= {f"original: {arm_words(arm)}": number(value) for arm, value in original[figure].items()}
             if figure in compare.METRICS and set(compare.ARMS) <= set(original.index):
-                row["original: difference"] = percent(_relative(*(original[figure][arm] for arm in compare.ARMS)))
+                row["original: difference"] = percent(
+                    _relative_change(*(original[figure][arm] for arm in compare.ARMS))
+                )
             rows[workload, label] = row
     table = pd.DataFrame.from_dict(rows, orient="index").fillna("")
     original_last = sorted(table.columns, key=lambda name: str(name).startswith("original"))
     return Table(table[original_last].rename_axis(columns="arms: all requests"))
 
 
-def _of(frame: pd.DataFrame, arms: Collection[str]) -> pd.DataFrame:
-    """The rows of these arms; of all, if none is named."""
+def _filter_arms(frame: pd.DataFrame, arms: Collection[str]) -> pd.DataFrame:
+    """Return the rows of the given arms, or all rows if `arms` is empty."""
     return frame[frame["arm"].isin(arms)] if arms else frame
 
 
 def original_differences(run: Run | None = None) -> pd.DataFrame:
-    """What replicas changed in the original report: workload, arm, metric, relative (a share). As `reference`."""
-    there = frames.reference(run).set_index(["workload", "arm"])
+    """Return the effect of replicas in the original report. `run` is passed to `frames.reference`.
+
+    Columns: workload, arm, metric, and relative (the change as a fraction).
+    """
+    reference = frames.reference(run).set_index(["workload", "arm"])
     baseline, other = compare.ARMS
     rows = [
         {"workload": workload, "arm": other, "metric": metric}
-        | {"relative": _relative(there[metric][workload, baseline], there[metric][workload, other])}
-        for workload in dict.fromkeys(there.index.get_level_values("workload"))
+        | {"relative": _relative_change(reference[metric][workload, baseline], reference[metric][workload, other])}
+        for workload in dict.fromkeys(reference.index.get_level_values("workload"))
         for metric in compare.METRICS
     ]
     return pd.DataFrame(rows, columns=["workload", "arm", "metric", "relative"])
 
 
-def _relative(before: float, after: float) -> float:
+def _relative_change(before: float, after: float) -> float:
     return after / before - 1 if before else float("nan")
 
 
-def _typical(run: Run, rounds: pd.DataFrame, found: Any) -> str:
-    """`61.9 → 75.4`: both arms in a typical one of the rounds that they share. Errors are counted, not averaged.
+def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> str:
+    """Format both arms' geometric means over their shared rounds, as in `61.9 → 75.4`. Return "" for error counts.
 
-    If the arms took interleaved turns, the rates are those of the turns, like the difference beside them.
+    If the arms ran in interleaved turns, the rates come from those turns, like the difference next to them.
     """
-    if found.metric == "errors":
+    if comparison.metric == "errors":
         return ""
-    if found.metric == "requests_per_s" and (rates := paired_rates(run, found.workload, found.arm, found.against)):
+    if comparison.metric == "requests_per_s" and (
+        rates := paired_rates(run, comparison.workload, comparison.arm, comparison.against)
+    ):
         return " → ".join(number(changes.typical(side)) for side in rates)
-    if run.record.interleaved and found.n == 1:  # it would repeat the arms' columns
+    if run.record.interleaved and comparison.n == 1:  # it would repeat the arms' columns
         return ""
-    sides = changes.pairs(rounds[rounds["workload"] == found.workload], found.arm, found.against, found.metric)
+    sides = changes.pairs(
+        rounds[rounds["workload"] == comparison.workload], comparison.arm, comparison.against, comparison.metric
+    )
     return " → ".join(number(changes.typical(side)) for side in sides)
 
 
-def _difference(found: Any, typical: str, *, alone: bool) -> dict[str, str]:
-    """The cells of one comparison: three columns if it is the only one, else one that says which it is."""
-    size, limits = percent(found.relative), interval(found.relative_low, found.relative_high)
+def _difference_cells(comparison: Any, typical: str, *, alone: bool) -> dict[str, str]:
+    """Return the cells of one comparison: three columns if it is the only one, else one column named after it."""
+    size, limits = percent(comparison.relative), interval(comparison.relative_low, comparison.relative_high)
     if alone:
         return {"typical round": typical, "paired difference": size, "95 % interval": limits}
-    which = f"{arm_words(found.arm)} against {arm_words(found.against)} (95 % interval)"
+    which = f"{arm_words(comparison.arm)} against {arm_words(comparison.against)} (95 % interval)"
     cell = [f"typical round {typical}"] * bool(typical) + [f"{size} ({limits})"] * (limits != UNKNOWN)
     return {which: ": ".join(cell) or size}
 
@@ -155,7 +165,7 @@ def turns(run: Run) -> pd.DataFrame:
 
 
 def comparisons(run: Run) -> pd.DataFrame:
-    """What is compared with what, and what differs between them; says so if nothing is compared."""
+    """List the pairs of arms that are compared and how they differ, or a placeholder if there are none."""
     found = compare.comparisons(run)
     if not found:
         return instead("comparisons", "no arms are compared")
@@ -167,10 +177,10 @@ def comparisons(run: Run) -> pd.DataFrame:
 
 @compare.of_sides
 def two_runs(a: Side, b: Side) -> pd.DataFrame:
-    """Both sides' figures, all requests of their runs pooled; rows: workload, arm, figure.
+    """Tabulate the metrics of A and B, pooling the requests of each side's runs. Rows: workload, arm, metric.
 
-    `difference` and `95 % interval` are the mean of B's runs against the mean of A's, as `compare.runs` has it: a dash
-    with fewer than three runs a side.
+    `difference` and `95 % interval` compare the mean of B's runs with the mean of A's, as in `compare.runs`. There is a
+    dash with fewer than three runs per side.
     """
     compared, figures = compare.runs(a, b), compare.pooled(a, b).set_index(["side", "workload", "arm"])
     rows, names = {}, _side_names(a, b)
@@ -185,7 +195,7 @@ def two_runs(a: Side, b: Side) -> pd.DataFrame:
 
 
 def parameters(a: Side, b: Side) -> pd.DataFrame:
-    """The parameters in which runs differ, one row each; says so if there are none."""
+    """List the parameters that differ between A and B, one per row, or a placeholder if there are none."""
     found = compare.parameters(a, b)
     if found.empty:
         return instead("parameters that differ", "none")
@@ -197,46 +207,51 @@ def _side_names(a: Side, b: Side) -> dict[str, str]:
 
 
 def bottleneck(run: Run) -> pd.DataFrame:
-    """What each change did to throughput, with its 95 % interval, what limited it, and why; rows: workload and arm."""
+    """Tabulate each intervention's effect on throughput with its 95 % CI, the bottleneck, and the evidence for it.
+
+    Rows are workload and arm.
+    """
     tried, in_arms = interventions(run), more_connections(run)
     columns = list(dict.fromkeys(tried["intervention"]))
     rows, limits = {}, find_bottleneck(run)
     for row in each(limits):
-        found = dict.fromkeys(columns, "not tried")
+        effects = dict.fromkeys(columns, "not tried")
         for change in each(matching(tried, workload=row.workload, arm=row.arm)):
-            found[change.intervention] = _gain(change)
+            effects[change.intervention] = _format_change(change)
         if len(in_arms):
             wider = each(matching(in_arms, workload=row.workload, arm=row.arm))
-            cells = [f"{number(change.before)} → {number(change.after)}: {_gain(change)}" for change in wider]
-            found[_IN_ARMS] = "; ".join(cells) or "not measured"
-        rows[row.workload, arm_words(row.arm)] = found | {"limit": WORDS[row.limit], "because": row.reason}
+            cells = [f"{number(change.before)} → {number(change.after)}: {_format_change(change)}" for change in wider]
+            effects[_MORE_CONNECTIONS_COLUMN] = "; ".join(cells) or "not measured"
+        rows[row.workload, arm_words(row.arm)] = effects | {"limit": WORDS[row.limit], "because": row.reason}
     was_tried = run.parameters.get("interventions_s") != 0 or len(in_arms) or (limits["limit"] != UNKNOWN_LIMIT).any()
     return (Words if was_tried else Omitted)(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-_IN_ARMS = "more connections, in the measured rounds"
+_MORE_CONNECTIONS_COLUMN = "more connections, in the measured rounds"
 
 
-def _gain(change: Any) -> str:
+def _format_change(change: Any) -> str:
     return f"{percent(change.relative)} ({interval(change.low, change.high)})"
 
 
 def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
-    """How busy everything was; rows: workload and arm, of these arms if some are named. CPU is in cores of the machine
-    that drove the run."""
-    found = _of(frames.utilisation(run), arms)
-    parts = [name for name in _PARTS if name in found]
-    servers = [name for name in found.columns if name.endswith("_cores") and name not in _PARTS]
+    """Tabulate CPU and connection pool usage by workload and arm, optionally only for `arms`.
+
+    CPU is in cores of the machine that ran the experiment.
+    """
+    usage = _filter_arms(frames.utilisation(run), arms)
+    parts = [name for name in _CPU_CONSUMERS if name in usage]
+    servers = [name for name in usage.columns if name.endswith("_cores") and name not in _CPU_CONSUMERS]
     columns = {
-        **{f"{name.removesuffix('_cores')}, cores": found[name].map(cores) for name in servers},
-        **{f"{_PARTS[name]}, cores": found[name].map(cores) for name in parts},
-        "connections in use": found["pool_busy"].map(lambda share: percent(share, signed=False)),
-        "wait, share of latency": found["wait_share"].map(lambda share: percent(share, signed=False)),
+        **{f"{name.removesuffix('_cores')}, cores": usage[name].map(cores) for name in servers},
+        **{f"{_CPU_CONSUMERS[name]}, cores": usage[name].map(cores) for name in parts},
+        "connections in use": usage["pool_busy"].map(lambda share: percent(share, signed=False)),
+        "wait, share of latency": usage["wait_share"].map(lambda share: percent(share, signed=False)),
     }
-    return by_arm(found, columns)
+    return by_arm(usage, columns)
 
 
-_PARTS = {
+_CPU_CONSUMERS = {
     "service_cores": "HTTP service",
     "generator_cores": "load generator",
     "lab_cores": "lab",
@@ -248,8 +263,8 @@ _PARTS = {
 
 
 def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
-    """Users against throughput × mean time of a request; rows: workload and arm, of these arms if some are named."""
-    found = _of(frames.littles_law(run), arms)
+    """Check Little's law (users = throughput × mean latency) by workload and arm, optionally only for `arms`."""
+    found = _filter_arms(frames.littles_law(run), arms)
     if found.empty:
         return Omitted(instead("users", "the workload was open: there are no users to account for"))
     columns = {
@@ -264,7 +279,7 @@ def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
 
 
 def errors(run: Run) -> pd.DataFrame:
-    """What went wrong, by SQLSTATE; says so if nothing did."""
+    """Tabulate failed requests by SQLSTATE, or return a placeholder if there were none."""
     found = frames.errors(run)
     if found.empty:
         return Omitted(instead("errors", "none"))
@@ -272,7 +287,7 @@ def errors(run: Run) -> pd.DataFrame:
 
 
 def disk_space(run: Run) -> pd.DataFrame:
-    """MiB on disk at the first and the last sample; one row per server."""
+    """Tabulate each server's disk usage in MiB at the first and the last sample."""
     found = frames.disk_space(run)
     words = {"data_directory_bytes": "data directory", "pg_wal_bytes": "of it pg_wal"}
     columns = {
@@ -283,13 +298,13 @@ def disk_space(run: Run) -> pd.DataFrame:
     return pd.DataFrame(columns).rename_axis(None) if columns else instead("servers", "not measured")
 
 
-_REPLICATION = ("application_name", "state", "sync_state", "sent_lsn", "write_lsn", "flush_lsn", "replay_lsn")
+_REPLICATION_COLUMNS = ("application_name", "state", "sync_state", "sent_lsn", "write_lsn", "flush_lsn", "replay_lsn")
 
 
 def replication(run: Run) -> pd.DataFrame:
-    """`pg_stat_replication` on the primary before and after the load: one row per replica and moment."""
+    """Tabulate the primary's `pg_stat_replication` before and after the load, one row per replica and moment."""
     rows = [
-        {"when": when} | {name: getattr(row, name) for name in _REPLICATION if name in row.model_fields_set}
+        {"when": when} | {name: getattr(row, name) for name in _REPLICATION_COLUMNS if name in row.model_fields_set}
         for when, recorded in (("before", run.record.replication), ("after", run.record.replication_after))
         for row in recorded
     ]
@@ -297,14 +312,14 @@ def replication(run: Run) -> pd.DataFrame:
 
 
 def conditions(run: Run) -> pd.DataFrame:
-    """Where and with what a run was made: one row per fact."""
-    return Words({"value": pd.Series(_conditions(run))})
+    """Tabulate the machine, software versions and parameters of a run, one per row."""
+    return Words({"value": pd.Series(_condition_values(run))})
 
 
 def conditions_of(a: Side, b: Side) -> pd.DataFrame:
-    """The conditions of all runs of two sides, one column per run: A, or A 1, A 2 … where a side has several."""
+    """Tabulate `conditions` for all runs of A and B, one column per run: A, or A 1, A 2 … for several runs."""
     columns = {
-        f"{side} {place}" if len(runs) > 1 else side: pd.Series(_conditions(run))
+        f"{side} {place}" if len(runs) > 1 else side: pd.Series(_condition_values(run))
         for side, runs in compare.called(a, b)
         for place, run in enumerate(runs, start=1)
     }
@@ -312,16 +327,18 @@ def conditions_of(a: Side, b: Side) -> pd.DataFrame:
     return Words(columns, index=facts).fillna(UNKNOWN)
 
 
-def _checksums(run: Run) -> str:
-    """Of what a run carries checksums: its tables have had them for longer than its other files."""
+def _describe_checksums(run: Run) -> str:
+    """Describe which of a run's files have checksums. Older runs have them only for their tables, or not at all."""
     if evidence.carries_none(run):
         return "none: it was recorded before there were any"
     files, more = count(len(run.record.digests or {}), "file"), ("events.jsonl", "run.json")
-    lacking = [name for name, noted in zip(more, (run.record.events, run.record.seal), strict=True) if noted is None]
+    lacking = [
+        name for name, checksum in zip(more, (run.record.events, run.record.seal), strict=True) if checksum is None
+    ]
     return f"of {files}; none of {', '.join(lacking)}" if lacking else f"of {files}, {' and '.join(more)}"
 
 
-def _conditions(run: Run) -> dict[str, str]:
+def _condition_values(run: Run) -> dict[str, str]:
     record = run.record
     host, git, version = record.host, record.git, record.versions.get("labkit")
     servers = ", ".join(f"{node.name} ({node.role})" if node.role else node.name for node in record.nodes)
@@ -333,7 +350,7 @@ def _conditions(run: Run) -> dict[str, str]:
         "PostgreSQL": record.postgresql and record.postgresql.version,
         "labkit": f"{version}, commit {git.commit[:10]}{' + changes' * git.dirty}" if git else version,
         "servers": f"{servers}, {record.provider}",
-        "checksums": _checksums(run),
+        "checksums": _describe_checksums(run),
         "sampling cost": record.sampler and f"{number(100 * record.sampler.cost_fraction)} % of a core",
     }
     facts |= {name: value for name, value in run.parameters.items() if name != "run_id"}

@@ -5,17 +5,27 @@ No Jupyter kernel is used: it is slow to start, and other users of the machine c
 
 from __future__ import annotations
 
+import ast
 import contextlib
+import io
+import linecache
 import re
-from collections.abc import Mapping, Sequence
+import traceback
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import pandas as pd
+
+from labkit._internal import progress
 from labkit._internal.remedies import advice
+from labkit.analysis.charts import Chart
 from labkit.analysis.report import executed
-from labkit.analysis.report.cells import Cells, runs_in
 from labkit.analysis.report.executed import Executed
 from labkit.errors import LabkitError, RunError
+from labkit.results.store import Run
 
 NotebookCell = dict[str, Any]
 
@@ -23,6 +33,7 @@ COMPARISON = Path(__file__).with_name("comparison.md")
 """The template that compares the runs `a` with the runs `b`."""
 _CODE_BLOCK = re.compile(r"(?ms)^```python\n(.*?)\n```$")
 _KERNEL = {"name": "python3", "display_name": "Python 3", "language": "python"}
+_REPRESENTATIONS = {"text/html": "_repr_html_", "text/markdown": "_repr_markdown_", "image/svg+xml": "_repr_svg_"}
 
 
 def read_cells(template: Path) -> list[NotebookCell]:
@@ -95,3 +106,93 @@ def _inject_parameters(cells: list[NotebookCell], parameters: Mapping[str, Any])
     code = [index for index, cell in enumerate(cells) if cell["cell_type"] == "code"]
     place = next((index + 1 for index in code if "parameters" in executed.tags(cells[index])), code[0])
     cells.insert(place, _cell("injected-parameters", "code", source, "injected-parameters"))
+
+
+def runs_in(value: object) -> list[Run]:
+    """Return `value` as a list of runs if it is a Run or a list of runs, and an empty list otherwise."""
+    items: list[Any] = value if isinstance(value, list) else [value]
+    return items if all(isinstance(item, Run) for item in items) else []
+
+
+class Cells:
+    """Executes notebook cells in this process, in one shared namespace.
+
+    As in Jupyter, a cell's outputs are its stdout and its last value. `failed` is the error output of the cell that
+    raised, if any. A variable that refers to one of the `opened` runs is rebound to the caller's Run object. With
+    `as_images`, a chart is output as in a notebook instead of as HTML.
+    """
+
+    def __init__(
+        self, opened: Iterable[Run] = (), *, variables: Mapping[str, Any] | None = None, as_images: bool = False
+    ) -> None:
+        self._as_images = as_images
+        self._opened = {run.path: run for run in opened}
+        self._variables: dict[str, Any] = {**(variables or {}), "__name__": "__main__", "In": [""]}
+        self.number = 0
+        self.failed: dict[str, Any] | None = None
+
+    def execute(self, cell: dict[str, Any]) -> None:
+        """Execute a code cell and store its outputs, unless papermill would skip it. Re-raises its exception."""
+        if cell["cell_type"] != "code" or "skip-execution" in executed.tags(cell):
+            return
+        self.number += 1
+        printed = io.StringIO()
+        results: list[dict[str, Any]] = []
+        try:
+            with (
+                progress.reporting(),
+                contextlib.redirect_stdout(printed),
+                pd.option_context("display.max_columns", None),  # otherwise the terminal's width applies
+            ):
+                value = self._evaluate(executed.text(cell["source"]).lstrip("\n"), f"<cell {self.number}>")
+                if self._as_images and isinstance(value, Chart):
+                    results = [{"output_type": "display_data", **asdict(each)} for each in value.outputs()]
+                elif value is not None:
+                    results = [
+                        {"output_type": "execute_result", "execution_count": self.number, **_display_data(value)}
+                    ]
+        except Exception as error:
+            self.failed = _error_output(error)
+            results = [self.failed]
+            raise
+        finally:
+            stream = printed.getvalue() and {"output_type": "stream", "name": "stdout", "text": printed.getvalue()}
+            cell.update(execution_count=self.number, outputs=[each for each in (stream, *results) if each])
+
+    def _evaluate(self, source: str, name: str) -> object:
+        self._variables["In"].append(source)
+        linecache.cache[name] = (len(source), None, source.splitlines(keepends=True), name)  # for tracebacks
+        tree = ast.parse(source, name)
+        last = tree.body.pop() if tree.body and isinstance(tree.body[-1], ast.Expr) else None
+        exec(compile(tree, name, "exec", dont_inherit=True), self._variables)
+        # DataFrames are cached per Run object. Reuse the caller's, so that the requests are read only once.
+        for variable, value in self._variables.items():
+            if same := [self._opened.get(run.path, run) for run in runs_in(value)]:
+                self._variables[variable] = same[0] if isinstance(value, Run) else same
+        if not isinstance(last, ast.Expr):
+            return None
+        value = eval(compile(ast.Expression(last.value), name, "eval", dont_inherit=True), self._variables)
+        return None if source.rstrip().endswith(";") else value
+
+
+def _error_output(error: Exception) -> dict[str, Any]:
+    while (entry := error.__traceback__) and entry.tb_frame.f_code.co_filename == __file__:
+        error.__traceback__ = entry.tb_next  # as in Jupyter, a traceback begins in the cell
+    short_traceback = error._render_traceback_() if isinstance(error, LabkitError) else None
+    lines = short_traceback or "".join(traceback.format_exception(error)).splitlines()
+    return {"output_type": "error", "ename": type(error).__name__, "evalue": str(error), "traceback": lines}
+
+
+def _display_data(value: Any) -> dict[str, Any]:
+    """Return the `data` and `metadata` of a value's cell output, following IPython's display protocol."""
+    bundle = value._repr_mimebundle_() if hasattr(value, "_repr_mimebundle_") else {}
+    data, metadata = bundle if isinstance(bundle, tuple) else (bundle or {}, {})
+    for kind, method in _REPRESENTATIONS.items():
+        if kind not in data and hasattr(type(value), method) and (found := getattr(value, method)()):
+            data[kind] = found
+    if "text/plain" not in data:
+        words: list[str] = []
+        if hasattr(type(value), "_repr_pretty_"):
+            value._repr_pretty_(SimpleNamespace(text=words.append), False)
+        data["text/plain"] = "".join(words) or repr(value)
+    return {"data": data, "metadata": metadata}
