@@ -1,4 +1,4 @@
-"""Cluster: its nodes, which of them is primary, and what applies to all of them."""
+"""The Cluster class: a primary and its replicas, with operations for replication, network faults and failover."""
 
 from __future__ import annotations
 
@@ -41,16 +41,16 @@ class ReplicaLag:
 
 
 class Cluster(deprecation.Members):
-    """A primary and its replicas, from `labkit.up()`. The servers are asked for their roles each time.
+    """A primary and its replicas, from `labkit.up()`. Roles are queried from the servers on every call.
 
-    Operations take a node or its name. They return when the change is in force, and raise ClusterError if it cannot be
+    Operations take a node or its name. They return once the change is in effect, and raise ClusterError if it cannot be
     made. A load test that is running records them as events.
 
     Attributes:
-        name: what `labkit.up` and `labkit.down` know it by.
-        provider: where its servers come from.
+        name: the name to pass to `labkit.up` and `labkit.down`.
+        provider: the name of the provider that supplies the servers.
         nodes: all servers in order, pg1 first, whichever role they have now.
-        version: that of their PostgreSQL; `binaries` says where that comes from.
+        version: the PostgreSQL version; `binaries` says where the programs come from.
         lost_commits: how many commits the last `failover` has lost; None if they could not be counted.
     """
 
@@ -72,15 +72,15 @@ class Cluster(deprecation.Members):
 
     @property
     def stopped(self) -> ClusterError:
-        """The error to report when none of its servers runs; returned, not raised."""
+        """The error to report when no server is running. It is returned, not raised."""
         return ClusterError("stopped", remedy=self.remedy("up", "starts it"))
 
     def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
-        """A remedy for an error: one of labkit's commands, for this cluster."""
+        """Return a Remedy that suggests running the labkit command `verb` on this cluster."""
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
     def check_owned(self, verb: str) -> None:
-        """Raises ClusterError if labkit may not change the roles of these servers; `verb` is what was asked for."""
+        """Raise ClusterError if labkit may not change these servers' roles. `verb` names the refused action."""
 
     def __repr__(self) -> str:
         return f"Cluster({self.name!r}, {self.provider!r}, {self.nodes!r})"
@@ -97,40 +97,43 @@ class Cluster(deprecation.Members):
         raise ClusterError(f"cluster {self.name} has no node {name}; there are {', '.join(n.name for n in self.nodes)}")
 
     def without(self, name: str) -> Cluster:
-        """The same cluster, one node left out."""
+        """Return a view of this cluster without the node `name`."""
         others = [node for node in self.nodes if node.name != name]
         return Cluster(self.name, self.provider, others, binaries=self.binaries, version=self.version)
 
     def source_for(self, name: str) -> Node:
-        """The primary that a node's data can be copied from. Raises ClusterError if no other node is one."""
+        """Return the primary to take a base backup from for node `name`.
+
+        Raises ClusterError if no other node is a primary.
+        """
         target, others = self.node(name), self.without(name)
         primaries = [node for node, role in others.roles().items() if role == "primary"]
         if not primaries:
             if role_or_none(target) == "primary":
-                helps = advice("promote another node first")
-                raise ClusterError("it cannot become a replica: it is the primary itself", node=name, remedy=helps)
-            helps = self.remedy("failover", "promotes one", old="NODE")
-            raise ClusterError("it cannot become a replica: no other node is primary", node=name, remedy=helps)
+                remedy = advice("promote another node first")
+                raise ClusterError("it cannot become a replica: it is the primary itself", node=name, remedy=remedy)
+            remedy = self.remedy("failover", "promotes one", old="NODE")
+            raise ClusterError("it cannot become a replica: no other node is primary", node=name, remedy=remedy)
         return self.node(primaries[0]) if len(primaries) == 1 else others.primary()
 
     def roles(self) -> dict[str, Role | None]:
-        """Node name -> role as the server says; None if it does not answer."""
+        """Return node name -> role as each server reports it, or None for an unresponsive server."""
         return {node.name: role_or_none(node) for node in self.nodes}
 
     def primary(self) -> Node:
-        """The one node that is not in recovery. Raises ClusterError if there is none, or more than one."""
+        """Return the node that is not in recovery. Raises ClusterError if there is none, or more than one."""
         roles = self.roles()
         primaries = [node for node in self.nodes if roles[node.name] == "primary"]
         if len(primaries) == 1:
             return primaries[0]
-        said = ", ".join(f"{name} {role or 'does not answer'}" for name, role in roles.items())
+        role_list = ", ".join(f"{name} {role or 'does not respond'}" for name, role in roles.items())
         if not primaries:
             old = {"old": "NODE"} if list(roles.values()).count(None) > 1 else {}
-            helps = [self.remedy("up", "starts what is stopped")] if None in roles.values() else []
-            helps.append(self.remedy("failover", "promotes a replica", **old))
-            raise ClusterError(f"cluster {self.name} has no primary ({said})", remedy=helps)
+            remedies = [self.remedy("up", "starts what is stopped")] if None in roles.values() else []
+            remedies.append(self.remedy("failover", "promotes a replica", **old))
+            raise ClusterError(f"cluster {self.name} has no primary ({role_list})", remedy=remedies)
         raise ClusterError(
-            f"cluster {self.name} has more than one primary ({said})",
+            f"cluster {self.name} has more than one primary ({role_list})",
             remedy=[
                 self.remedy("status", "counts the commits that only each has"),
                 self.remedy("rejoin", "makes NODE a replica and discards its own commits", node="NODE"),
@@ -138,19 +141,19 @@ class Cluster(deprecation.Members):
         )
 
     def replicas(self) -> list[Node]:
-        """The nodes that answer and are in recovery, in order."""
+        """Return the nodes that respond and are in recovery, in order."""
         roles = self.roles()
         return [node for node in self.nodes if roles[node.name] == "replica"]
 
     @logins.shared()
     def replication(self) -> list[dict[str, Any]]:
-        """The primary's pg_stat_replication, one plain dict per connected replica. Raises ClusterError."""
+        """Return the primary's pg_stat_replication, one dict per connected replica. Raises ClusterError."""
         with self.primary().session() as connection:
             return sql.replication(connection)
 
     @logins.shared()
     def lag(self) -> list[ReplicaLag]:
-        """How far every other node's replay is behind the primary, in node order. Raises ClusterError."""
+        """Return the replay lag of every node but the primary, in node order. Raises ClusterError."""
         primary = self.primary()
         with primary.session() as connection:
             connected = {row["application_name"]: row for row in sql.replication(connection)}
@@ -159,34 +162,34 @@ class Cluster(deprecation.Members):
             for replica in self.replicas():
                 with contextlib.suppress(ClusterError), replica.session() as connection:
                     connected = {row["application_name"]: row for row in sql.cascading(connection, written)} | connected
-        found = []
+        lags = []
         for node in self.nodes:
             row = connected.get(node.application_name)
             if node is primary:
                 continue
             if row is None:
-                found.append(ReplicaLag(node.name, None, None, "disconnected", None))
+                lags.append(ReplicaLag(node.name, None, None, "disconnected", None))
                 continue
             lag_bytes, lag_s = row["replay_lag_bytes"], row["replay_lag_s"]
             if lag_s is None and lag_bytes is not None and lag_bytes <= 0:
-                lag_s = 0.0  # the primary forgets replay_lag of a replica that idles, caught up
-            found.append(ReplicaLag(node.name, lag_bytes, lag_s, row["state"], row["sync_state"]))
-        return found
+                lag_s = 0.0  # replay_lag becomes NULL once a caught-up replica is idle
+            lags.append(ReplicaLag(node.name, lag_bytes, lag_s, row["state"], row["sync_state"]))
+        return lags
 
     @logins.shared()
     def synchronous(
         self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0, *, wait: bool = True
     ) -> dict[str, str]:
-        """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
+        """Make commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
             cluster.synchronous("ANY", 1)  # or "ANY 1", as the experiments write it
 
-        Applied by reload, on every node that runs; a node that was down does not bring its old setting back when it
-        rejoins. Returns once earlier commits are on k replicas too: replica -> sync_state as the primary shows it.
-        Raises BadInput (k greater than the replicas that run), ClusterError, WaitTimeout if that takes too long; the
-        previous settings are then restored.
+        Sets synchronous_standby_names and reloads every running node. A node that was down does not bring its old
+        setting back when it rejoins. Waits until earlier commits are on k replicas too, then returns replica ->
+        sync_state from pg_stat_replication. Raises BadInput if k exceeds the number of running replicas, ClusterError,
+        or WaitTimeout; after a timeout the previous settings are restored.
 
-        Without `wait` it returns nothing and at once, and stays in force if too few replicas are there: commits hang.
+        With `wait=False` it returns {} at once. The setting then stays even with too few replicas, so commits hang.
         """
         wanted = Replication.of_arguments(mode, k, level)
         if not DECLARED[self.provider].owns:
@@ -202,9 +205,9 @@ class Cluster(deprecation.Members):
 
     @logins.shared()
     def wait_streaming(self, deadline_s: float = 60.0) -> None:
-        """Until every other node streams from the primary for good.
+        """Wait until every other node streams steadily from the primary.
 
-        Raises WaitTimeout; ClusterError if one never will.
+        Raises WaitTimeout, or ClusterError if a node can never stream.
         """
         primary = self.primary()
         with primary.session() as connection:
@@ -215,27 +218,27 @@ class Cluster(deprecation.Members):
                     return name in sql.followers(connection, since)
 
                 what = f"streaming from {primary.name}"
-                soon_s = min(deadline_s, 2.0)  # within this a server acts on a setting that it was told to reload
+                grace_s = min(deadline_s, 2.0)  # long enough for a reloaded setting to take effect
                 with contextlib.suppress(WaitTimeout):
-                    wait_until(streams, soon_s, what, node)
+                    wait_until(streams, grace_s, what, node)
                     continue
                 if detached := self.detached_replicas().get(node.name):
                     raise detached
                 try:
-                    wait_until(streams, deadline_s - soon_s, what, node)
+                    wait_until(streams, deadline_s - grace_s, what, node)
                 except WaitTimeout as error:
                     if node.control.running() and replay_is_paused(node):
                         with node.session() as replica:
-                            lacks = standstill.too_low(node.control, replica)
-                        error.reason += f": {standstill.why(lacks)}"
-                        error.remedies = (standstill.ends_with(lacks, "lets it follow"), *error.remedies)
+                            low_settings = standstill.too_low(node.control, replica)
+                        error.reason += f": {standstill.why(low_settings)}"
+                        error.remedies = (standstill.ends_with(low_settings, "lets it follow"), *error.remedies)
                     raise
 
     @logins.shared()
     def detached_replicas(self) -> dict[str, ClusterError]:
-        """Nodes that do not follow the primary, or would not if `up` started them, such as an old primary.
+        """Find the nodes that do not follow the primary, or would not once started, such as an old primary.
 
-        Node -> what is wrong and what helps, an error that is not raised. Empty without one primary to be followed.
+        Return node name -> an unraised error with the reason and a remedy. Empty unless there is exactly one primary.
         """
         roles = self.roles()
         if list(roles.values()).count("primary") != 1:
@@ -243,9 +246,9 @@ class Cluster(deprecation.Members):
         primary = next(node for node in self.nodes if roles[node.name] == "primary")
         others = [node for node in self.nodes if node is not primary]
         reasons = {node.name: why_detached(node, others) for node in others}
-        told = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
+        configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
         with contextlib.suppress(ClusterError):  # the primary has failed meanwhile
-            reasons |= why_never(primary, told)
+            reasons |= why_never(primary, configured)
         return {
             name: ClusterError(reason, node=name, remedy=self.remedy("rejoin", "makes it a replica", node=name))
             for name, reason in reasons.items()
@@ -254,14 +257,14 @@ class Cluster(deprecation.Members):
 
     @logins.shared()
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
-        """Wait until the replicas have replayed all that is committed now; not those that are down or partitioned.
+        """Wait until the replicas have replayed all commits so far. Skip replicas that are down or partitioned.
 
         Raises WaitTimeout; ClusterError if the primary is partitioned.
         """
         self.check_connected(primary := self.primary(), "no replica catches up")
         with primary.session() as connection:
             target = sql.flush_wal(connection)
-        give_up = time.monotonic() + deadline_s
+        deadline = time.monotonic() + deadline_s
         partitioned = self.partitioned()
         for node in [node for node in self.replicas() if node.name not in partitioned]:
             with node.session() as connection:
@@ -272,7 +275,7 @@ class Cluster(deprecation.Members):
                 self._check_catches_up(node, connection, target, deadline_s)
                 try:
                     wait_until(
-                        caught_up, max(0.0, give_up - time.monotonic()), f"replay up to {lsn_text(target)}", node
+                        caught_up, max(0.0, deadline - time.monotonic()), f"replay up to {lsn_text(target)}", node
                     )
                 except WaitTimeout as error:
                     if why := stalls.why_behind(connection, target, 0.0):
@@ -280,7 +283,7 @@ class Cluster(deprecation.Members):
                     raise
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
-        """Subclasses raise ClusterError if waiting is of no use. Here labkit or a manager may yet mend the node."""
+        """Raise ClusterError if `node` can never catch up. A hook: by default the node may still be repaired."""
 
     # --- the network between the nodes ------------------------------------------------------------------------------
 
@@ -295,10 +298,10 @@ class Cluster(deprecation.Members):
             raise BadInput(f"delay_ms: {delay_ms!r} is out of range, it must be a number from 0 to 3,600,000")
         name = self.node(node).name
         with self._operation(f"delay {name} {delay_ms:g} ms"):
-            self._network("delayed").slow(name, float(delay_ms))
+            self._require_network("delayed").slow(name, float(delay_ms))
 
     def partition(self, node: Node | str) -> None:
-        """Let nothing pass between `node` and the other nodes, until `heal`.
+        """Block all traffic between `node` and the other nodes, until `heal`.
 
             cluster.partition(cluster.replicas()[0])
 
@@ -306,23 +309,23 @@ class Cluster(deprecation.Members):
         """
         name = self.node(node).name
         with self._operation(f"partition {name}"):
-            self._network("partitioned").cut_off(name)
+            self._require_network("partitioned").cut_off(name)
 
     def heal(self, node: Node | str | None = None) -> None:
-        """End the partition and the delay of `node`, or of all nodes. What is in flight still arrives late.
+        """End the partition and the delay of `node`, or of all nodes. Data already in flight still arrives late.
 
         For example, `cluster.heal("pg2")`.
         """
-        name = self._name(node)
+        name = self._node_name(node)
         with self._operation(f"heal {name}".strip()):
-            self._network("healed").mend(name)
+            self._require_network("healed").mend(name)
 
     def cut(self, node: Node | str) -> None:
-        """The same as `partition`."""
+        """Alias of `partition`."""
         self.partition(node)
 
     def mend(self, node: Node | str) -> None:
-        """The same as `heal`."""
+        """Alias of `heal`."""
         self.heal(node)
 
     def partitioned(self) -> set[str]:
@@ -337,17 +340,17 @@ class Cluster(deprecation.Members):
     def check_connected(self, node: Node, consequence: str) -> None:
         """Raise ClusterError, ending with `consequence`, if `node` is partitioned."""
         if node.name in self.partitioned():
-            helps = advice(f"`cluster.heal({node.name!r})` ends that")
-            raise ClusterError(f"it is cut off, so {consequence}", node=node.name, remedy=helps)
+            remedy = advice(f"`cluster.heal({node.name!r})` ends that")
+            raise ClusterError(f"it is partitioned, so {consequence}", node=node.name, remedy=remedy)
 
-    def _network(self, verb: str) -> Network:
+    def _require_network(self, verb: str) -> Network:
         if self.network is None:
             self.check_owned(verb)
             raise ClusterError(f"cluster {self.name} cannot be {verb}: it has no relays between its nodes")
         return self.network
 
     # --- which node is primary --------------------------------------------------------------------------------------
-    # The steps are imported on use: they need this class.
+    # ha.failover is imported inside the methods, because it imports this class.
 
     def failover(
         self,
@@ -358,62 +361,63 @@ class Cluster(deprecation.Members):
         fence: bool = True,
         on_promoted: Callable[[Node], None] | None = None,
     ) -> Node:
-        """Replace a primary that is down, frozen or cut off; returns the new one, which the other replicas follow.
+        """Replace a primary that is down, frozen or partitioned. Return the new one, which the other replicas follow.
 
             cluster.primary().kill()
             new = cluster.failover()
 
         The replica with the most WAL is promoted, or `to`. The old primary is fenced first: it is killed, and would
-        start as a replica. A replica that is down, frozen or cut off is left behind until its `rejoin`. `old` names the
-        old primary where a replica was promoted by hand.
+        start as a replica. A replica that is down, frozen or partitioned is left behind until its `rejoin`. `old` names
+        the old primary if a replica was promoted by hand.
 
         Commits that waited for no replica may be lost, as in production: `lost_commits` counts them. Raises Refused,
-        with nothing changed, if synchronous commits may be lost, another replica has more than `to`, or more than
-        16 MiB of WAL are missing; `accept_data_loss` promotes all the same.
+        with nothing changed, if synchronous commits may be lost, another replica has more WAL than `to`, or more than
+        16 MiB of WAL are missing; `accept_data_loss` promotes anyway.
 
-        Afterwards commits wait for no more replicas than follow, with a warning if that is fewer, until `rejoin`.
+        If fewer replicas remain than synchronous commits wait for, that number is lowered until `rejoin`, with a
+        warning.
 
-        Without `fence` the old primary is left as it is: once it answers there are two primaries, until the `rejoin` of
-        one. `on_promoted` is called with the new primary as soon as it takes writes, before the replicas follow it.
+        With `fence=False` the old primary is left as it is: once it responds there are two primaries, until one
+        rejoins. `on_promoted` is called with the new primary as soon as it accepts writes, before replicas follow it.
         """
         from labkit.ha.failover import Policy, operations, switchover
 
         self.check_owned("failed over")
-        successor, failed = self._name(to), self._name(old)
+        successor, failed = self._node_name(to), self._node_name(old)
         policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor), fences=fence)
         with self._operation("failover"):
             return operations.fail_over(self, successor, failed, policy, on_promoted)
 
     def switchover(self, to: Node | str | None = None) -> Node:
-        """Make `to`, or any replica, the primary without losing a commit; returns it. The old primary follows it.
+        """Make `to`, or any replica, the primary without losing a commit, and return it. The old primary follows it.
 
             new = cluster.switchover("pg2")
 
-        Connections to the old primary end. Synchronous commits stay so throughout. Raises ClusterError, with nothing
-        changed, if a node is frozen or cut off, or if fewer replicas stream than commits wait for.
+        Connections to the old primary end. Commits stay synchronous throughout. Raises ClusterError, with nothing
+        changed, if a node is frozen or partitioned, or if fewer replicas stream than commits wait for.
         """
         from labkit.ha.failover import operations
 
         self.check_owned("switched over")
         with self._operation("switchover"):
-            return operations.switch_over(self, self._name(to))
+            return operations.switch_over(self, self._node_name(to))
 
     def rejoin(self, node: Node | str) -> str:
         """Make `node` a replica of the primary again, whatever was done to it, and wait until it streams.
 
             cluster.rejoin(old)
 
-        It is healed, resumed, started or rewound as needed. Commits that only it has are thrown away. Returns what was
-        done, in words, with the number of those commits.
+        The node is healed, resumed, started or rewound as needed. Commits that only it has are discarded. Returns a
+        description of the steps taken, with the number of discarded commits.
         """
         from labkit.ha.failover import operations
 
         self.check_owned("changed")
-        found = self.node(node)
-        with self._operation(f"rejoin {found.name}"):
-            return operations.rejoin(self, found)
+        target = self.node(node)
+        with self._operation(f"rejoin {target.name}"):
+            return operations.rejoin(self, target)
 
-    def _name(self, node: Node | str | None) -> str:
+    def _node_name(self, node: Node | str | None) -> str:
         return "" if node is None or node == "" else self.node(node).name
 
     @contextlib.contextmanager

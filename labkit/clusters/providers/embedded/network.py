@@ -1,7 +1,7 @@
 """Delay or partition the replication links of embedded servers.
 
-Replicas normally connect straight to their primary. The first delay or partition starts relays (managers/relay.py), and
-points every `primary_conninfo` at them. The next `up` removes the relays again.
+Replicas normally connect straight to their primary. The first delay or partition starts TCP relays (clusters/relays/)
+and points every `primary_conninfo` at them. The next `up` removes the relays again.
 """
 
 from __future__ import annotations
@@ -20,61 +20,64 @@ from labkit.errors import ClusterError
 from labkit.ha.managers import links
 
 _MARKER = "links.on_demand"
-"""Exists while a `primary_conninfo` may name one of these relays. Managers and temporary clusters have their own."""
+"""Marker file that exists while a `primary_conninfo` may point at an on-demand relay.
+
+Managed and temporary clusters start their own relays, and have no marker.
+"""
 
 
 class OnDemandRelays:
-    """The network between `nodes`, whose folders are in `folder`."""
+    """A Network for embedded servers that starts its relays on first use. `folder` is the cluster's folder."""
 
     def __init__(self, folder: Path, nodes: Sequence[Node]) -> None:
         self._folder, self._nodes = folder, nodes
 
     def address(self, node: str) -> tuple[str, int] | None:
         """Return the address of a node's relay; None while no relays run."""
-        return relays.peer(node) if (relays := self._running()) else None
+        return relays.peer(node) if (relays := self._running_relays()) else None
 
     def cut_off(self, node: str) -> None:
-        self._started().cut_off(node)
+        self._ensure_relays().cut_off(node)
 
     def slow(self, node: str, delay_ms: float) -> None:
-        self._started().slow(node, delay_ms)
+        self._ensure_relays().slow(node, delay_ms)
 
     def mend(self, node: str = "") -> None:
-        if relays := self._running():
+        if relays := self._running_relays():
             relays.mend(node)
 
     def are_cut(self) -> set[str]:
-        return relays.are_cut() if (relays := self._running()) else set()
+        return relays.are_cut() if (relays := self._running_relays()) else set()
 
     def remove(self) -> None:
         """Stop the relays, if there are any, and let the replicas connect directly again."""
-        if relays := self._installed():
+        if relays := self._installed_relays():
             relays.agent.kill()
-            self._readdress({node.name: [relays.peer(node.name)] for node in self._nodes})
+            self._update_primary_conninfo({node.name: [relays.peer(node.name)] for node in self._nodes})
             relays.forget()
         (self._folder / _MARKER).unlink(missing_ok=True)
 
-    def _installed(self) -> links.Relays | None:
+    def _installed_relays(self) -> links.Relays | None:
         return links.find(self._folder) if (self._folder / _MARKER).exists() else None
 
-    def _running(self) -> links.Relays | None:
-        return relays if (relays := self._installed()) and relays.agent.running() else None
+    def _running_relays(self) -> links.Relays | None:
+        return relays if (relays := self._installed_relays()) and relays.agent.running() else None
 
-    def _started(self) -> links.Relays:
-        if relays := self._running():
+    def _ensure_relays(self) -> links.Relays:
+        if relays := self._running_relays():
             return relays
-        self.remove()  # relays that have died
+        self.remove()  # clean up after relays that have died
         direct = {node.name: node.addresses for node in self._nodes}
         streaming = [node for node in self._nodes if _is_streaming(node)]
         (self._folder / _MARKER).touch()
         relays = links.up(self._folder, {node.name: node.port for node in self._nodes})
-        for replica, upstream in self._readdress(direct).items():
+        for replica, upstream in self._update_primary_conninfo(direct).items():
             if replica in streaming and not server_of(upstream).is_paused():
                 with replica.session() as connection:
                     replica.wait_following(upstream, connection)
         return relays
 
-    def _readdress(self, before: Mapping[str, Collection[tuple[str, int]]]) -> dict[Node, Node]:
+    def _update_primary_conninfo(self, before: Mapping[str, Collection[tuple[str, int]]]) -> dict[Node, Node]:
         """Rewrite each `primary_conninfo` that names an address of `before`; return replica -> its upstream node."""
         known = {(host, str(port)): node for node in self._nodes for host, port in before[node.name]}
         upstreams = {}
