@@ -1,1 +1,5 @@
-"""The playground: a cluster of its own that takes orders, is watched ten times a second, and may be broken."""
+"""The playground: a temporary three-node cluster that takes shop orders while a student breaks and repairs it.
+
+This package runs the cluster and its load, polls the servers ten times a second, and builds the frames, hints and
+quests from the result. The `ui` package shows them in a browser or a notebook cell.
+"""

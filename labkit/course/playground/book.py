@@ -1,7 +1,7 @@
-"""Which orders were confirmed, and which server has them. Pure.
+"""Tracks which orders were acknowledged and which servers have them. Does no I/O.
 
-It goes by keys, not by WAL positions, so it holds across timelines, rewinds and two primaries. A set of keys is an
-integer with one bit for each, counted from `floor`.
+Tracking uses keys instead of WAL positions, so it stays correct across timelines, pg_rewind and split brain. A set of
+keys is a bitset: an integer whose bit n stands for the key `floor + n`.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ from labkit.results.ledger import FAIL, OK, Keys, LedgerEntry
 
 
 class Book:
-    """The orders from key `floor` on. Of earlier ones only their number is kept: every server had them."""
+    """Bitsets of the orders from key `floor` on. Earlier orders, which every server had, are only counted."""
 
     def __init__(self, servers: Iterable[str]) -> None:
         self.floor = self._earlier = 0
         self.confirmed = self.failed = self.unanswered = 0
         self.gone = 0
-        """Confirmed, and found missing by an audit."""
+        """Acknowledged orders that an audit found missing."""
         self.on = dict.fromkeys(servers, 0)
-        """Server -> the orders that it had when it was last seen, and those that it has confirmed since."""
+        """Server name -> the orders that it had at its last poll, plus those that it has acknowledged since."""
         self.newest: int | None = None
-        """The key of the order that was confirmed last."""
+        """The key of the most recently acknowledged order."""
 
     @property
     def standing(self) -> int:
-        """Confirmed, and not known to be gone."""
+        """The bitset of acknowledged orders that are not known to be lost."""
         return self.confirmed & ~self.gone
 
     @property
     def span(self) -> int:
-        """How many keys the tables may hold."""
+        """An upper bound on the number of keys in a server's table."""
         return self.confirmed.bit_length()
 
     def note(self, entry: LedgerEntry) -> None:
-        """How an order has ended."""
+        """Record the outcome of one order: acknowledged, failed or unknown."""
         if entry.key < self.floor:
             self._earlier += entry.kind == OK
             return
@@ -52,75 +52,82 @@ class Book:
             self.unanswered |= bit
 
     def has(self, server: str) -> int:
+        """Count the surviving orders that the server has, including those below `floor`."""
         return self._earlier + (self.standing & self.on[server]).bit_count()
 
     def lacks(self, server: str, among: int = -1) -> int:
-        """How many standing orders it has not, of all or of some."""
+        """Count the surviving orders that the server lacks, optionally only within the bitset `among`."""
         return (self.standing & among & ~self.on[server]).bit_count()
 
     def only_on(self, server: str, others: Iterable[str]) -> int:
-        """The standing orders that it has and one of the others has not."""
+        """Return the bitset of surviving orders that `server` has and at least one of `others` lacks."""
         everywhere = -1
         for other in others:
             everywhere &= self.on[other]
         return self.standing & self.on[server] & ~everywhere
 
-    def to_ask(self, server: str, most: int) -> tuple[int, list[int]]:
-        """What may be new on a server: all from one key on, and at most so many earlier keys, which came late."""
+    def to_ask(self, server: str, limit: int) -> tuple[int, list[int]]:
+        """Return the keys to look for in the server's next poll.
+
+        The result is the key after the highest one seen on the server, and at most `limit` lower keys that are still
+        missing there because they may have been committed out of order.
+        """
         top = self.on[server].bit_length()
-        return self.floor + top, self.last(self.standing & ~self.on[server] & (1 << top) - 1, most)
+        return self.floor + top, self.last(self.standing & ~self.on[server] & (1 << top) - 1, limit)
 
     def audited(self, primary: str, lost: Keys, present: Keys) -> None:
-        """What the one primary lacks is gone. What an earlier audit found missing is back if it has that."""
-        there = self.bits(present)
-        self.on[primary] |= there
-        self.gone = (self.gone | self.bits(lost)) & ~there
-        self.unanswered &= -1 << there.bit_length()
+        """Apply an audit of the only primary: mark `lost` orders as lost, and unmark those that are `present`."""
+        present_bits = self.bits(present)
+        self.on[primary] |= present_bits
+        self.gone = (self.gone | self.bits(lost)) & ~present_bits
+        self.unanswered &= -1 << present_bits.bit_length()
         if self.newest is not None and self.newest >= self.floor and self.gone >> self.newest - self.floor & 1:
             self.newest = next(iter(self.last(self.standing, 1)), None)
 
     def forget(self, keys: int) -> bool:
-        """Raise the floor by so many keys, if every server has the standing ones among them; whether it did."""
+        """Raise `floor` by `keys` if every server has all surviving orders in that range. Return whether it rose."""
         early = (1 << keys) - 1
         if any(self.lacks(server, early) for server in self.on):
             return False
         self._earlier += (self.standing & early).bit_count()
         self.floor += keys
         self.confirmed, self.failed, self.unanswered, self.gone = (
-            each >> keys for each in (self.confirmed, self.failed, self.unanswered, self.gone)
+            bitset >> keys for bitset in (self.confirmed, self.failed, self.unanswered, self.gone)
         )
-        self.on = {server: each >> keys for server, each in self.on.items()}
+        self.on = {server: bitset >> keys for server, bitset in self.on.items()}
         return True
 
     def bits(self, keys: Keys) -> int:
-        places = keys[keys >= self.floor] - self.floor
-        if not len(places):
+        """Convert an array of keys to a bitset, dropping keys below `floor`."""
+        offsets = keys[keys >= self.floor] - self.floor
+        if not len(offsets):
             return 0
-        first = int(places.min())
-        flags = np.zeros(int(places.max()) - first + 1, np.bool_)
-        flags[places - first] = True
+        first = int(offsets.min())
+        flags = np.zeros(int(offsets.max()) - first + 1, np.bool_)
+        flags[offsets - first] = True
         return int.from_bytes(np.packbits(flags, bitorder="little").tobytes(), "little") << first
 
     def keys(self, bits: int) -> Keys:
+        """Convert a bitset to an array of keys."""
         packed = np.frombuffer(bits.to_bytes(bits.bit_length() // 8 + 1, "little"), np.uint8)
         return np.flatnonzero(np.unpackbits(packed, bitorder="little")).astype(np.int64) + self.floor
 
-    def first(self, bits: int, most: int) -> list[int]:
-        """The lowest keys of a set, upwards."""
-        found: list[int] = []
+    def first(self, bits: int, limit: int) -> list[int]:
+        """Return at most `limit` of the bitset's lowest keys, in ascending order."""
+        keys: list[int] = []
         skipped = max(0, (bits & -bits).bit_length() - 1)
         bits >>= skipped
-        while bits and len(found) < most:
+        while bits and len(keys) < limit:
             lowest = bits & -bits
-            found.append(self.floor + skipped + lowest.bit_length() - 1)
+            keys.append(self.floor + skipped + lowest.bit_length() - 1)
             bits ^= lowest
-        return found
+        return keys
 
-    def last(self, bits: int, most: int) -> list[int]:
-        """The highest keys of a set, downwards."""
-        found: list[int] = []
-        while bits and len(found) < most:
-            place = bits.bit_length() - 1
-            found.append(self.floor + place)
-            bits ^= 1 << place
-        return found
+    def last(self, bits: int, limit: int) -> list[int]:
+        """Return at most `limit` of the bitset's highest keys, in descending order."""
+        keys: list[int] = []
+        while bits and len(keys) < limit:
+            offset = bits.bit_length() - 1
+            keys.append(self.floor + offset)
+            bits ^= 1 << offset
+        return keys

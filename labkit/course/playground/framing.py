@@ -1,4 +1,4 @@
-"""A situation as a frame of the picture. Pure."""
+"""Converts a ClusterState into a frame of the cluster animation. Does no I/O."""
 
 from __future__ import annotations
 
@@ -19,106 +19,117 @@ from labkit.analysis.animation import (
     price_words,
 )
 from labkit.course.playground import story, verbs
-from labkit.course.playground.settings import SWITCHES
+from labkit.course.playground.settings import SWITCHES, replication
 from labkit.course.playground.situation import Post, Situation
 from labkit.course.playground.story import Move
 
-_EXPLAINED = {
-    ("confirm", "primary"): "Asynchronous replication: synchronous_standby_names is empty.",
-    ("confirm", "any"): "Quorum commit: synchronous_standby_names = ANY 1.",
-    ("confirm", "first"): "The first copy that is connected: synchronous_standby_names = FIRST 1.",
-    ("stored", "memory"): "synchronous_commit = off, or remote_write with a copy.",
+_TOOLTIPS = {
+    ("confirm", "primary"): "synchronous_standby_names = '': asynchronous replication.",
+    ("confirm", "any"): "synchronous_standby_names = 'ANY 1 (…)': quorum commit.",
+    ("confirm", "first"): "synchronous_standby_names = 'FIRST 1 (…)': the first connected replica in the list.",
+    ("stored", "memory"): "synchronous_commit = off, or remote_write with a synchronous replica.",
     ("stored", "disk"): "synchronous_commit = on.",
-    ("stored", "visible"): "synchronous_commit = remote_apply with a copy. On the primary alone, the same as on disk.",
-    ("distance", "room"): "No delay.",
-    ("distance", "country"): "8 ms each way.",
-    ("distance", "continent"): "100 ms each way.",
-    ("readers", "copies"): "Each reader asks a copy for the order that was confirmed last.",
-    ("readers", "primary"): "Each reader asks the primary for the order that was confirmed last.",
+    ("stored", "visible"): "synchronous_commit = remote_apply with a synchronous replica, otherwise on.",
+    ("distance", "room"): "No network delay.",
+    ("distance", "country"): "A network delay of 8 ms each way.",
+    ("distance", "continent"): "A network delay of 100 ms each way.",
+    ("readers", "copies"): "Each reader queries a replica (hot_standby = on) for the last acknowledged order.",
+    ("readers", "primary"): "Each reader queries the primary for the last acknowledged order.",
 }
-_offer = cache(Offer)
-"""Thousands of frames are kept, and share their buttons."""
+_cached_button = cache(Offer)
+"""Cached so that the thousands of stored frames share their button objects."""
 
 
-def frame(now: Situation, move: Move, *, is_safe: bool = False) -> Frame:
-    """`is_safe`: every order has waited for a copy, so one of them has it even if none answers now."""
-    prices = [each.lacks for each in now.copies if each.state == "up"]
-    prices = prices or [0 if is_safe else each.lacks for each in now.copies]
+def frame(now: Situation, step: Move, *, is_safe: bool = False) -> Frame:
+    """Build the frame that shows `now` and the hint for the next step.
+
+    `is_safe` means that every order has waited for a replica, so none is at risk even if no replica responds now.
+    """
+    losses = [server.lacks for server in now.copies if server.state == "up"]
+    losses = losses or [0 if is_safe else server.lacks for server in now.copies]
     return Frame(
         now.time_s,
         story.story(now),
-        move.hint,
-        tuple(_server(now, each, move) for each in now.posts),
+        step.hint,
+        tuple(_build_server_view(now, server, step) for server in now.posts),
         now.writers,
         now.readers,
-        at_risk=min(each.alone for each in now.primaries) if now.is_split else min(prices),
-        switches=_switches(tuple(now.switches.items()), move.click),
+        at_risk=min(server.alone for server in now.primaries) if now.is_split else min(losses),
+        switches=_build_switches(tuple(now.switches.items()), step.click),
         audit=now.listings,
     )
 
 
-def _server(now: Situation, post: Post, move: Move) -> ServerView:
-    is_primary = post in now.primaries and (post.leads or post.state != "up")
-    source = now.post(post.follows) if post.follows and not is_primary else None
+def _build_server_view(now: Situation, server: Post, step: Move) -> ServerView:
+    is_primary = server in now.primaries and (server.leads or server.state != "up")
+    source = now.post(server.follows) if server.follows and not is_primary else None
     return ServerView(
-        post.name,
+        server.name,
         "primary" if is_primary else "replica",
-        "starting" if post.name == now.returning else post.state,  # a rewind starts and stops it
-        cut_off=post.cut and post.state != "dead",
-        timeline=post.timeline,
-        wal_lsn=post.wal_lsn,
-        replayed_lsn=post.replayed_lsn,
-        pid=post.pid,
-        follows=source.name if source and not (post.astray and now.serving) else None,
-        wire="cut" if source and (source.cut or post.cut) else "whole",
-        has=post.has,
-        lacks=post.lacks,
-        alone=post.alone,
-        price=Price(post.lacks) if not is_primary and post.state == "up" else None,
-        holds=_holds(post),
-        caption="becomes a copy" if post.name == now.returning else "",
-        offers=() if post.name == now.returning else _buttons(now, post, move),
+        "starting" if server.name == now.returning else server.state,  # a rewind starts and stops the server; hide that
+        cut_off=server.cut and server.state != "dead",
+        timeline=server.timeline,
+        wal_lsn=server.wal_lsn,
+        replayed_lsn=server.replayed_lsn,
+        pid=server.pid,
+        follows=source.name if source and not (server.astray and now.serving) else None,
+        wire="cut" if source and (source.cut or server.cut) else "whole",
+        has=server.has,
+        lacks=server.lacks,
+        alone=server.alone,
+        price=Price(server.lacks) if not is_primary and server.state == "up" else None,
+        holds=_describe_missing_orders(server),
+        caption="becomes a replica" if server.name == now.returning else "",
+        offers=() if server.name == now.returning else _build_buttons(now, server, step),
     )
 
 
-def _holds(post: Post) -> Phrase:
-    """Of a server that does not answer. The picture has words for the others."""
-    if post.state == "up" or not post.lacks:
+def _describe_missing_orders(server: Post) -> Phrase:
+    """Describe how many orders an unresponsive server lacks. The animation describes running servers itself."""
+    if server.state == "up" or not server.lacks:
         return ()
-    if post.astray and not post.leads:
-        return (f"{counted(post.lacks, 'order')} behind",)  # in red it would be taken for the loss
-    # It may have got some more between its last answer and its end.
-    return ("up to ", bad(counted(post.lacks, "order")), " missing") if post.follows and not post.astray else ()
+    if server.astray and not server.leads:
+        return (f"{counted(server.lacks, 'order')} behind",)  # not red, which would suggest data loss
+    # "up to", because the replica may have received more orders between its last response and its failure.
+    return ("up to ", bad(counted(server.lacks, "order")), " missing") if server.follows and not server.astray else ()
 
 
-def _buttons(now: Situation, post: Post, move: Move) -> tuple[Offer, ...]:
-    deeds = verbs.fitting(now, post.name)
-    has_way_out = any(deed.wide for deed in deeds)
-    return tuple(_button(now, post, deed, move, is_aside=has_way_out and not deed.wide) for deed in deeds)
+def _build_buttons(now: Situation, server: Post, step: Move) -> tuple[Offer, ...]:
+    available = verbs.fitting(now, server.name)
+    has_repair_action = any(action.wide for action in available)
+    return tuple(
+        _build_button(now, server, action, step, is_aside=has_repair_action and not action.wide) for action in available
+    )
 
 
-def _button(now: Situation, post: Post, deed: verbs.Deed, move: Move, *, is_aside: bool) -> Offer:
-    words, urged = deed.words.format(post.name), move.click == (deed.name, post.name)
-    sign: Sign = deed.sign
-    if deed.name == "promote" or (deed.name == "rejoin" and post.leads):
-        rows = post.lacks if deed.name == "promote" else post.alone
+def _build_button(now: Situation, server: Post, action: verbs.Deed, step: Move, *, is_aside: bool) -> Offer:
+    label, urged = action.words.format(server.name), step.click == (action.name, server.name)
+    sign: Sign = action.sign
+    if action.name == "promote" or (action.name == "rejoin" and server.leads):
+        rows = server.lacks if action.name == "promote" else server.alone
         note = price_words(Price(rows), "order")
-        return Offer(deed.name, words, sign, note, "bad" if rows else "good", deed.wide, urged, deed.explanation)
-    tone: Tone = "bad" if deed.name == "unplug" and post in now.primaries else "plain"
-    return _offer(deed.name, words, sign, "", tone, deed.wide, urged, deed.explanation, is_aside and not urged)
+        return Offer(action.name, label, sign, note, "bad" if rows else "good", action.wide, urged, action.explanation)
+    tone: Tone = "bad" if action.name == "unplug" and server in now.primaries else "plain"
+    return _cached_button(
+        action.name, label, sign, "", tone, action.wide, urged, action.explanation, is_aside and not urged
+    )
 
 
 @cache
-def _switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] | None) -> tuple[Switch, ...]:
-    return tuple(
+def _build_switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] | None) -> tuple[Switch, ...]:
+    """Build the switches, followed by a caption with the PostgreSQL settings that they select."""
+    sync = replication(dict(values))
+    caption = f"synchronous_standby_names = '{sync.standby_names(['…'])}', synchronous_commit = {sync.level}"
+    switches = tuple(
         Switch(
-            each.name,
-            each.label,
+            switch.name,
+            switch.label,
             tuple(
-                Notch(value, words, click == (each.name, value), _EXPLAINED[each.name, value])
-                for value, words in each.values.items()
+                Notch(value, label, click == (switch.name, value), _TOOLTIPS[switch.name, value])
+                for value, label in switch.values.items()
             ),
-            dict(values)[each.name],
+            dict(values)[switch.name],
         )
-        for each in SWITCHES
+        for switch in SWITCHES
     )
+    return (*switches, Switch("settings", caption, (), ""))  # a switch without options shows only its label

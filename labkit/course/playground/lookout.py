@@ -1,4 +1,4 @@
-"""One look at one server, over a connection that stays open: its role, its WAL and its orders."""
+"""Polls one server over a persistent connection for its role, WAL position and orders."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from labkit.errors import ClusterError
 from labkit.ha.failover.answering import within
 from labkit.results.ledger import Keys
 
-_PATIENCE_S = 3.0
-_REPLAY_S = 0.05
-_AGAIN_S = 0.2
-# Prepared by name: `sql.answer`, which alone gives up on a frozen server, sends plain text.
-_PREPARED = f"""
+_QUERY_TIMEOUT_S = 3.0
+_REPLAY_TIMEOUT_S = 0.05
+_RETRY_INTERVAL_S = 0.2
+# Uses SQL-level PREPARE: only the `sql` module's plain-text query function can time out on a frozen server.
+_PREPARE_SQL = f"""
 PREPARE place (bigint) AS
 SELECT concat_ws('|', pg_is_in_recovery(), EXISTS (SELECT FROM {TABLE} WHERE key = $1),
     CASE WHEN pg_is_in_recovery()
@@ -37,7 +37,7 @@ SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_b
 
 @dataclass(frozen=True)
 class Glimpse:
-    """What a server said. `keys` are all its orders if `complete`, else those among the ones that were asked for."""
+    """The result of one poll. `keys` has all orders on the server if `complete`, else only the requested ones."""
 
     role: sql.Role
     timeline: int
@@ -51,33 +51,37 @@ class Glimpse:
 
 
 class Lookout:
-    """For one thread at a time."""
+    """A poller for one server. Not thread-safe."""
 
     def __init__(self, node: Node, nodes: Sequence[Node]) -> None:
         self._node, self._nodes = node, nodes
         self._connection: sql.Connection | None = None
-        self._not_before = 0.0
+        self._retry_at = 0.0
         self._timeline = self._torn_lsn = 0
-        self._told: tuple[str, str | None] = ("", None)
+        self._upstream: tuple[str, str | None] = ("", None)
+        """The last primary_conninfo that was seen, and the name of the server that it points to."""
 
     def look(self, newest: int | None, floor: int, first: int, earlier: Sequence[int]) -> Glimpse | None:
-        """Ask for the order `newest` as a reader does, then for the keys from `first` on and the `earlier` ones.
+        """Poll the server. Return None if it does not respond.
 
-        A new connection asks for all from `floor` on: the server may have lost some. None if it does not answer.
+        First look up the order `newest`, as a reader would. Then fetch the keys from `first` on and those in `earlier`.
+        On a new connection fetch all keys from `floor` on, because the server may have lost orders in the meantime.
         """
-        if time.monotonic() < self._not_before:
+        if time.monotonic() < self._retry_at:
             return None
         try:
             complete = self._connection is None
             if self._connection is None:
                 self._connection = self._node.connect(connect_timeout=1.9)
-                with within(_PATIENCE_S, {self._node.name: self._connection}):
-                    self._connection.execute(_PREPARED)
+                with within(_QUERY_TIMEOUT_S, {self._node.name: self._connection}):
+                    self._connection.execute(_PREPARE_SQL)
                     self._timeline = sql.timeline(self._connection)
-            return self._look(newest, floor if complete else first, () if complete else earlier, complete=complete)
+            return self._run_queries(
+                newest, floor if complete else first, () if complete else earlier, complete=complete
+            )
         except (ClusterError, psycopg.Error):
             self.close()
-            self._not_before = time.monotonic() + _AGAIN_S
+            self._retry_at = time.monotonic() + _RETRY_INTERVAL_S
             return None
 
     def close(self) -> None:
@@ -85,35 +89,35 @@ class Lookout:
         if connection is not None:
             connection.close()
 
-    def _look(self, newest: int | None, first: int, earlier: Sequence[int], *, complete: bool) -> Glimpse:
-        place = f"EXECUTE place({-1 if newest is None else newest})"
-        recovers, sees, wal, replayed, timeline, told = self._ask(place).split("|", 5)
-        # A promotion replays all that was received, so the orders are counted when that is done.
-        received, give_up = int(wal or 0), time.monotonic() + _REPLAY_S
+    def _run_queries(self, newest: int | None, first: int, earlier: Sequence[int], *, complete: bool) -> Glimpse:
+        status_query = f"EXECUTE place({-1 if newest is None else newest})"
+        in_recovery, sees_newest, wal, replayed, timeline, conninfo = self._query(status_query).split("|", 5)
+        # A promotion replays all received WAL, so wait for replay to catch up before counting the orders.
+        received, deadline = int(wal or 0), time.monotonic() + _REPLAY_TIMEOUT_S
         while replayed and int(replayed) < received != self._torn_lsn:
-            if time.monotonic() > give_up:
-                self._torn_lsn = received  # half a record, whose rest may never come
+            if time.monotonic() > deadline:
+                self._torn_lsn = received  # a partial WAL record, which may never be completed
                 break
             time.sleep(0.002)
-            replayed = self._ask(place).split("|", 5)[3]
-        keys = self._ask(f"EXECUTE keys({first}, '{{{','.join(map(str, earlier))}}}')")
+            replayed = self._query(status_query).split("|", 5)[3]
+        keys = self._query(f"EXECUTE keys({first}, '{{{','.join(map(str, earlier))}}}')")
         self._timeline = int(timeline or "0", 16) or self._timeline
-        if told != self._told[0]:
-            source = named_by(told, self._nodes)
-            self._told = told, source.name if source else None
-        is_replica = recovers == "t"
+        if conninfo != self._upstream[0]:
+            source = named_by(conninfo, self._nodes)
+            self._upstream = conninfo, source.name if source else None
+        is_replica = in_recovery == "t"
         return Glimpse(
             "replica" if is_replica else "primary",
             self._timeline,
             max(received, int(replayed or 0)),
             int(replayed) if replayed else None,
-            self._told[1] if is_replica else None,
+            self._upstream[1] if is_replica else None,
             streams=is_replica and bool(timeline),
-            sees_newest=newest is None or sees == "t",
+            sees_newest=newest is None or sees_newest == "t",
             keys=np.array(keys.split(), np.int64),
             complete=complete,
         )
 
-    def _ask(self, question: str) -> str:
+    def _query(self, statement: str) -> str:
         assert self._connection is not None
-        return sql.answer(self._connection, question.encode(), _PATIENCE_S)
+        return sql.answer(self._connection, statement.encode(), _QUERY_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""What can be done to the playground's servers. A manager's cluster takes the place of the plain one here."""
+"""Fault injection and repair for the playground's servers. The `patroni` module has the variant with Patroni."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from labkit.ha.temporary import making
 from labkit.ha.temporary.cluster import TemporaryCluster
 
 SERVER_SETTINGS = {
-    "wal_retrieve_retry_interval": "250ms",  # a copy may knock at a dead primary for an hour
+    "wal_retrieve_retry_interval": "250ms",  # not lower: a replica may retry a dead primary for an hour
     "wal_keep_size": "64MB",
     "min_wal_size": "32MB",
     "max_wal_size": "64MB",
@@ -32,51 +32,55 @@ SERVER_SETTINGS = {
     "max_connections": "60",
     "log_replication_commands": "off",
 }
-"""For hours on a laptop."""
-_LOG_BYTES = 4 * 2**20
+"""Settings that limit resource use, so that the playground can run for hours on a laptop."""
+_MAX_LOG_BYTES = 4 * 2**20
 
 
 class Machines:
-    """Three embedded servers behind relays. Verbs raise ClusterError or WaitTimeout, and run one at a time."""
+    """Controls three embedded servers that replicate through TCP relays.
+
+    Actions run one at a time, and raise ClusterError or WaitTimeout.
+    """
 
     manager = ""
-    """Who promotes and rejoins, if not the user."""
+    """The name of the HA manager that promotes and rejoins servers; empty if the user does."""
 
     def __init__(self, cluster: Cluster, links: Relays) -> None:
         self.cluster, self.links = cluster, links
         self._delay_ms: dict[str, float] = {}
 
-    # --- asked while a verb may be under way: none of them waits ----------------------------------------------------
+    # --- non-blocking methods, safe to call while an action runs ----------------------------------------------------
 
     def process(self, node: Node) -> tuple[Literal["up", "dead", "frozen"], int | None]:
-        """The state and the id of its postmaster."""
+        """Return the state and the PID of the node's postmaster."""
         with contextlib.suppress(psutil.NoSuchProcess):
-            if found := processes.postmaster(server_of(node).data_directory):
-                return "frozen" if found.status() == psutil.STATUS_STOPPED else "up", found.pid
+            if postmaster := processes.postmaster(server_of(node).data_directory):
+                return "frozen" if postmaster.status() == psutil.STATUS_STOPPED else "up", postmaster.pid
         return "dead", None
 
     def is_fenced(self, node: Node) -> bool:
-        """Whether an old primary cannot come back as a second one."""
+        """Return whether a former primary is prevented from restarting as a second primary."""
         return bool(self.manager) or not server_of(node).is_primary_by_data
 
     def lease(self) -> Lease | None:
+        """Return the HA manager's leader lease, or None without a manager."""
         return None
 
     def trim_logs(self) -> None:
-        """Empty the logs that have grown large: a copy that cannot follow says so several times a second."""
+        """Truncate large log files. A replica that cannot follow its primary logs several errors a second."""
         for path in (*self.links.folder.glob("*.log"), *self.links.folder.glob("*/*.log")):
             with contextlib.suppress(OSError), path.open("r+b") as file:
-                if path.stat().st_size > _LOG_BYTES:
+                if path.stat().st_size > _MAX_LOG_BYTES:
                     file.truncate(0)
 
-    # --- verbs ------------------------------------------------------------------------------------------------------
+    # --- actions ----------------------------------------------------------------------------------------------------
 
     def unplug(self, node: Node) -> None:
-        """The server dies, and what is on its wires with it."""
-        if any(self._delay_ms.values()):  # first: the wire would empty while the processes are looked for
+        """Simulate a power failure: kill the server and drop the WAL that is in flight on its links."""
+        if any(self._delay_ms.values()):  # cut first, or the delayed WAL would arrive while the processes are killed
             self.cut(node)
             self.kill(node)
-        else:  # last: meanwhile it would confirm orders that no wire has held back
+        else:  # kill first, or the server would acknowledge more orders between the cut and the kill
             self.kill(node)
             self.cut(node)
 
@@ -96,7 +100,7 @@ class Machines:
         self.links.reconnect(node.name)
 
     def start(self, node: Node) -> None:
-        """Plug it in, too."""
+        """Reconnect the server to the network and start it."""
         self.reconnect(node)
         node.start()
 
@@ -105,15 +109,15 @@ class Machines:
         raise ClusterError(f"{self.manager} decides who takes over", node=node.name)
 
     def rejoin(self, node: Node) -> None:
-        raise ClusterError(f"{self.manager} makes it a copy", node=node.name)
+        raise ClusterError(f"{self.manager} rejoins it as a replica", node=node.name)
 
     def confirm(self, replication: Replication, primaries: Sequence[Node]) -> None:
-        """Have the commits of these, which answer, wait so; also if no replica is there."""
+        """Apply the synchronous replication setting to the responsive `primaries`, even with no replica connected."""
         del primaries
         self.cluster.synchronous(replication.mode, replication.k, replication.level, wait=False)
 
     def spread(self, delay_ms: float, primary: str) -> None:
-        """Put the copies so far away. The primary has no delay of its own, so that a rewind from it is quick."""
+        """Set the network delay of the replicas. The primary's link gets none, so that pg_rewind from it is fast."""
         for node in self.cluster.nodes:
             wanted = 0.0 if node.name == primary else delay_ms
             if self._delay_ms.get(node.name, 0.0) != wanted:
@@ -121,26 +125,27 @@ class Machines:
                 self._delay_ms[node.name] = wanted
 
     def end(self) -> None:
-        """Kill every server and whatever works on one, so that a verb under way fails at once."""
+        """Kill all servers and their helper processes, so that a running action fails immediately."""
         processes.end_within(self.links.folder)
 
 
 class PlainMachines(Machines):
-    """Nothing happens by itself."""
+    """Controls a cluster without an HA manager, where the user promotes and rejoins servers."""
 
     cluster: TemporaryCluster
 
     def promote(self, node: Node, old: Node, *, fence: bool, on_promoted: Callable[[Node], None]) -> None:
-        def is_news(record: logging.LogRecord) -> bool:
+        def is_from_other_thread(record: logging.LogRecord) -> bool:
             return record.thread != thread
 
-        # It warns of lost commits, confirmed or not: another number than the page tells.
+        # Suppress the failover's warning about lost commits. It also counts unacknowledged ones, so its number would
+        # differ from the one on the page.
         thread = threading.get_ident()
-        log.addFilter(is_news)
+        log.addFilter(is_from_other_thread)
         try:
             self.cluster.failover(node, accept_data_loss=True, old=old, fence=fence, on_promoted=on_promoted)
         finally:
-            log.removeFilter(is_news)
+            log.removeFilter(is_from_other_thread)
 
     def rejoin(self, node: Node) -> None:
         self.links.mend(node.name)
@@ -153,6 +158,6 @@ Supply = Callable[[], AbstractContextManager[Machines]]
 
 @contextlib.contextmanager
 def plain() -> Iterator[Machines]:
-    """A temporary cluster. Raises as `labkit.cluster()`."""
-    with making.cluster(2, settings=SERVER_SETTINGS) as made:
-        yield PlainMachines(made, made.relays)
+    """Create a temporary cluster without an HA manager. Raises the same errors as `labkit.cluster()`."""
+    with making.cluster(2, settings=SERVER_SETTINGS) as cluster:
+        yield PlainMachines(cluster, cluster.relays)

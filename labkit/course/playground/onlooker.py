@@ -1,40 +1,75 @@
-"""Who watches the cluster: asks the servers, keeps the book, sends the writers to the primary, and has it audited.
+"""The cluster monitor: polls the servers, tracks their orders, routes the writers and audits a new primary.
 
-It goes by what it sees, not by what was clicked, so it is right whoever has killed or promoted a server.
+The monitor relies on the observed state and not on the user's clicks, so it also notices when Patroni or another
+program kills or promotes a server.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 
-from labkit.analysis.animation import Listing, Readers, Writers
+from labkit.analysis.animation import Listing, Readers, Tone, Writers
 from labkit.clusters.node import Node
-from labkit.course.playground import auditing
-from labkit.course.playground.auditing import Tally
+from labkit.course.playground import orders
 from labkit.course.playground.book import Book
-from labkit.course.playground.customers import Customers
 from labkit.course.playground.lookout import Glimpse, Lookout
 from labkit.course.playground.machines import Machines
+from labkit.course.playground.orders import Customers
 from labkit.course.playground.situation import Post, Reckoning, Situation
 from labkit.errors import ClusterError
+from labkit.ha.failover import readback
+from labkit.ha.failover.answering import within
+from labkit.results.checkers import audit
+from labkit.results.ledger import Keys
 
 KEPT_ORDERS = 20_000
-"""The tables are cut back to so many whenever they have twice as many, and every server has the older ones."""
+"""The table is pruned to this many orders once it has twice as many and every server has the older ones."""
 MOST_ORDERS = 400_000
-"""Half an hour with a server away: the writers pause then."""
-_ANSWER_S = 0.06
-_LATE_KEYS = 30
-_CONNECTS_S = 4.0  # a copy on another continent needs seven round trips
-_READS_S = 1.5
+"""The writers pause at this many orders, which takes half an hour with a server down."""
+_POLL_TIMEOUT_S = 0.06
+_MAX_LATE_KEYS = 30
+_CONNECT_GRACE_S = 4.0  # a replica on another continent needs seven round trips to connect
+_READ_WINDOW_S = 1.5
+_MAX_LISTED_ORDERS = 40
+_AUDIT_TIMEOUT_S = 10.0
+
+
+@dataclass(frozen=True)
+class _AuditedKeys:
+    """The keys that an audit found. `recovered` orders were committed although the client got no response."""
+
+    present: Keys
+    lost: Keys
+    recovered: Keys
+
+
+def _audit_orders(primary: Node, confirmed: Keys, failed: Keys, unanswered: Keys) -> _AuditedKeys:
+    """Compare the clients' outcomes with the orders on the primary. Raises ClusterError, WaitTimeout."""
+    with primary.session(connect_timeout=2) as connection, within(_AUDIT_TIMEOUT_S, {primary.name: connection}):
+        present, _ = readback.rows(connection, orders.TABLE)
+    classes = audit.sort_out(confirmed, failed, unanswered, present)
+    return _AuditedKeys(present, classes["lost"], classes["recovered"])
+
+
+def _build_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> Listing:
+    """Build the list of orders that the page shows. `number` is the total; only the first keys are listed."""
+    return Listing(title, number, tuple(orders.told(key) for key in keys[:_MAX_LISTED_ORDERS]), tone)
+
+
+def _delete_old_orders(primary: Node, floor: int) -> None:
+    """Delete the orders whose key is below `floor`. Raises ClusterError, WaitTimeout."""
+    with primary.session(connect_timeout=2) as connection, within(_AUDIT_TIMEOUT_S, {primary.name: connection}):
+        connection.execute("SET synchronous_commit = local")
+        connection.execute(f"DELETE FROM {orders.TABLE} WHERE key < %s", (floor,))
 
 
 @dataclass(frozen=True)
 class Errand:
-    """A verb under way, or a switch being set."""
+    """A server action or a switch change that is in progress."""
 
     verb: str
     target: str
@@ -42,66 +77,74 @@ class Errand:
 
 
 @dataclass
-class _Watched:
+class _PolledServer:
+    """The polling state of one server. `asked` is the poll in flight, and `post` the last known state."""
+
     node: Node
     lookout: Lookout
-    post: Post
+    server: Post
     asked: Future[Glimpse | None] | None = None
     asked_pid: int | None = None
     asked_of: int = 0
-    """The orders that were confirmed when it was asked."""
+    """The bitset of orders that were acknowledged when the current poll began."""
     counted: int = -1
-    """The same of its last answer: of later ones it cannot have told."""
+    """The value of `asked_of` for the last completed poll, which cannot have seen later orders."""
     answered_pid: int | None = None
     asked_s: float = 0.0
     heard_s: float = 0.0
-    """When the question was asked that it answered last."""
+    """The start time of the last completed poll."""
     fed_s: float = 0.0
-    """When it last streamed, or could not be expected to."""
+    """The last time that the server was streaming WAL, or had a known reason not to."""
 
 
 class Onlooker:
-    """For one thread."""
+    """Builds a ClusterState from polls of all servers. Not thread-safe."""
 
-    def __init__(self, machines: Machines, customers: Customers) -> None:
-        self._machines, self._customers, nodes = machines, customers, machines.cluster.nodes
-        self._all = {node.name: _Watched(node, Lookout(node, nodes), Post(node.name)) for node in nodes}
-        self._book = Book(self._all)
+    def __init__(self, control: Machines, customers: Customers) -> None:
+        self._control, self._customers, nodes = control, customers, control.cluster.nodes
+        self._servers = {node.name: _PolledServer(node, Lookout(node, nodes), Post(node.name)) for node in nodes}
+        self._tracker = Book(self._servers)
         self._pool = ThreadPoolExecutor(len(nodes) + 2, "labkit-look")
-        self._leaders = list(customers.to)
-        self._last = self._leaders[0]
+        self._primaries = list(customers.to)
+        self._latest_primary = self._primaries[0]
         self._reads: deque[tuple[float, str, bool]] = deque()
-        self._reckoning: Reckoning | None = None
-        self._reckoned_s = self._served_s = self._touched_s = 0.0
-        self._served_with: Mapping[str, str] = {}
-        self._reign: tuple[str, int | None] | None = None
-        """The one primary, and its process, at the last look that found one."""
+        self._audit_result: Reckoning | None = None
+        self._audit_began_s = self._last_served_s = self._last_action_s = 0.0
+        self._last_served_switches: Mapping[str, str] = {}
+        self._sole_primary: tuple[str, int | None] | None = None
+        """The name and the PID of the primary, as of the last poll that found exactly one."""
         self._was_split = self._audit_due = self._died = False
-        self._audit: Future[Tally] | None = None
+        self._audit: Future[_AuditedKeys] | None = None
         self._lost: list[int] = []
         self._recovered: list[int] = []
 
     def look(
-        self, time_s: float, switches: Mapping[str, str], errand: Errand | None, *, routes: bool, shuns: Collection[str]
+        self,
+        time_s: float,
+        switches: Mapping[str, str],
+        action: Errand | None,
+        *,
+        reroute: bool,
+        excluded: Collection[str],
     ) -> Situation:
-        """Takes 60 ms at most. Raises LoadError.
+        """Poll the servers, waiting at most 60 ms, and return the cluster's state. Raises LoadError.
 
-        Without `routes` the writers stay where they are. They are not sent to the servers in `shuns`.
+        If `reroute` is true, also route the writers to the running primaries, except those in `excluded`.
         """
         for entry in self._customers.answered():
-            self._book.note(entry)
-        if errand and errand.target in self._all:
-            self._touched_s = errand.began_s
-        self._ask_all(time_s, errand)
-        returning = errand.target if errand and errand.verb == "rejoin" else ""
-        self._find_leaders(returning)
-        self._reckon(time_s, switches, errand)
-        posts = {name: self._judged(each, time_s, errand) for name, each in self._all.items()}
-        primaries = tuple(posts[name] for name in self._leaders or [self._last])
-        full = self._keep_small(primaries)
-        if routes:
-            open_for_orders = [] if full else [p.name for p in primaries if p.state == "up"] or [self._last]
-            self._customers.send_to([name for name in open_for_orders if name not in shuns])
+            self._tracker.note(entry)
+        if action and action.target in self._servers:
+            self._last_action_s = action.began_s
+        self._poll_servers(time_s, action)
+        returning = action.target if action and action.verb == "rejoin" else ""
+        self._update_primaries(returning)
+        self._audit_if_due(time_s, switches, action)
+        posts = {name: self._assess_server(polled, time_s, action) for name, polled in self._servers.items()}
+        primaries = tuple(posts[name] for name in self._primaries or [self._latest_primary])
+        full = self._prune_orders(primaries)
+        if reroute:
+            open_for_orders = [] if full else [p.name for p in primaries if p.state == "up"] or [self._latest_primary]
+            self._customers.send_to([name for name in open_for_orders if name not in excluded])
         customers = self._customers
         return Situation(
             time_s,
@@ -109,59 +152,62 @@ class Onlooker:
             primaries,
             switches,
             Writers(customers.confirmed, customers.per_s, customers.to, customers.latency_ms, customers.waiting),
-            self._readers(time_s, switches, primaries),
-            self._machines.manager,
-            self._reckoning,
-            self._reckoned_s >= self._touched_s,
+            self._reader_stats(time_s, switches, primaries),
+            self._control.manager,
+            self._audit_result,
+            self._audit_began_s >= self._last_action_s,
             self._listings(),
             full,
             returning,
         )
 
     def has_seen_all(self, since_s: float) -> bool:
-        """Whether each server that runs has answered a question that was asked since then."""
-        return all(each.heard_s >= since_s for each in self._all.values() if each.post.state in ("up", "starting"))
+        """Return whether every running server has responded to a poll that began at `since_s` or later."""
+        return all(
+            polled.heard_s >= since_s for polled in self._servers.values() if polled.post.state in ("up", "starting")
+        )
 
     def close(self) -> None:
-        """The servers have been ended, so nothing hangs on one."""
+        """Close the connections. Kill the servers first, so that no poll is blocked on one."""
         self._pool.shutdown(cancel_futures=True)
-        for each in self._all.values():
-            each.lookout.close()
+        for polled in self._servers.values():
+            polled.lookout.close()
 
     # --- the servers ------------------------------------------------------------------------------------------------
 
-    def _ask_all(self, time_s: float, errand: Errand | None) -> None:
-        book, cut, fresh = self._book, self._machines.links.are_cut(), []
-        for name, each in self._all.items():
-            state, pid = self._machines.process(each.node)
-            if state == "frozen" and name in cut and errand and errand.verb.startswith("promote"):
-                continue  # a failover freezes those that are cut off for its own time
-            is_new = state == "up" and pid != each.answered_pid
-            each.post = replace(each.post, state="starting" if is_new else state, pid=pid, cut=name in cut)
-            if state == "up" and each.asked is None:
-                each.asked = self._pool.submit(
-                    each.lookout.look, book.newest, book.floor, *book.to_ask(name, _LATE_KEYS)
+    def _poll_servers(self, time_s: float, action: Errand | None) -> None:
+        tracker, cut, new_polls = self._tracker, self._control.links.are_cut(), []
+        for name, polled in self._servers.items():
+            state, pid = self._control.process(polled.node)
+            if state == "frozen" and name in cut and action and action.verb.startswith("promote"):
+                continue  # a failover temporarily freezes partitioned servers; do not show that
+            is_new = state == "up" and pid != polled.answered_pid
+            polled.post = replace(polled.post, state="starting" if is_new else state, pid=pid, cut=name in cut)
+            if state == "up" and polled.asked is None:
+                polled.asked = self._pool.submit(
+                    polled.lookout.look, tracker.newest, tracker.floor, *tracker.to_ask(name, _MAX_LATE_KEYS)
                 )
-                each.asked_pid, each.asked_of, each.asked_s = pid, book.confirmed, time_s
-                fresh.append(each.asked)
-        wait(fresh, _ANSWER_S)
-        for name, each in self._all.items():
-            if each.asked is not None and each.asked.done():
-                seen, each.asked = each.asked.result(), None
+                polled.asked_pid, polled.asked_of, polled.asked_s = pid, tracker.confirmed, time_s
+                new_polls.append(polled.asked)
+        wait(new_polls, _POLL_TIMEOUT_S)
+        for name, polled in self._servers.items():
+            if polled.asked is not None and polled.asked.done():
+                seen, polled.asked = polled.asked.result(), None
                 if seen is not None:
-                    self._take(name, each, seen, time_s)
+                    self._record_poll(name, polled, seen, time_s)
 
-    def _take(self, name: str, each: _Watched, seen: Glimpse, time_s: float) -> None:
-        book = self._book
-        since = book.on[name] & book.confirmed & ~each.asked_of if seen.role == "primary" else 0
-        book.on[name] = book.bits(seen.keys) | (since if seen.complete else book.on[name])
-        if each.asked_pid != each.post.pid:  # it has died since
+    def _record_poll(self, name: str, polled: _PolledServer, seen: Glimpse, time_s: float) -> None:
+        """Record the result of one server's poll."""
+        tracker = self._tracker
+        since = tracker.on[name] & tracker.confirmed & ~polled.asked_of if seen.role == "primary" else 0
+        tracker.on[name] = tracker.bits(seen.keys) | (since if seen.complete else tracker.on[name])
+        if polled.asked_pid != polled.post.pid:  # the server has died since the poll began
             return
-        each.counted, each.answered_pid, each.heard_s = each.asked_of, each.asked_pid, each.asked_s
+        polled.counted, polled.answered_pid, polled.heard_s = polled.asked_of, polled.asked_pid, polled.asked_s
         self._reads.append((time_s, name, seen.sees_newest))
-        each.post = replace(
-            each.post,
-            state="up" if each.post.state == "starting" else each.post.state,
+        polled.post = replace(
+            polled.post,
+            state="up" if polled.post.state == "starting" else polled.post.state,
             leads=seen.role == "primary",
             follows=seen.follows,
             streams=seen.streams,
@@ -170,124 +216,139 @@ class Onlooker:
             replayed_lsn=seen.replayed_lsn,
         )
 
-    def _find_leaders(self, returning: str) -> None:
-        for name, each in self._all.items():
+    def _update_primaries(self, returning: str) -> None:
+        """Update the list of primaries. A former primary is dropped once it is rejoining, or down and fenced."""
+        for name, polled in self._servers.items():
             if name == returning:
-                each.post = replace(each.post, leads=False)
-            if each.post.leads and name not in self._leaders:
-                self._leaders.append(name)
-        for name in list(self._leaders):
-            each = self._all[name]
-            if len(self._leaders) > 1 and each.post.state != "up" and self._machines.is_fenced(each.node):
-                each.post = replace(each.post, leads=False)
-            if not each.post.leads:
-                self._leaders.remove(name)
-        self._last = self._leaders[-1] if self._leaders else self._last
+                polled.post = replace(polled.post, leads=False)
+            if polled.post.leads and name not in self._primaries:
+                self._primaries.append(name)
+        for name in list(self._primaries):
+            polled = self._servers[name]
+            if len(self._primaries) > 1 and polled.post.state != "up" and self._control.is_fenced(polled.node):
+                polled.post = replace(polled.post, leads=False)
+            if not polled.post.leads:
+                self._primaries.remove(name)
+        self._latest_primary = self._primaries[-1] if self._primaries else self._latest_primary
 
-    def _judged(self, each: _Watched, time_s: float, errand: Errand | None) -> Post:
-        """With what it has and lacks, and whether it follows."""
-        post, book, primary = each.post, self._book, self._all[self._last].post
-        feeds = primary.leads and primary.reached
+    def _assess_server(self, polled: _PolledServer, time_s: float, action: Errand | None) -> Post:
+        """Return the server's state, with its order counts and whether it can follow the primary."""
+        server, tracker, primary = polled.post, self._tracker, self._servers[self._latest_primary].post
+        primary_is_reachable = primary.leads and primary.reached
         streams = (
-            post.streams and post.state == "up" and post.timeline == self._all[post.follows or post.name].post.timeline
+            server.streams
+            and server.state == "up"
+            and server.timeline == self._servers[server.follows or server.name].post.timeline
         )
-        if streams or errand or not (feeds and post.reached):
-            each.fed_s = time_s
-        astray = post.follows not in (self._leaders or [self._last]) or time_s - each.fed_s > _CONNECTS_S
-        astray |= bool(book.on[post.name] & book.gone)
-        # While the WAL arrives, an order that was confirmed after the question may well be there.
-        among = each.counted if streams and feeds and post.reached else -1
-        rivals = [name for name in self._leaders if name != post.name] if post.leads else []
+        if streams or action or not (primary_is_reachable and server.reached):
+            polled.fed_s = time_s
+        astray = (
+            server.follows not in (self._primaries or [self._latest_primary])
+            or time_s - polled.fed_s > _CONNECT_GRACE_S
+        )
+        astray |= bool(tracker.on[server.name] & tracker.gone)
+        # A streaming replica may already have the orders acknowledged since its poll, so do not count them as missing.
+        among = polled.counted if streams and primary_is_reachable and server.reached else -1
+        rivals = [name for name in self._primaries if name != server.name] if server.leads else []
         return replace(
-            post,
+            server,
             streams=streams,
-            astray=astray and not post.leads and post.name != self._last and not _is_repointed(post, errand),
-            has=book.has(post.name),
-            lacks=book.lacks(post.name, among),
-            alone=book.only_on(post.name, rivals).bit_count() if rivals else 0,
+            astray=astray
+            and not server.leads
+            and server.name != self._latest_primary
+            and not _will_be_repointed(server, action),
+            has=tracker.has(server.name),
+            lacks=tracker.lacks(server.name, among),
+            alone=tracker.only_on(server.name, rivals).bit_count() if rivals else 0,
         )
 
-    def _readers(self, time_s: float, switches: Mapping[str, str], primaries: tuple[Post, ...]) -> Readers:
-        while self._reads and self._reads[0][0] < time_s - _READS_S:
+    def _reader_stats(self, time_s: float, switches: Mapping[str, str], primaries: tuple[Post, ...]) -> Readers:
+        """Return which servers the readers query, and the share of their recent reads that were stale."""
+        while self._reads and self._reads[0][0] < time_s - _READ_WINDOW_S:
             self._reads.popleft()
-        leading = {each.name for each in primaries}
-        wanted = [name for name in self._all if (name in leading) == (switches["readers"] == "primary")]
-        asked = tuple(name for name in wanted if self._all[name].post.state == "up")
+        leading = {primary.name for primary in primaries}
+        wanted = [name for name in self._servers if (name in leading) == (switches["readers"] == "primary")]
+        asked = tuple(name for name in wanted if self._servers[name].post.state == "up")
         saw = [seen for _, name, seen in self._reads if name in asked]
         return Readers(asked or tuple(wanted), saw.count(False) / len(saw) if saw else None)
 
     # --- the audit --------------------------------------------------------------------------------------------------
 
-    def _reckon(self, time_s: float, switches: Mapping[str, str], errand: Errand | None) -> None:
-        """Audit the one primary when it is a new one, was restarted, has lost its rival, or lacks an order."""
-        each = self._all[self._last]
-        post, book = each.post, self._book
-        self._was_split |= len(self._leaders) > 1
-        if len(self._leaders) != 1 or post.state != "up":
-            self._died |= post.state == "dead" and not (errand and errand.verb.startswith("promote"))  # not by a fence
+    def _audit_if_due(self, time_s: float, switches: Mapping[str, str], action: Errand | None) -> None:
+        """Audit the only primary after a promotion, a restart or a split brain, or if it lacks an order."""
+        polled = self._servers[self._latest_primary]
+        server, tracker = polled.post, self._tracker
+        self._was_split |= len(self._primaries) > 1
+        if len(self._primaries) != 1 or server.state != "up":
+            # being fenced does not count as dying
+            self._died |= server.state == "dead" and not (action and action.verb.startswith("promote"))
             self._audit = None
-            self._audit_due = self._reckoning is not None and self._reckoning.lost is None
+            self._audit_due = self._audit_result is not None and self._audit_result.lost is None
             return
-        if self._reign is not None and (self._was_split or self._reign != (post.name, post.pid)):
-            old = self._all[self._reign[0]].post
-            began_s = errand.began_s if errand and errand.verb.startswith("promote") else self._served_s
-            self._reckoning = Reckoning(
-                "split" if self._was_split else "restart" if old is post else "promotion",
-                post.name,
-                self._served_with,
+        if self._sole_primary is not None and (self._was_split or self._sole_primary != (server.name, server.pid)):
+            old = self._servers[self._sole_primary[0]].post
+            began_s = action.began_s if action and action.verb.startswith("promote") else self._last_served_s
+            self._audit_result = Reckoning(
+                "split" if self._was_split else "restart" if old is server else "promotion",
+                server.name,
+                self._last_served_switches,
                 old_died=self._died,
                 took_s=time_s - began_s,
             )
-            self._reckoned_s, self._lost, self._recovered = time_s, [], []
+            self._audit_began_s, self._lost, self._recovered = time_s, [], []
             self._was_split, self._audit_due, self._audit = False, True, None
-        self._reign, self._died = (post.name, post.pid), False
-        if not post.cut:
-            self._served_s, self._served_with = time_s, switches
+        self._sole_primary, self._died = (server.name, server.pid), False
+        if not server.cut:
+            self._last_served_s, self._last_served_switches = time_s, switches
         if self._audit is not None and self._audit.done():
             done, self._audit = self._audit, None
-            with contextlib.suppress(ClusterError):  # it has failed meanwhile; the audit stays due
-                self._enter(post.name, done.result())
-        # The last answers of an old primary may reach the ledger after the audit has begun.
-        if self._audit is None and self._reckoning and (self._audit_due or book.lacks(post.name, each.counted)):
-            keys = (book.keys(bits) for bits in (book.standing, book.failed, book.unanswered))
-            self._audit = self._pool.submit(auditing.look_up, each.node, *keys)
+            with contextlib.suppress(ClusterError):  # the primary failed during the audit, which stays due
+                self._record_audit(server.name, done.result())
+        # Repeat the audit if needed: the old primary's last acknowledgements may reach the ledger after it began.
+        if (
+            self._audit is None
+            and self._audit_result
+            and (self._audit_due or tracker.lacks(server.name, polled.counted))
+        ):
+            keys = (tracker.keys(bits) for bits in (tracker.standing, tracker.failed, tracker.unanswered))
+            self._audit = self._pool.submit(_audit_orders, polled.node, *keys)
 
-    def _enter(self, primary: str, found: Tally) -> None:
-        assert self._reckoning is not None
-        self._book.audited(primary, found.lost, found.present)
-        self._lost += found.lost.tolist()
-        self._recovered += found.recovered.tolist()
+    def _record_audit(self, primary: str, audited: _AuditedKeys) -> None:
+        assert self._audit_result is not None
+        self._tracker.audited(primary, audited.lost, audited.present)
+        self._lost += audited.lost.tolist()
+        self._recovered += audited.recovered.tolist()
         listings = (
-            auditing.listing("Confirmed, and gone", len(self._lost), self._lost[::-1]),
-            auditing.listing("Never confirmed, but there", len(self._recovered), self._recovered, "plain"),
+            _build_listing("Acknowledged, but gone", len(self._lost), self._lost[::-1]),
+            _build_listing("Committed, but never acknowledged", len(self._recovered), self._recovered, "plain"),
         )
-        shown = tuple(each for each in listings if each.count)[:1]
-        self._reckoning, self._audit_due = replace(self._reckoning, lost=len(self._lost), listings=shown), False
+        shown = tuple(listing for listing in listings if listing.count)[:1]
+        self._audit_result, self._audit_due = replace(self._audit_result, lost=len(self._lost), listings=shown), False
 
     def _listings(self) -> tuple[Listing, ...]:
-        if len(self._leaders) > 1:
-            only = {name: self._book.only_on(name, set(self._leaders) - {name}) for name in self._leaders}
+        if len(self._primaries) > 1:
+            only = {name: self._tracker.only_on(name, set(self._primaries) - {name}) for name in self._primaries}
             return tuple(
-                auditing.listing(f"Only on {name}", bits.bit_count(), self._book.first(bits, auditing.LISTED))
+                _build_listing(f"Only on {name}", bits.bit_count(), self._tracker.first(bits, _MAX_LISTED_ORDERS))
                 for name, bits in only.items()
             )
-        serves = self._leaders and self._all[self._last].post.reached
-        return self._reckoning.listings if self._reckoning and serves else ()
+        serves = self._primaries and self._servers[self._latest_primary].post.reached
+        return self._audit_result.listings if self._audit_result and serves else ()
 
-    def _keep_small(self, primaries: tuple[Post, ...]) -> bool:
-        """Forget and delete old orders; whether there are too many all the same."""
-        book = self._book
-        if book.span >= 2 * KEPT_ORDERS and len(primaries) == 1 and self._audit is None and not self._audit_due:
-            quiet = all(each.asked is None and each.post.state == "up" for each in self._all.values())
-            keys = book.span - KEPT_ORDERS
-            if quiet and not any(on & book.gone for on in book.on.values()) and book.forget(keys):
-                for each in self._all.values():
-                    each.counted >>= keys
-                # If it fails, the next one deletes these too.
-                self._pool.submit(auditing.prune, self._all[self._last].node, book.floor)
-        return book.span >= MOST_ORDERS
+    def _prune_orders(self, primaries: tuple[Post, ...]) -> bool:
+        """Delete old orders that every server has. Return whether the table still exceeds MAX_ORDERS."""
+        tracker = self._tracker
+        if tracker.span >= 2 * KEPT_ORDERS and len(primaries) == 1 and self._audit is None and not self._audit_due:
+            is_idle = all(polled.asked is None and polled.post.state == "up" for polled in self._servers.values())
+            keys = tracker.span - KEPT_ORDERS
+            if is_idle and not any(on & tracker.gone for on in tracker.on.values()) and tracker.forget(keys):
+                for polled in self._servers.values():
+                    polled.counted >>= keys
+                # If this DELETE fails, the next one removes these orders too.
+                self._pool.submit(_delete_old_orders, self._servers[self._latest_primary].node, tracker.floor)
+        return tracker.span >= MOST_ORDERS
 
 
-def _is_repointed(post: Post, errand: Errand | None) -> bool:
-    """Whether a failover under way is about to tell it whom to follow."""
-    return errand is not None and errand.verb.startswith("promote") and post.reached
+def _will_be_repointed(server: Post, action: Errand | None) -> bool:
+    """Return whether a running failover is about to point this server at the new primary."""
+    return action is not None and action.verb.startswith("promote") and server.reached

@@ -1,14 +1,27 @@
-"""The rows of the playground: orders in a shop. What an order says follows from its key, so a lost one can be told."""
+"""The playground's write load: orders in a shop, and the customers who place them.
+
+An order's text is derived from its key, so the page can describe an order that was lost.
+"""
 
 from __future__ import annotations
 
 import itertools
+import statistics
+import time
 import zlib
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
+from labkit.clusters.cluster import Cluster
+from labkit.loadgen.generator import route, writing
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.endless import ENDLESS_S, EndlessLoad
+from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.loadgen.workloads.base import Parameters, Rng
+from labkit.results.ledger import INTENT, OK, LedgerEntry, LedgerTail
 
 TABLE = "orders"
 _NAMES = "Ada Bo Chen Dara Emil Fatma Goran Hana Ivo Jamila Kofi Lena Mateo Nia Omar Priya Rui Sami Tove Yuki".split()  # noqa: SIM905
@@ -27,19 +40,24 @@ _GOODS = (
     ("red roses", 15),
     ("a chess set", 30),
 )
+WRITERS = 10
+_THINK_S = 0.048  # limits ten writers to 210 orders a second
+_LEDGER_ORDERS = 100_000  # 5 MB
+_WINDOW_NS = 1_000_000_000
+_PAUSE_TARGET = "nobody"
 
 
 def told(key: int) -> str:
-    """Such as "Nia bought a winter coat for €147"."""
+    """Return the order's text, such as "Nia bought a winter coat for €147"."""
     rest, name = divmod(zlib.crc32(key.to_bytes(8, "big")), len(_NAMES))
     rest, good = divmod(rest, len(_GOODS))
-    what, least = _GOODS[good]
-    return f"{_NAMES[name]} bought {what} for €{least + rest % (least // 2)}"
+    product, min_price = _GOODS[good]
+    return f"{_NAMES[name]} bought {product} for €{min_price + rest % (min_price // 2)}"
 
 
 @dataclass(frozen=True)
 class Orders(AppendRows):
-    """One order a transaction."""
+    """A workload that inserts one order per transaction."""
 
     table: str = TABLE
 
@@ -51,3 +69,81 @@ class Orders(AppendRows):
         del rng
         for key in itertools.count(self.first_key):
             yield [key.to_bytes(8, "big"), told(key).encode()]
+
+
+class Customers:
+    """Ten writers that insert orders with no timeout, and their live statistics from the load's ledger.
+
+    Raises ClusterError, LoadError, WaitTimeout.
+    """
+
+    def __init__(self, cluster: Cluster, folder: Path) -> None:
+        writing.prepare(cluster, Orders())
+        self.to: tuple[str, ...] = ()
+        self.confirmed = 0
+        self._route, ledger = folder / "customers.route", folder / "customers.ledger"
+        self._sent_ns: dict[int, int] = {}
+        self._recent: deque[tuple[int, int]] = deque()
+        """The acknowledgement time and the latency of each order of the last second, in nanoseconds."""
+        self.send_to([cluster.primary().name])
+        options = {"options": writing.WARNINGS, "client_encoding": "UTF8"}
+        targets = [Target(node.name, node.own_conninfo("app", **options), WRITERS) for node in cluster.nodes]
+        spec = LoadSpec(
+            Orders(),
+            (*targets, Target(_PAUSE_TARGET, "", 0)),
+            Closed(WRITERS, _THINK_S),
+            duration_s=ENDLESS_S,
+            warmup_s=0.0,
+            timeout_s=ENDLESS_S,
+            seed=0,
+            part=folder,
+            ledger=ledger,
+            ledger_transactions=_LEDGER_ORDERS,
+            policy="least-in-flight",  # in a split brain, a primary with blocked commits must not tie up all writers
+            route=self._route,
+        )
+        self._tail, self._load = LedgerTail(ledger), EndlessLoad(spec)
+
+    def send_to(self, servers: Sequence[str]) -> None:
+        """Route the writers to `servers`, abandoning orders in flight elsewhere. An empty list pauses them."""
+        if tuple(servers) != self.to:
+            route.point(self._route, *(servers or [_PAUSE_TARGET]))
+            self.to = tuple(servers)
+
+    def answered(self) -> list[LedgerEntry]:
+        """Return the orders that have finished since the last call, with any outcome. Raises LoadError."""
+        self._load.check()
+        finished = []
+        for entry in self._tail.fresh():
+            if entry.kind == INTENT:
+                self._sent_ns[entry.key] = entry.t_ns
+                continue
+            finished.append(entry)
+            sent_ns = self._sent_ns.pop(entry.key)
+            if entry.kind == OK:
+                self.confirmed += 1
+                self._recent.append((entry.t_ns, entry.t_ns - sent_ns))
+        since = time.monotonic_ns() - _WINDOW_NS
+        while self._recent and self._recent[0][0] < since:
+            self._recent.popleft()
+        return finished
+
+    @property
+    def per_s(self) -> int:
+        """The number of orders acknowledged in the last second."""
+        return len(self._recent)
+
+    @property
+    def latency_ms(self) -> float | None:
+        """The median latency of the orders acknowledged in the last second."""
+        return statistics.median(latency_ns for _, latency_ns in self._recent) / 1e6 if self._recent else None
+
+    @property
+    def waiting(self) -> int:
+        """The number of writers that have been waiting for a response for over a second."""
+        since = time.monotonic_ns() - _WINDOW_NS
+        return sum(sent_ns < since for sent_ns in self._sent_ns.values())
+
+    def close(self) -> None:
+        self._load.stop()
+        self._tail.close()

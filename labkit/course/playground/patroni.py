@@ -1,4 +1,4 @@
-"""The playground's servers with a Patroni on each: it promotes and rejoins, and its lease in etcd can be watched."""
+"""The playground's cluster under Patroni, which promotes and rejoins servers. The page shows its lease in etcd."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from labkit.ha.managers.patroni.manager import PatroniManager
 from labkit.ha.managers.patroni.parts import Parts
 from labkit.ha.temporary import making
 
-_LOOK_S = 0.4
-_OBEYS_S = 10.0
+_LEASE_POLL_INTERVAL_S = 0.4
+_APPLY_TIMEOUT_S = 10.0
 
 
 class PatroniMachines(Machines):
-    """What happens to a machine happens to its Patroni too. `kill` is for PostgreSQL alone, and Patroni notices."""
+    """Controls a cluster under Patroni. Faults also hit the node's Patroni, except `kill`, which it survives."""
 
     manager = "Patroni"
 
@@ -37,32 +37,34 @@ class PatroniMachines(Machines):
         assert parts.cluster.links is not None
         super().__init__(parts.cluster, parts.cluster.links)
         self._parts, self._agents = parts, parts.cluster.agents
-        self._told: Replication | None = None
+        self._configured: Replication | None = None
         self._lease: tuple[str | None, float] | None = None
-        """Who holds it, and until when at least."""
+        """The holder of the leader lease, and the earliest monotonic time at which the lease can expire."""
 
     def lease(self) -> Lease | None:
         if (known := self._lease) is None:
             return None
-        holder, ends = known
-        return Lease(self.manager, holder, max(0.0, ends - time.monotonic()), self._parts.known.all_timings["ttl"])
+        holder, expires_at = known
+        return Lease(
+            self.manager, holder, max(0.0, expires_at - time.monotonic()), self._parts.known.all_timings["ttl"]
+        )
 
-    def watch_lease(self, over: threading.Event) -> None:
-        """Ask etcd, again and again."""
-        while not over.is_set():
+    def watch_lease(self, stop: threading.Event) -> None:
+        """Poll etcd for the leader lease until `stop` is set."""
+        while not stop.is_set():
             try:
-                asked = time.monotonic()
+                polled_at = time.monotonic()
                 holder, left_s = self._parts.leader_lease()
-                # etcd rounds down to whole seconds: of the same lease, an earlier answer may be the better one.
+                # etcd rounds the TTL down to whole seconds, so an earlier response may give a more exact expiry time.
                 earlier = self._lease[1] if self._lease and self._lease[0] == holder else 0.0
-                self._lease = holder, max(asked + left_s, earlier)
+                self._lease = holder, max(polled_at + left_s, earlier)
             except ClusterError:
                 self._lease = None
-            over.wait(_LOOK_S)
+            stop.wait(_LEASE_POLL_INTERVAL_S)
 
     def unplug(self, node: Node) -> None:
         agent = self._agents[node.name]
-        agent.pause()  # first: it would see its server die, and give the lease back
+        agent.pause()  # first, or Patroni would see its server die and release the lease
         try:
             super().unplug(node)
         finally:
@@ -72,7 +74,7 @@ class PatroniMachines(Machines):
         self._agents[node.name].pause()
         try:
             super().freeze(node)
-        except ClusterError:  # Patroni has just stopped it
+        except ClusterError:  # Patroni has just stopped the server
             self._agents[node.name].resume()
             raise
 
@@ -83,47 +85,56 @@ class PatroniMachines(Machines):
             self._agents[node.name].resume()
 
     def start(self, node: Node) -> None:
-        """Returns when Patroni has begun: it may rewind the server first, or wait for a leader."""
+        """Start the node's Patroni. PostgreSQL may start later, after a rewind or once there is a leader."""
         self.reconnect(node)
         node.control.start()
 
     def confirm(self, replication: Replication, primaries: Sequence[Node]) -> None:
-        """It stays in etcd, for whichever server is primary later."""
-        if replication == self._told:
+        """Store the synchronous replication setting in etcd, where it also applies to future primaries."""
+        if replication == self._configured:
             return
         self._parts.configure(configuration.synchronous(replication))
-        self._told = replication
+        self._configured = replication
 
-        def obeys(node: Node) -> bool:
+        def has_applied(node: Node) -> bool:
             with node.session() as connection:
-                now = synchronize.current(connection)
-            return (now.mode, now.level) == (replication.mode, replication.level)
+                current = synchronize.current(connection)
+            return (current.mode, current.level) == (replication.mode, replication.level)
 
         cut = self.links.are_cut()
         reached = [node for node in self.cluster.nodes if node.name not in cut and self.process(node)[0] == "up"]
         leading = [node for node in reached if node in primaries]
-        with contextlib.suppress(ClusterError):  # Patroni may be changing the primary, and does it afterwards
-            wait_until(lambda: all(map(obeys, leading)), _OBEYS_S, "Patroni to change what commits wait for")
+        with contextlib.suppress(ClusterError):  # during a failover, Patroni applies the setting afterwards
+            wait_until(
+                lambda: all(map(has_applied, leading)),
+                _APPLY_TIMEOUT_S,
+                "Patroni to apply the synchronous replication setting",
+            )
             if replication.mode != "off" and 0 < len(leading) < len(reached):
-                # It notes that a cycle later. If the primary dies before, it promotes nobody.
-                wait_until(self._parts.has_synchronous, _OBEYS_S, "Patroni to name a synchronous copy", interval_s=0.1)
+                # Patroni records the synchronous replica one cycle later, and cannot fail over until then.
+                wait_until(
+                    self._parts.has_synchronous,
+                    _APPLY_TIMEOUT_S,
+                    "Patroni to name a synchronous replica",
+                    interval_s=0.1,
+                )
 
 
 @contextlib.contextmanager
 def managed(waiting: Callable[[str], object]) -> Iterator[Machines]:
-    """A temporary cluster with the shortest lease that Patroni allows. Raises ClusterError, ProviderUnavailable."""
+    """Create a temporary Patroni cluster with the shortest allowed lease. Raises ClusterError, ProviderUnavailable."""
     name, manager = leases.unique_name(), PatroniManager()
     manager.check()
     waiting("creating three servers, each with its Patroni, and etcd (20 s)")
     with leases.temporary(EMBEDDED.name, name):
         spec = ManagedSpec(name, preset=FASTEST, links=True, settings=making.SETTINGS | SERVER_SETTINGS)
-        made, known = manager.up(spec), record.read(name)
-        assert known is not None
-        machines, over = PatroniMachines(Parts(made, known)), threading.Event()
-        watcher = threading.Thread(target=machines.watch_lease, args=(over,), name="labkit-lease", daemon=True)
+        cluster, stored = manager.up(spec), record.read(name)
+        assert stored is not None
+        control, stop = PatroniMachines(Parts(cluster, stored)), threading.Event()
+        watcher = threading.Thread(target=control.watch_lease, args=(stop,), name="labkit-lease", daemon=True)
         watcher.start()
         try:
-            yield machines
+            yield control
         finally:
-            over.set()
+            stop.set()
             watcher.join()

@@ -1,4 +1,4 @@
-"""The quests: what each asks for, the next step towards it, and when it is done. Pure."""
+"""The quests: each one's goal, its completion check and the hint for its next step. Does no I/O."""
 
 from __future__ import annotations
 
@@ -11,32 +11,42 @@ from labkit.course.playground.settings import SWITCHES
 from labkit.course.playground.situation import Situation
 from labkit.course.playground.story import Move
 
-_FAR_BEHIND = 300
-_STEADY_S = 2.0
-_WORDS = {each.name: each.values for each in SWITCHES}
+_FAR_BEHIND_ORDERS = 300
+_FRESH_READS_S = 2.0
+_SWITCH_LABELS = {switch.name: switch.values for switch in SWITCHES}
 
 
 @dataclass
 class Recollection:
-    """What quests must know of earlier moments."""
+    """The facts about earlier cluster states that the quests depend on."""
 
     was_broken: bool = False
     was_behind: bool = False
     is_safe: bool = False
-    """Commits wait for a copy, and the orders from before that have arrived on one."""
+    """Replication is synchronous, and the orders from before it was enabled have reached a replica."""
     stale_at_s: float | None = None
 
     def note(self, now: Situation) -> None:
-        self.was_broken |= any(each.state in ("dead", "frozen") or each.cut for each in now.posts)
-        self.was_behind |= any(each.trouble and not each.astray and each.lacks >= _FAR_BEHIND for each in now.copies)
-        self.is_safe = now.waits_for_copy and (self.is_safe or any(not each.lacks for each in now.following))
-        # Copies in the same room are nearly always in time: that is luck, and no quest.
-        if now.readers.stale_share != 0 or not now.writers.per_s or not _is_assured(now) or self.stale_at_s is None:
+        self.was_broken |= any(server.state in ("dead", "frozen") or server.cut for server in now.posts)
+        self.was_behind |= any(
+            server.trouble and not server.astray and server.lacks >= _FAR_BEHIND_ORDERS for server in now.copies
+        )
+        self.is_safe = now.waits_for_copy and (self.is_safe or any(not server.lacks for server in now.following))
+        # Nearby replicas are nearly always up to date, but only guaranteed fresh reads complete the quest.
+        if (
+            now.readers.stale_share != 0
+            or not now.writers.per_s
+            or not _guarantees_fresh_reads(now)
+            or self.stale_at_s is None
+        ):
             self.stale_at_s = now.time_s
 
 
-def _is_assured(now: Situation) -> bool:
-    """Whether readers are sure to see every confirmed order. A commit waits for one copy at most, never for both."""
+def _guarantees_fresh_reads(now: Situation) -> bool:
+    """Return whether readers are guaranteed to see every acknowledged order.
+
+    A commit waits for at most one replica, so reads from two replicas have no such guarantee.
+    """
     if now.switches["readers"] == "primary":
         return True
     only = len(now.following) == 1 and now.readers.ask == (now.following[0].name,)
@@ -45,7 +55,7 @@ def _is_assured(now: Situation) -> bool:
 
 @dataclass(frozen=True)
 class Goal:
-    """A quest. `move` gives None where the cluster must be repaired first."""
+    """The definition of a quest. `move` returns the next step, or None if the cluster must be repaired first."""
 
     words: str
     explanation: str
@@ -54,211 +64,226 @@ class Goal:
     move: Callable[[Situation, Recollection], Move | None]
 
 
-def _switch(now: Situation, name: str, value: str, lead: str) -> Move | None:
+def _suggest_switch(now: Situation, name: str, value: str, lead: str) -> Move | None:
+    """Suggest setting a switch to `value`. Return None if it already has that value."""
     if now.switches[name] == value:
         return None
-    return Move((lead, strong(_WORDS[name][value]), "."), (name, value))
+    return Move((lead, strong(_SWITCH_LABELS[name][value]), "."), (name, value))
 
 
-def _far(now: Situation) -> Move | None:
-    return _switch(now, "distance", "continent", "Make the wires long: put the copies in ")
+def _suggest_long_distance(now: Situation) -> Move | None:
+    return _suggest_switch(now, "distance", "continent", "Add network delay: put the replicas in ")
 
 
-def _unplug(now: Situation, question: str) -> Move:
+def _suggest_unplug(now: Situation, question: str) -> Move:
     return Move((question.format(now.primary.name), strong("Pull its plug.")), ("unplug", now.primary.name))
 
 
-def _cut(name: str, why: str) -> Move:
+def _suggest_partition(name: str, why: str) -> Move:
     return Move((why, strong(f"Cut {name} off.")), ("cut", name))
 
 
-def _lose(now: Situation, _: Recollection) -> Move | None:
+def _next_step_to_lose_order(now: Situation, _: Recollection) -> Move | None:
     if not now.is_whole:
         return None
-    alone = _switch(now, "confirm", "primary", "Take a risk: have orders confirmed by ")
-    return alone or _far(now) or _unplug(now, "What if {} dies right now? ")
+    async_step = _suggest_switch(now, "confirm", "primary", "Take a risk: have orders acknowledged by ")
+    return async_step or _suggest_long_distance(now) or _suggest_unplug(now, "What if {} dies right now? ")
 
 
-def _keep(now: Situation, memory: Recollection) -> Move | None:
+def _next_step_to_safe_failover(now: Situation, history: Recollection) -> Move | None:
     if now.serving and not now.is_split and not now.waits_for_copy:
         lost = now.news and now.reckoning and now.reckoning.lost
         lead = "Could that be prevented? " if lost else "Make every order safe. "
-        return _switch(now, "confirm", "any", f"{lead}Below, have orders confirmed by ")
+        return _suggest_switch(now, "confirm", "any", f"{lead}Below, have orders acknowledged by ")
     if not now.is_whole:
         return None
-    if not memory.is_safe:
-        return Move(("The orders from before are still on their way.",))
-    return _far(now) or _unplug(now, "Orders take longer now. What if {} dies? ")
+    if not history.is_safe:
+        return Move(("Earlier orders are still on their way to a replica.",))
+    return _suggest_long_distance(now) or _suggest_unplug(now, "Orders take longer now. What if {} dies? ")
 
 
-def _kept(now: Situation, _: Recollection) -> bool:
-    found = now.reckoning
-    if found is None or found.after != "promotion" or not found.old_died:
+def _failover_lost_nothing(now: Situation, _: Recollection) -> bool:
+    audit = now.reckoning
+    if audit is None or audit.after != "promotion" or not audit.old_died:
         return False
-    return found.lost == 0 and found.switches["distance"] == "continent" and found.switches["confirm"] != "primary"
+    return audit.lost == 0 and audit.switches["distance"] == "continent" and audit.switches["confirm"] != "primary"
 
 
-def _wait(now: Situation, _: Recollection) -> Move | None:
+def _next_step_to_block_commits(now: Situation, _: Recollection) -> Move | None:
     if now.is_split or not now.serving:
         return None
     if not now.waits_for_copy:
-        return _switch(now, "confirm", "any", "Make orders wait for a copy. Below, have them confirmed by ")
-    if reached := [each for each in now.copies if each.reached]:
+        return _suggest_switch(
+            now, "confirm", "any", "Make orders wait for a replica. Below, have them acknowledged by "
+        )
+    if reached := [server for server in now.copies if server.reached]:
         last = len(reached) == 1
-        return _cut(reached[0].name, "What if the last copy is away? " if last else "Orders need one copy. ")
-    return Move(("No copy is left. Watch the customers.",))
+        return _suggest_partition(
+            reached[0].name, "What if the last replica is unreachable? " if last else "Orders need one replica. "
+        )
+    return Move(("No replica is left. Watch the customers.",))
 
 
-def _split(now: Situation, _: Recollection) -> Move | None:
-    alone = _switch(now, "confirm", "primary", "For two primaries, have orders confirmed by ")
+def _next_step_to_split_brain(now: Situation, _: Recollection) -> Move | None:
+    async_step = _suggest_switch(now, "confirm", "primary", "For two primaries, have orders acknowledged by ")
     if now.is_split:
-        out = [each for each in now.primaries if each.state != "up"]
-        return alone or (story.revive(out[0], "What will it do? ") if out else Move(("Watch the two drift apart.",)))
+        out = [server for server in now.primaries if server.state != "up"]
+        return async_step or (
+            story.revive(out[0], "What will it do? ") if out else Move(("Watch the two drift apart.",))
+        )
     if now.candidates and now.primary.leads and now.primary.state == "up":
-        why = f"The copies think that {now.primary.name} is dead. What if nobody stops it? "
-        return Move((why, strong("Take over with no fence.")), ("promote_unfenced", now.candidates[0].name))
+        why = f"The replicas think that {now.primary.name} is dead. What if nobody stops it? "
+        return Move((why, strong("Take over without fencing.")), ("promote_unfenced", now.candidates[0].name))
     if now.is_whole:
-        return alone or _cut(now.primary.name, "What if the primary only seems dead? ")
+        return async_step or _suggest_partition(now.primary.name, "What if the primary only seems dead? ")
     return None
 
 
-def _behind(now: Situation, memory: Recollection) -> Move | None:
-    if memory.was_behind:
+def _next_step_to_lag_replica(now: Situation, history: Recollection) -> Move | None:
+    if history.was_behind:
         return None
     if now.is_whole:
-        return _cut(now.copies[-1].name, "What happens to a copy that is away? ")
-    away = [each for each in now.copies if each.trouble and not each.astray]
+        return _suggest_partition(now.copies[-1].name, "What happens to a disconnected replica? ")
+    away = [server for server in now.copies if server.trouble and not server.astray]
     return Move((f"Watch {away[0].name} fall behind.",)) if away and now.following and now.writers.per_s else None
 
 
-def _past(now: Situation, _: Recollection) -> Move | None:
-    asks = _switch(now, "readers", "copies", "Spare the primary: have readers ask ")
-    if any(each.cut and each.state == "up" for each in now.copies) and now.writers.per_s:
-        return asks or Move(("Watch the readers.",))
-    return asks or _cut(now.copies[-1].name, "A copy answers even if it is behind. ") if now.is_whole else None
+def _next_step_to_stale_read(now: Situation, _: Recollection) -> Move | None:
+    readers_step = _suggest_switch(now, "readers", "copies", "Spare the primary: have readers query ")
+    if any(server.cut and server.state == "up" for server in now.copies) and now.writers.per_s:
+        return readers_step or Move(("Watch the readers.",))
+    return (
+        readers_step or _suggest_partition(now.copies[-1].name, "A replica serves reads even if it lags. ")
+        if now.is_whole
+        else None
+    )
 
 
-def _saw_past(now: Situation, _: Recollection) -> bool:
+def _saw_stale_read(now: Situation, _: Recollection) -> bool:
     asked = [now.post(name) for name in now.readers.ask]
-    behind = [each for each in asked if each.lacks >= _FAR_BEHIND]
-    return bool(now.readers.stale_share) and any(each.cut or now.primary.cut for each in behind)
+    behind = [server for server in asked if server.lacks >= _FAR_BEHIND_ORDERS]
+    return bool(now.readers.stale_share) and any(server.cut or now.primary.cut for server in behind)
 
 
-def _fresh(now: Situation, _: Recollection) -> Move | None:
+def _next_step_to_fresh_reads(now: Situation, _: Recollection) -> Move | None:
     if now.is_split or not now.serving or not now.writers.per_s:
         return None
-    return _switch(now, "readers", "primary", "Who always has the newest order? Ask ") or Move(("Watch the readers.",))
+    return _suggest_switch(now, "readers", "primary", "Which server always has the newest order? Query ") or Move(
+        ("Watch the readers.",)
+    )
 
 
 GOALS = {
     "lose": Goal(
         "Lose an order",
-        "These orders had not reached the server that went on, so they are gone, although the customers were told "
-        "yes. By default a commit waits for no copy, which is called asynchronous; if it waits for one, a copy that "
-        "has it must take over.",
+        "These orders were acknowledged, but had not reached the server that is now primary, so they are gone. "
+        "By default replication is asynchronous (synchronous_standby_names = ''). Even with synchronous "
+        "replication, the replica that takes over must be one that has the order.",
         "11_failover.ipynb",
         lambda now, _: bool(now.reckoning and now.reckoning.lost),
-        _lose,
+        _next_step_to_lose_order,
     ),
     "keep": Goal(
         "Kill the primary and lose nothing, across a continent",
-        "Each order was confirmed only after a copy had it, so the copy with the most WAL had them all. "
-        "The price is a round trip to that copy for every order.",
+        "With synchronous_standby_names set, each order was acknowledged only after a replica had it, so the replica "
+        "with the most WAL had them all. The cost is a round trip to a replica for every order.",
         "12_durability_matrix.ipynb",
-        _kept,
-        _keep,
+        _failover_lost_nothing,
+        _next_step_to_safe_failover,
     ),
     "wait": Goal(
         "Make every customer wait",
-        "A commit that needs a copy waits for it without a time limit. "
-        "With any one of two copies, one may fail unnoticed; when both are away, the shop stands still.",
+        "A synchronous commit waits for a replica with no timeout. With synchronous_standby_names = 'ANY 1 (…)', "
+        "one of two replicas may fail unnoticed; when both are unreachable, every commit blocks.",
         "10_quorum_commit.ipynb",
         lambda now, _: now.all_wait,
-        _wait,
+        _next_step_to_block_commits,
     ),
     "split": Goal(
         "Have two primaries",
-        "Nothing tells an old primary that it was replaced, so both confirmed orders that the other never got. "
-        "PostgreSQL cannot merge them, so a failover first fences the old primary: it stops it, and keeps it down.",
+        "This is split brain: the old primary did not know that it was replaced, so each acknowledged orders that the "
+        "other never got. PostgreSQL cannot merge them, so a failover first fences the old primary to keep it down.",
         "14_who_should_promote.ipynb",
-        lambda now, _: sum(each.alone > 0 and each.state == "up" for each in now.primaries) > 1,
-        _split,
+        lambda now, _: sum(server.alone > 0 and server.state == "up" for server in now.primaries) > 1,
+        _next_step_to_split_brain,
     ),
     "mend": Goal(
         "Bring everything back",
-        "A copy that was away catches up from the WAL that the primary has kept for it. "
-        "A replaced primary is rewound first, which throws away what only it had.",
+        "A reconnected replica catches up from the WAL that the primary has kept for it. "
+        "A replaced primary first needs pg_rewind, which discards the orders that only it had.",
         "11_failover.ipynb",
-        lambda now, memory: memory.was_broken and now.is_whole,
+        lambda now, history: history.was_broken and now.is_whole,
         lambda now, _: (
-            Move(("Break something first: ", strong("kill a copy.")), ("kill", now.copies[-1].name))
+            Move(("Break something first: ", strong("kill a replica.")), ("kill", now.copies[-1].name))
             if now.is_whole
             else None
         ),
     ),
     "behind": Goal(
-        "Leave a copy behind, and let it catch up",
-        "The primary went on without the copy, and kept the WAL for it in a replication slot. "
-        "When the copy was back, it asked for the WAL from where it had stopped.",
+        "Leave a replica behind, and let it catch up",
+        "The primary went on without the replica, and kept the WAL for it in a replication slot. "
+        "When the replica was back, it resumed streaming from where it had stopped.",
         "06_streaming_replication.ipynb",
-        lambda now, memory: memory.was_behind and now.is_whole,
-        _behind,
+        lambda now, history: history.was_behind and now.is_whole,
+        _next_step_to_lag_replica,
     ),
     "past": Goal(
         "Show a reader the past",
-        "A copy answers with what it has, and does not say that it is behind. "
+        "This is a stale read: a replica serves the data that it has replayed, with no warning that it lags. "
         "A customer who has just ordered may be told that there is no such order.",
         "07_what_users_see.ipynb",
-        _saw_past,
-        _past,
+        _saw_stale_read,
+        _next_step_to_stale_read,
     ),
     "fresh": Goal(
         "Let every reader see the newest order",
-        "Only the primary is sure to have every confirmed order. "
-        "A copy, however near, is sure to show one only if the commit waited until it was visible on that very copy.",
+        "Only the primary is sure to have every acknowledged order. "
+        "A replica, however near, guarantees that only if the commit waited for this very replica with "
+        "synchronous_commit = remote_apply.",
         "07_what_users_see.ipynb",
-        lambda now, memory: memory.stale_at_s is not None and now.time_s - memory.stale_at_s >= _STEADY_S,
-        _fresh,
+        lambda now, history: history.stale_at_s is not None and now.time_s - history.stale_at_s >= _FRESH_READS_S,
+        _next_step_to_fresh_reads,
     ),
 }
 
 
 class QuestBoard:
-    """The quests that are shown, and which are done. That of two primaries is left out under a manager."""
+    """The selected quests and their progress. The split-brain quest is omitted under an HA manager."""
 
     def __init__(self, names: Sequence[str], *, managed: bool) -> None:
         self._names = [name for name in names if not (managed and name == "split")]
         self._done: set[str] = set()
-        self._memory = Recollection()
-        self.shown = self._shown()
+        self._history = Recollection()
+        self.shown = self._build_quests()
 
     def note(self, now: Situation) -> None:
-        self._memory.note(now)
-        if done := {name for name in self._open if GOALS[name].is_done(now, self._memory)}:
+        """Mark the quests that this cluster state completes."""
+        self._history.note(now)
+        if done := {name for name in self._open_quests if GOALS[name].is_done(now, self._history)}:
             self._done |= done
-            self.shown = self._shown()
+            self.shown = self._build_quests()
 
     def move(self, now: Situation) -> Move:
-        """Towards the first open quest."""
+        """Return the next step towards the first open quest, or towards repairing the cluster."""
         if now.serving and not now.is_split and now.reckoning and now.reckoning.lost is None:
-            return Move(("The audit compares what customers were told with what is there.",))
+            return Move(("The audit is looking up every acknowledged order on the primary.",))
         if now.returning or now.full:
             return story.repair(now)
-        if self._open and (found := GOALS[self._open[0]].move(now, self._memory)):
-            return found
+        if self._open_quests and (step := GOALS[self._open_quests[0]].move(now, self._history)):
+            return step
         if not now.is_whole:
             return story.repair(now)
-        return Move(("Every quest is done. " * bool(self._names) + "Try any button, or drag the strip of time.",))
+        return Move(("Every quest is done. " * bool(self._names) + "Try any button, or drag the time bar.",))
 
     @property
     def is_safe(self) -> bool:
-        return self._memory.is_safe
+        return self._history.is_safe
 
     @property
-    def _open(self) -> list[str]:
+    def _open_quests(self) -> list[str]:
         return [name for name in self._names if name not in self._done]
 
-    def _shown(self) -> tuple[Quest, ...]:
+    def _build_quests(self) -> tuple[Quest, ...]:
         goals = {name: GOALS[name] for name in self._names}
         return tuple(
             Quest(name, goal.words, name in self._done, goal.explanation, f"Lesson {goal.notebook[:2]}", goal.notebook)

@@ -1,17 +1,19 @@
-"""The playground's switches and quests, and how they stand at its start. Imports no server."""
+"""The playground's start-up options: switches, quests, HA manager and port. Imports no server code."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from labkit._internal.replication import Level, Mode, Replication
 from labkit.errors import BadInput
 
+MANAGERS = ("patroni",)
+
 
 @dataclass(frozen=True)
 class Selector:
-    """A switch: a sentence that ends with one of `values`, value -> its words."""
+    """The definition of a switch. `label` begins a sentence, and `values` maps each value to the sentence's end."""
 
     name: str
     label: str
@@ -22,39 +24,42 @@ class Selector:
 SWITCHES = (
     Selector(
         "confirm",
-        "An order is confirmed by",
-        {"primary": "the primary", "any": "primary + any copy", "first": "primary + first copy"},
+        "An order is acknowledged by",
+        {"primary": "the primary", "any": "primary + any replica", "first": "primary + first replica"},
         "primary",
     ),
     Selector("stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"),
     Selector(
         "distance",
-        "The copies are in",
+        "The replicas are in",
         {"room": "the same room", "country": "the same country", "continent": "another continent"},
         "continent",
     ),
-    Selector("readers", "Readers ask", {"copies": "the copies", "primary": "the primary"}, "copies"),
+    Selector("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
 )
 DELAY_MS = {"room": 0.0, "country": 8.0, "continent": 100.0}
-"""In each direction."""
+"""The network delay in each direction, for each value of the distance switch."""
 USUAL_QUESTS = ("lose", "keep", "wait", "split", "mend")
 QUESTS = (*USUAL_QUESTS, "behind", "past", "fresh")
 
 _MODES: Mapping[str, Mode] = {"primary": "off", "any": "ANY", "first": "FIRST"}
-_ON_COPY: Mapping[str, Level] = {"memory": "remote_write", "disk": "on", "visible": "remote_apply"}
+_SYNC_COMMIT_LEVELS: Mapping[str, Level] = {"memory": "remote_write", "disk": "on", "visible": "remote_apply"}
 
 
 @dataclass(frozen=True)
 class Settings:
-    """Where each switch stands, and which quests are shown, in their order."""
+    """The value of each switch, and the quests to show, in order."""
 
-    switches: Mapping[str, str] = field(default_factory=lambda: {each.name: each.default for each in SWITCHES})
+    switches: Mapping[str, str] = field(default_factory=lambda: {switch.name: switch.default for switch in SWITCHES})
     quests: tuple[str, ...] = USUAL_QUESTS
 
     @classmethod
     def of(cls, quests: str | Iterable[str] | None = None, **switches: object) -> Settings:
-        """`quests` may be one text with commas; None stands for the default. Raises BadInput with all problems."""
-        known = {each.name: each for each in SWITCHES}
+        """Validate and build the settings. Raises BadInput listing all problems.
+
+        `quests` may be a comma-separated string. None selects the default, for `quests` as for a switch.
+        """
+        known = {switch.name: switch for switch in SWITCHES}
         given = {name: value for name, value in switches.items() if value is not None or name not in known}
         problems = []
         for name, value in given.items():
@@ -68,13 +73,43 @@ class Settings:
         problems += [f"quests: {name!r} is not among {', '.join(QUESTS)}" for name in named if name not in QUESTS]
         if problems:
             raise BadInput(problems, subject="playground")
-        chosen = {name: str(given.get(name, each.default)) for name, each in known.items()}
+        chosen = {name: str(given.get(name, switch.default)) for name, switch in known.items()}
         return cls(chosen, tuple(dict.fromkeys(named)))
 
 
 def replication(switches: Mapping[str, str]) -> Replication:
-    """What commits wait for. On the primary alone, what is on disk is visible too."""
+    """Return the synchronous replication setting that the switches select.
+
+    Without a synchronous replica, "visible" equals "disk": a commit flushed on the primary is visible there.
+    """
     mode, stored = _MODES[switches["confirm"]], switches["stored"]
     if mode == "off":
         return Replication(mode, 1, "off" if stored == "memory" else "on")
-    return Replication(mode, 1, _ON_COPY[stored])
+    return Replication(mode, 1, _SYNC_COMMIT_LEVELS[stored])
+
+
+@dataclass(frozen=True)
+class PlaygroundPlan:
+    """The user's options, validated before any server starts. Raises BadInput listing all problems."""
+
+    switches: Mapping[str, str]
+    quests: Sequence[str] | None = None
+    manager: str | None = None
+    port: int | None = None
+
+    def __post_init__(self) -> None:
+        problems = []
+        try:
+            self.settings()
+        except BadInput as error:
+            problems += error.problems
+        if self.manager is not None and self.manager not in MANAGERS:
+            known = " or ".join(map(repr, MANAGERS))
+            problems.append(f"manager: {self.manager!r} is not {known}; omit it to promote replicas yourself")
+        if self.port is not None and not (type(self.port) is int and 0 <= self.port <= 65535):
+            problems.append(f"port: {self.port!r} is not a number from 1 to 65535, or 0 for a free one")
+        if problems:
+            raise BadInput(problems, subject="playground")
+
+    def settings(self) -> Settings:
+        return Settings.of(quests=self.quests, **self.switches)

@@ -1,4 +1,4 @@
-"""How things stand at one moment: what verbs, story and quests go by. Pure."""
+"""A snapshot of the playground's cluster, from which actions, narration and quests are derived. Does no I/O."""
 
 from __future__ import annotations
 
@@ -7,20 +7,23 @@ from dataclasses import dataclass
 from typing import Literal
 
 from labkit.analysis.animation import Listing, Readers, Writers
-from labkit.course.playground.customers import WRITERS
+from labkit.course.playground.orders import WRITERS
 
-_ON_THE_WAY = 150
-"""Orders that a copy on another continent may lack without having fallen behind."""
+_MAX_ORDERS_IN_FLIGHT = 150
+"""The most orders that a replica on another continent may lack and still count as caught up."""
 
 
 @dataclass(frozen=True)
 class Post:
-    """One server.
+    """The state of one server.
 
     Attributes:
-        leads: it is a primary, or would start as one.
-        astray: it will not follow the primary by itself.
-        alone: the orders that it has and another primary has not.
+        cut: the server is partitioned from the other servers.
+        leads: the server is a primary, or would start as one.
+        follows: the server that its primary_conninfo points to.
+        astray: the server will not follow the primary until it is rejoined.
+        has, lacks: the number of acknowledged orders that the server has, and that it is missing.
+        alone: the number of orders that this primary has and another primary lacks.
     """
 
     name: str
@@ -40,20 +43,20 @@ class Post:
 
     @property
     def reached(self) -> bool:
-        """Whether the other servers get an answer from it."""
+        """Whether the server is up and the other servers can reach it."""
         return self.state == "up" and not self.cut
 
     @property
     def trouble(self) -> str:
-        """Why they get none, to follow "is"."""
-        return self.state if self.state != "up" else "cut off" if self.cut else ""
+        """Why the server is unreachable, worded to follow "pg1 is". Empty if it is reachable."""
+        return self.state if self.state != "up" else "partitioned" if self.cut else ""
 
 
 @dataclass(frozen=True)
 class Reckoning:
-    """What the audit found on the one primary, after a promotion, its restart, or the end of a second primary.
+    """The audit of the only primary after a promotion, a restart or the end of a split brain.
 
-    `switches` are as they stood when the primary before it last served. `lost` is None until the audit has ended.
+    `switches` has the values from when the previous primary last served. `lost` is None until the audit has finished.
     """
 
     after: Literal["promotion", "restart", "split"]
@@ -67,10 +70,16 @@ class Reckoning:
 
 @dataclass(frozen=True)
 class Situation:
-    """`primaries` are those that lead, the newest last; where none does, the last that did.
+    """The state of the cluster and its clients at one moment.
 
-    `news`: nothing was done to a server since the `reckoning`. `full`: the writers pause, as the tables must not grow.
-    `returning`: the server that is being made a copy. `vacant_s`: for how long nobody has held a manager's lease.
+    Attributes:
+        posts: all servers.
+        primaries: the primaries, newest last. If there is none, the most recent one.
+        reckoning: the latest audit.
+        news: no action was applied to a server since that audit began.
+        full: the writers are paused because the table has reached its size limit.
+        returning: the name of the server that is being rejoined as a replica.
+        vacant_s: how long the HA manager's leader lease has had no holder.
     """
 
     time_s: float
@@ -88,21 +97,21 @@ class Situation:
     vacant_s: float = 0.0
 
     def post(self, name: str) -> Post:
-        return next(each for each in self.posts if each.name == name)
+        return next(server for server in self.posts if server.name == name)
 
     @property
     def primary(self) -> Post:
-        """The newest that serves, or else the newest."""
+        """The newest reachable primary or, if none is reachable, the newest primary."""
         return self.serving[-1] if self.serving else self.primaries[-1]
 
     @property
     def serving(self) -> list[Post]:
-        """The primaries that copies can follow."""
-        return [each for each in self.primaries if each.leads and each.reached]
+        """The primaries that replicas can reach."""
+        return [server for server in self.primaries if server.leads and server.reached]
 
     @property
     def copies(self) -> list[Post]:
-        return [each for each in self.posts if each not in self.primaries]
+        return [server for server in self.posts if server not in self.primaries]
 
     @property
     def is_split(self) -> bool:
@@ -110,23 +119,23 @@ class Situation:
 
     @property
     def candidates(self) -> list[Post]:
-        """The copies that could take over now, the cheapest first."""
+        """The replicas that could be promoted now, starting with the one that would lose the fewest orders."""
         if self.serving or self.is_split or self.primary.state == "starting":
             return []
-        able = [each for each in self.copies if each.reached]
-        return sorted(able, key=lambda each: (each.lacks, -(each.timeline or 0), -(each.wal_lsn or 0)))
+        reachable = [server for server in self.copies if server.reached]
+        return sorted(reachable, key=lambda server: (server.lacks, -(server.timeline or 0), -(server.wal_lsn or 0)))
 
     @property
     def following(self) -> list[Post]:
-        """The copies that get the primary's WAL."""
-        fed = [each for each in self.copies if each.streams and each.follows == self.primary.name]
-        return [each for each in fed if each.reached and not each.astray and self.serving]
+        """The replicas that are streaming WAL from the primary."""
+        streaming = [server for server in self.copies if server.streams and server.follows == self.primary.name]
+        return [server for server in streaming if server.reached and not server.astray and self.serving]
 
     @property
     def is_whole(self) -> bool:
-        """One primary takes orders, and both copies keep up."""
-        near = [each for each in self.following if each.lacks <= _ON_THE_WAY]
-        return not self.returning and len(near) == len(self.posts) - 1 and self.writers.per_s > 0
+        """Whether one primary is taking orders and both replicas are caught up."""
+        caught_up = [server for server in self.following if server.lacks <= _MAX_ORDERS_IN_FLIGHT]
+        return not self.returning and len(caught_up) == len(self.posts) - 1 and self.writers.per_s > 0
 
     @property
     def waits_for_copy(self) -> bool:
@@ -134,7 +143,9 @@ class Situation:
 
     @property
     def all_wait(self) -> bool:
-        """Whether the primary answers, and every commit hangs for want of a copy."""
-        away = [bool(each.trouble or each.astray) for each in self.copies]
-        lacks_copy = self.primary.cut or (any(away) if self.switches["confirm"] == "first" else all(away))
-        return self.waits_for_copy and lacks_copy and self.primary.state == "up" and self.writers.waiting == WRITERS
+        """Whether the primary is up but every commit is blocked waiting for a synchronous replica."""
+        unavailable = [bool(server.trouble or server.astray) for server in self.copies]
+        lacks_replica = self.primary.cut or (
+            any(unavailable) if self.switches["confirm"] == "first" else all(unavailable)
+        )
+        return self.waits_for_copy and lacks_replica and self.primary.state == "up" and self.writers.waiting == WRITERS

@@ -1,4 +1,4 @@
-"""The fixed list of what can be done to a server: its words, and when it fits. Pure."""
+"""The actions that a user can apply to a server: their labels and preconditions. Does no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ from labkit.course.playground.situation import Post, Situation
 
 @dataclass(frozen=True)
 class Deed:
-    """A verb. `{}` stands for the server's name. `why_not` gives a sentence, or nothing if the verb fits."""
+    """The definition of an action. In its texts, `{}` stands for the server's name.
+
+    `why_not` returns the reason why the action is unavailable, or an empty string. `wide` marks repair actions, which
+    get a full-width button.
+    """
 
     name: str
     words: str
@@ -23,75 +27,75 @@ class Deed:
     wide: bool = False
 
 
-def _unless_alive(_: Situation, post: Post) -> str:
-    return "{} is dead already." if post.state == "dead" else ""
+def _why_not_kill(_: Situation, server: Post) -> str:
+    return "{} is dead already." if server.state == "dead" else ""
 
 
-def _unless_up(_: Situation, post: Post) -> str:
-    return "" if post.state == "up" else f"{{}} is {post.state} at the moment."
+def _refuse_unless_up(_: Situation, server: Post) -> str:
+    return "" if server.state == "up" else f"{{}} is {server.state} at the moment."
 
 
-def _cut(now: Situation, post: Post) -> str:
-    return _unless_up(now, post) or ("{} is cut off already." if post.cut else "")
+def _why_not_cut(now: Situation, server: Post) -> str:
+    return _refuse_unless_up(now, server) or ("{} is partitioned already." if server.cut else "")
 
 
-def _thaw(_: Situation, post: Post) -> str:
-    return "" if post.state == "frozen" else "{} is not frozen."
+def _why_not_thaw(_: Situation, server: Post) -> str:
+    return "" if server.state == "frozen" else "{} is not frozen."
 
 
-def _reconnect(_: Situation, post: Post) -> str:
-    return "{} is dead. Start it first." if post.state == "dead" else "" if post.cut else "{} is not cut off."
+def _why_not_reconnect(_: Situation, server: Post) -> str:
+    return "{} is dead. Start it first." if server.state == "dead" else "" if server.cut else "{} is not partitioned."
 
 
-def _start(now: Situation, post: Post) -> str:
-    if post.state != "dead":
-        return "{} runs already."
-    if post.astray and not _rejoin(now, post):
-        return f"{{}} would not follow {now.primary.name}. Make it a copy."
+def _why_not_start(now: Situation, server: Post) -> str:
+    if server.state != "dead":
+        return "{} is already running."
+    if server.astray and not _why_not_rejoin(now, server):
+        return f"{{}} would not follow {now.primary.name}. Make it a replica."
     return ""
 
 
-def _promote(now: Situation, post: Post) -> str:
+def _why_not_promote(now: Situation, server: Post) -> str:
     if now.manager:
         return f"{now.manager} decides who takes over."
-    if post in now.primaries:
-        return "{} is the primary already." if post.leads else "{} was fenced. Let another server take over."
+    if server in now.primaries:
+        return "{} is the primary already." if server.leads else "{} was fenced. Let another server take over."
     if now.is_split:
-        return "There are two primaries. Make one of them a copy first."
+        return "There are two primaries. Make one of them a replica first."
     if now.serving or now.primary.state == "starting":
         return f"{now.primary.name} is the primary, and it is alive. Nobody needs to take over."
-    return "" if post.reached else f"{{}} is {post.trouble}, so it cannot take over."
+    return "" if server.reached else f"{{}} is {server.trouble}, so it cannot take over."
 
 
-def _promote_unfenced(now: Situation, post: Post) -> str:
-    return _promote(now, post) or ("" if now.primary.leads else f"{now.primary.name} is fenced already.")
+def _why_not_promote_unfenced(now: Situation, server: Post) -> str:
+    return _why_not_promote(now, server) or ("" if now.primary.leads else f"{now.primary.name} is fenced already.")
 
 
-def _rejoin(now: Situation, post: Post) -> str:
+def _why_not_rejoin(now: Situation, server: Post) -> str:
     if now.manager:
-        return f"{now.manager} makes it a copy."
-    if not [each for each in now.serving if each != post]:
-        return "{} is the only primary." if post in now.serving else "There is no primary that {} could copy."
-    if any(each.leads and each.state == "up" and each.cut for each in now.primaries if each != post):
-        return "There are two primaries. Make one of them a copy first."
-    if post.leads:
+        return f"{now.manager} rejoins it as a replica."
+    if not [primary for primary in now.serving if primary != server]:
+        return "{} is the only primary." if server in now.serving else "There is no primary that {} could follow."
+    if any(primary.leads and primary.state == "up" and primary.cut for primary in now.primaries if primary != server):
+        return "There are two primaries. Make one of them a replica first."
+    if server.leads:
         return ""
     if now.is_split:
-        return "There are two primaries. Make one of them a copy first."
-    return "" if post.astray else "{} is a copy already."
+        return "There are two primaries. Make one of them a replica first."
+    return "" if server.astray else "{} is a replica already."
 
 
 DEEDS = {
-    deed.name: deed
-    for deed in (
+    action.name: action
+    for action in (
         Deed(
             "promote",
             "{} takes over",
             "crown",
             "{} takes over",
             "{} was told to take over",
-            "The old primary is fenced, so that it cannot come back as one. Then this copy is promoted.",
-            _promote,
+            "The old primary is fenced, so that it stays down. Then pg_promote() promotes this replica.",
+            _why_not_promote,
             wide=True,
         ),
         Deed(
@@ -100,29 +104,38 @@ DEEDS = {
             "start",
             "Starting {}",
             "{} was started",
-            "It starts in the role that it had, with what is in its WAL.",
-            _start,
+            "The server starts in its previous role and recovers from its WAL.",
+            _why_not_start,
             wide=True,
         ),
         Deed(
             "rejoin",
-            "Make it a copy",
+            "Make it a replica",
             "copy",
-            "Making {} a copy",
-            "{} was made a copy",
-            "It is rewound and follows the primary. Orders that only it has are thrown away.",
-            _rejoin,
+            "Making {} a replica",
+            "{} was made a replica",
+            "The server is rewound (pg_rewind) and follows the primary. Its unreplicated orders are discarded.",
+            _why_not_rejoin,
             wide=True,
         ),
-        Deed("thaw", "Thaw it", "start", "Thawing {}", "{} was thawed", "It goes on where it was.", _thaw, wide=True),
+        Deed(
+            "thaw",
+            "Thaw it",
+            "start",
+            "Thawing {}",
+            "{} was thawed",
+            "SIGCONT: the server's processes resume.",
+            _why_not_thaw,
+            wide=True,
+        ),
         Deed(
             "reconnect",
             "Reconnect it",
             "start",
             "Reconnecting {}",
             "{} was reconnected",
-            "The other servers reach it again.",
-            _reconnect,
+            "The network partition ends: the other servers reach this one again.",
+            _why_not_reconnect,
             wide=True,
         ),
         Deed(
@@ -131,8 +144,8 @@ DEEDS = {
             "plug",
             "Pulling the plug of {}",
             "The plug of {} was pulled",
-            "The server dies, and the WAL that is still on its wires is lost.",
-            _unless_alive,
+            "The server dies, and the WAL that is still in flight is lost.",
+            _why_not_kill,
         ),
         Deed(
             "kill",
@@ -140,8 +153,8 @@ DEEDS = {
             "kill",
             "Killing {}",
             "{} was killed",
-            "PostgreSQL dies, but the machine stays: the WAL that was sent still arrives.",
-            _unless_alive,
+            "SIGKILL: PostgreSQL dies but the machine stays up, so WAL that was already sent still arrives.",
+            _why_not_kill,
         ),
         Deed(
             "freeze",
@@ -149,8 +162,8 @@ DEEDS = {
             "freeze",
             "Freezing {}",
             "{} was frozen",
-            "The server hangs: connections stay open, and nothing answers.",
-            _unless_up,
+            "SIGSTOP: the server hangs. Connections stay open, but get no response.",
+            _refuse_unless_up,
         ),
         Deed(
             "cut",
@@ -158,34 +171,40 @@ DEEDS = {
             "cut",
             "Cutting {} off",
             "{} was cut off",
-            "Nothing passes between it and the other servers. Customers and readers still reach it.",
-            _cut,
+            "A network partition separates this server from the others. Customers and readers still reach it.",
+            _why_not_cut,
         ),
         Deed(
             "promote_unfenced",
             "take over, no fence",
             "fence",
-            "{} takes over without a fence",
-            "{} was told to take over without a fence",
-            "This copy is promoted, and the old primary is left as it is. That makes two primaries.",
-            _promote_unfenced,
+            "{} takes over without fencing",
+            "{} was told to take over without fencing",
+            "pg_promote() promotes this replica, and the old primary is not fenced. The result is split brain.",
+            _why_not_promote_unfenced,
         ),
     )
 }
 
 
 def refusal(now: Situation, verb: str, server: str) -> str:
-    """Why a verb of the list does not fit a server; empty if it does."""
+    """Return the reason why the action is unavailable for the server, or an empty string."""
     return DEEDS[verb].why_not(now, now.post(server)).format(server)
 
 
 def switch_refusal(now: Situation, switch: str) -> str:
-    """Why a switch cannot be set; empty if it can. A manager tells a primary through its store, or not at all."""
-    deaf = [each for each in now.primaries if each.leads and each.state != "dead" and each.trouble]
-    if now.manager and deaf and switch in ("confirm", "stored"):
-        return f"{deaf[0].name} is {deaf[0].trouble}, so {now.manager} cannot tell it."
+    """Return the reason why the switch cannot be set, or an empty string.
+
+    An HA manager passes settings through its DCS, so it cannot reconfigure a frozen or partitioned primary.
+    """
+    unreachable = [
+        primary for primary in now.primaries if primary.leads and primary.state != "dead" and primary.trouble
+    ]
+    if now.manager and unreachable and switch in ("confirm", "stored"):
+        return f"{unreachable[0].name} is {unreachable[0].trouble}, so {now.manager} cannot reconfigure it."
     return ""
 
 
 def fitting(now: Situation, server: str) -> list[Deed]:
-    return [deed for deed in DEEDS.values() if not refusal(now, deed.name, server)]
+    """Return the actions that are currently available for the server."""
+    return [action for action in DEEDS.values() if not refusal(now, action.name, server)]

@@ -1,1 +1,4 @@
-"""The playground for those who watch it: in a browser, or in a notebook's cell. The stage is in course/playground/."""
+"""The playground's front ends: a web page served on loopback, and a notebook widget.
+
+Both send the engine's frames to the viewer and pass clicks back. Cluster logic belongs in the parent package.
+"""

@@ -1,4 +1,4 @@
-"""A playground with a page of its own, served on loopback until nobody watches or this process is told to end."""
+"""The HTTP server for the playground's page. It listens on loopback until no page is open or a signal stops it."""
 
 from __future__ import annotations
 
@@ -14,85 +14,143 @@ from collections.abc import Callable, Iterator
 import uvicorn
 import uvloop
 from starlette.types import ASGIApp
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from labkit._internal.remedies import advice
 from labkit.clusters.system.local_ports import HOST
-from labkit.course.playground.ui.connections import Impatient
+from labkit.course.playground.settings import PlaygroundPlan
 from labkit.course.playground.ui.door import Entrance
 from labkit.course.playground.ui.lesson_pages import LessonPages
-from labkit.course.playground.ui.plan import PlaygroundPlan
 from labkit.course.playground.ui.show import LOOK_S, Show, ended_by_signals
 from labkit.course.playground.ui.web import make_app
 from labkit.errors import BadInput
 from labkit.ha import managers
 
+PATIENCE_S = 10.0
+"""The time allowed for a complete request to arrive, and for a client to read a response."""
+MAX_CONNECTIONS = 64
+_SEND_BUFFER_BYTES = 65_536  # Linux would buffer megabytes (minutes of frames) before a stalled client is noticed
+
+
+class Impatient(H11Protocol):
+    """An HTTP protocol that drops clients that send no request or stop reading. An open page reconnects.
+
+    By default uvicorn waits for a client forever, and buffers whatever the client does not read.
+    """
+
+    _request_timer: asyncio.TimerHandle
+    _read_timer: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        self._request_timer = self.loop.call_later(PATIENCE_S, self._abort_if_idle)
+        if len(self.connections) > MAX_CONNECTIONS:
+            # Drop the oldest idle connection, not the new one, or anybody's idle connections could lock the page out.
+            idle = [
+                connection
+                for connection in self.connections
+                if isinstance(connection, Impatient) and not connection._is_responding()
+            ]
+            min(idle, key=lambda connection: connection._request_timer.when()).transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._request_timer.cancel()
+        if self._read_timer is not None:
+            self._read_timer.cancel()
+        super().connection_lost(exc)
+
+    def on_response_complete(self) -> None:
+        self._request_timer.cancel()
+        self._request_timer = self.loop.call_later(PATIENCE_S, self._abort_if_idle)
+        super().on_response_complete()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._read_timer = self.loop.call_later(PATIENCE_S, self.transport.abort)
+
+    def resume_writing(self) -> None:
+        if self._read_timer is not None:
+            self._read_timer.cancel()
+        super().resume_writing()
+
+    def _is_responding(self) -> bool:
+        return self.cycle is not None and self.cycle.response_started and not self.cycle.response_complete
+
+    def _abort_if_idle(self) -> None:
+        if not self._is_responding():
+            self.transport.abort()
+
 
 def serve(plan: PlaygroundPlan, *, browser: bool, say: Callable[[str], object]) -> None:
-    """Returns when it has ended, also by Ctrl-C; call it within `interrupts.sigterm()`. Raises LabkitError."""
+    """Run the playground and serve its page until it ends, also by Ctrl-C. Raises LabkitError.
+
+    Call this within `interrupts.sigterm()`.
+    """
     if plan.manager:
         managers.manager(plan.manager).check()
-    show, lessons = Show(plan), LessonPages()
+    session, lessons = Show(plan), LessonPages()
 
-    def ending() -> None:
+    def announce_shutdown() -> None:
         with contextlib.suppress(OSError):  # the terminal may be gone
-            say(f"{show.ended} Deleting its servers." if show.stage else "The playground has not started.")
+            say(f"{session.ended} Deleting its servers." if session.stage else "The playground has not started.")
 
-    with ended_by_signals(), contextlib.suppress(KeyboardInterrupt), _listening(plan.port or 0) as listener:
-        door = Entrance(listener.getsockname()[1])
-        with contextlib.closing(lessons), _served(door.before(make_app(show, lessons)), listener):
-            say(f"The playground is at {door.address}")
-            say("Ctrl-C ends it. So does closing its page, after a minute.")
-            if browser and _has_screen():
-                # Some browsers return only when they are closed.
-                threading.Thread(target=webbrowser.open, args=(door.ticket(),), daemon=True).start()
-            show.play(ending)
+    with ended_by_signals(), contextlib.suppress(KeyboardInterrupt), _listen(plan.port or 0) as listener:
+        auth = Entrance(listener.getsockname()[1])
+        with contextlib.closing(lessons), _serve_in_thread(auth.before(make_app(session, lessons)), listener):
+            say(f"The playground is at {auth.address}")
+            say("Press Ctrl-C to stop it. It also stops a minute after you close its page.")
+            if browser and _has_display():
+                # Use a thread: with some browsers, webbrowser.open() blocks until the browser is closed.
+                threading.Thread(target=webbrowser.open, args=(auth.ticket(),), daemon=True).start()
+            session.play(announce_shutdown)
 
 
-def _has_screen() -> bool:
-    """Without one Python would start a browser for the terminal, which runs no JavaScript."""
+def _has_display() -> bool:
+    """Return whether a graphical browser can open. Otherwise Python would start a text browser without JavaScript."""
     return sys.platform == "darwin" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
 
 
-def _listening(port: int) -> socket.socket:
+def _listen(port: int) -> socket.socket:
     try:
         return socket.create_server((HOST, port))
     except OSError as error:
-        helps = advice("name another, or none: then a free one is taken")
-        raise BadInput(f"port: {port} cannot be used ({os.strerror(error.errno or 0)})", remedy=helps) from error
+        remedy = advice("choose another port, or omit it to use a free one")
+        raise BadInput(f"port: {port} cannot be used ({os.strerror(error.errno or 0)})", remedy=remedy) from error
 
 
 @contextlib.contextmanager
-def _served(app: ASGIApp, listener: socket.socket) -> Iterator[None]:
-    """In a thread: the main one gets the signals, and is the one that has to stop starting servers then."""
+def _serve_in_thread(app: ASGIApp, listener: socket.socket) -> Iterator[None]:
+    """Run uvicorn in a thread. The main thread starts the PostgreSQL servers, so it must receive the signals."""
     config = uvicorn.Config(
         app,
         http=Impatient,
         ws="none",
         lifespan="off",
-        access_log=False,  # every line would hold the token
+        access_log=False,  # every line would contain the token
         log_config=None,
-        log_level="error",  # to uvicorn every bad request is a warning
+        log_level="error",  # uvicorn logs a warning for every bad request
         proxy_headers=False,
         server_header=False,
     )
-    server, over = uvicorn.Server(config), threading.Event()
+    server, stop = uvicorn.Server(config), threading.Event()
 
-    async def until_over() -> None:
-        serving = asyncio.create_task(server.serve([listener.dup()]))  # it closes what it is given
-        while not over.is_set() and not serving.done():
+    async def serve_until_stopped() -> None:
+        serving = asyncio.create_task(server.serve([listener.dup()]))  # uvicorn closes the socket that it gets
+        while not stop.is_set() and not serving.done():
             await asyncio.sleep(0.1)
-        await asyncio.sleep(2 * LOOK_S)  # pages are told that it has ended
+        await asyncio.sleep(2 * LOOK_S)  # give the pages time to receive the "ended" event
         server.should_exit = True
         while not serving.done():
             for connection in list(server.server_state.connections):
-                connection.transport.abort()  # uvicorn would wait for one that does not read
+                connection.transport.abort()  # uvicorn would wait for a client that has stopped reading
             await asyncio.wait([serving], timeout=0.05)
         serving.result()
 
-    thread = threading.Thread(target=lambda: uvloop.run(until_over()), name="labkit-page", daemon=True)
+    thread = threading.Thread(target=lambda: uvloop.run(serve_until_stopped()), name="labkit-page", daemon=True)
     thread.start()
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         thread.join()

@@ -1,6 +1,6 @@
-"""The lesson that a quest links to, for a page that has no Jupyter behind it: the report of a recorded run.
+"""The pages that quests link to when there is no Jupyter: the report of the lesson's sample run.
 
-A separate process renders it, so that the playground's own process stays responsive:
+A separate process renders each page, so that the playground's own process stays responsive:
 
     python -m labkit.course.playground.ui.lesson_pages NOTEBOOK
 """
@@ -20,47 +20,47 @@ from labkit._internal import interrupts, paths
 
 
 class LessonPages:
-    """Those that were asked for. One is drawn at a time."""
+    """A cache of lesson pages, rendered on demand and one at a time."""
 
     def __init__(self) -> None:
         self._pages: dict[str, Future[bytes]] = {}
-        self._turns = ThreadPoolExecutor(1, "labkit-lesson")
-        self._starting, self._closed = threading.Lock(), False
-        self._drawing: subprocess.Popen[bytes] | None = None
+        self._executor = ThreadPoolExecutor(1, "labkit-lesson")
+        self._start_lock, self._closed = threading.Lock(), False
+        self._process: subprocess.Popen[bytes] | None = None
 
     def page(self, notebook: str) -> bytes | None:
-        """None while it is being drawn, which the first call begins. Empty if it cannot be drawn."""
+        """Return the page's HTML: None while it is rendering, empty on failure. The first call starts rendering."""
         if notebook not in self._pages:
-            self._pages[notebook] = self._turns.submit(self._drawn, notebook)
+            self._pages[notebook] = self._executor.submit(self._render_in_subprocess, notebook)
         return self._pages[notebook].result() if self._pages[notebook].done() else None
 
     def close(self) -> None:
-        with self._starting:
+        with self._start_lock:
             self._closed = True
-            if self._drawing is not None:
-                self._drawing.terminate()
-        self._turns.shutdown(cancel_futures=True)
+            if self._process is not None:
+                self._process.terminate()
+        self._executor.shutdown(cancel_futures=True)
 
-    def _drawn(self, notebook: str) -> bytes:
+    def _render_in_subprocess(self, notebook: str) -> bytes:
         command = [sys.executable, "-P", "-m", __name__, notebook]
-        with self._starting:
+        with self._start_lock:
             if self._closed:
                 return b""
-            drawing = self._drawing = subprocess.Popen(
+            process = self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True
             )
-        page, _ = drawing.communicate()
-        return b"" if drawing.returncode else page
+        page, _ = process.communicate()
+        return b"" if process.returncode else page
 
 
-def _draw(notebook: str) -> str:
-    """Empty if no recorded run belongs to that lesson."""
+def _render_report(notebook: str) -> str:
+    """Render the report of the lesson's sample run. Return an empty string if the lesson has none."""
     from labkit.experiments import catalogue
     from labkit.results.layout import RECORD
     from labkit.results.store import read_run
 
-    of_lesson = [name for name, kind in catalogue.EXPERIMENTS.items() if kind.notebook == notebook]
-    records = sorted(file for name in of_lesson for file in (paths.sample_runs() / name).glob(f"*/{RECORD}"))
+    experiments = [name for name, kind in catalogue.EXPERIMENTS.items() if kind.notebook == notebook]
+    records = sorted(file for name in experiments for file in (paths.sample_runs() / name).glob(f"*/{RECORD}"))
     if not records:
         return ""
     with interrupts.sigterm(), tempfile.TemporaryDirectory() as folder:
@@ -73,6 +73,6 @@ def _draw(notebook: str) -> str:
 if __name__ == "__main__":
     os.nice(10)
     with contextlib.redirect_stdout(sys.stderr):
-        drawn = _draw(sys.argv[1])
+        rendered = _render_report(sys.argv[1])
     with contextlib.suppress(BrokenPipeError), open(1, "wb", closefd=False) as output:
-        output.write(drawn.encode())
+        output.write(rendered.encode())

@@ -1,23 +1,23 @@
-"""`labkit.playground()`: in a cell, in a page of its own, or in a batch not at all."""
+"""`labkit.playground()`, which opens a widget in a notebook, a web page in a script, and nothing in a batch run."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
 from labkit._internal import interrupts, progress, quiet
-from labkit.course.playground.ui.plan import PlaygroundPlan
+from labkit.course.playground.settings import PlaygroundPlan
 
-_IN_A_BATCH = "Here stands the playground, when this notebook is run by hand. `labkit playground` opens it too."
+_BATCH_NOTE = "The playground appears here when this notebook is run by hand. `labkit playground` opens it too."
 
 
 class Playground:
-    """What `labkit.playground()` returns."""
+    """A handle to the playground, returned by `labkit.playground()`."""
 
     def __init__(self, end: Callable[[str], object] | None = None, note: str = "") -> None:
         self._end, self._note = end, note
 
     def close(self) -> None:
-        """Stop it, and wait until its servers are deleted. Its last picture stays. No error if it has ended."""
+        """Stop the playground, if it is running, and wait until its servers are deleted. The last frame stays."""
         if self._end is not None:
             self._end("The playground was stopped.")
 
@@ -28,9 +28,9 @@ class Playground:
         return f"*{self._note}*" if self._note else None
 
 
-class _Shown(Playground):
+class _DisplayedPlayground(Playground):
     def _ipython_display_(self) -> None:
-        """Nothing: it stands in the cell already."""
+        """Display nothing, because the widget is already in the cell."""
 
 
 def playground(
@@ -41,23 +41,23 @@ def playground(
     browser: bool = True,
     **switches: str,
 ) -> Playground:
-    """Three real servers to see and to break, on a cluster of their own that is deleted afterwards.
+    """Start a temporary cluster of three PostgreSQL servers to watch and break. It is deleted afterwards.
 
         labkit.playground()
         labkit.playground(confirm="any", distance="room", quests=["wait", "mend"])
 
-    In a notebook it stands in the cell, and the call returns at once. It ends with the next playground or measured run
-    of that kernel, and with the kernel. In a batch nothing starts. Elsewhere it prints its address, opens the page
-    unless `browser` is false, and returns a minute after the page was closed, or on Ctrl-C; `port` is that page's.
+    In a notebook, the playground appears in the cell and the call returns immediately. It stops when the kernel starts
+    another playground or a measured run, or exits. In a batch run nothing starts. Elsewhere the call prints the page's
+    address (on `port`), opens it unless `browser` is false, and returns a minute after the page is closed or on Ctrl-C.
 
-    `switches` say how it begins, and `quests` which of them it shows: docs/playground.md lists both. With
-    `manager="patroni"` Patroni promotes. Raises BadInput; outside a notebook also ClusterError.
+    `switches` sets the initial value of each switch, and `quests` selects the quests; docs/playground.md lists both.
+    With `manager="patroni"`, Patroni handles failover. Raises BadInput, and outside a notebook also ClusterError.
     """
     plan = PlaygroundPlan(switches, quests, manager, port)
     if progress.watched():
-        return _in_cell(plan)
+        return _open_in_cell(plan)
     if progress.in_batch():
-        return Playground(note=_IN_A_BATCH)
+        return Playground(note=_BATCH_NOTE)
     from labkit.course.playground.ui.in_browser import serve
 
     with interrupts.sigterm():
@@ -65,10 +65,10 @@ def playground(
     return Playground()
 
 
-def _in_cell(plan: PlaygroundPlan) -> Playground:
+def _open_in_cell(plan: PlaygroundPlan) -> Playground:
     from labkit.course.playground.ui.in_cell import CellPlayground
 
-    quiet.make("Another playground has taken the place of this one.")
-    shown = CellPlayground(plan)
-    quiet.ends(shown.end)
-    return _Shown(shown.end)
+    quiet.make("Another playground has replaced this one.")
+    cell = CellPlayground(plan)
+    quiet.ends(cell.end)
+    return _DisplayedPlayground(cell.end)

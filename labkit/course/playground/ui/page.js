@@ -1,11 +1,11 @@
-// The playground as a page of its own: frames come as server-sent events, and a click is a POST.
+// The playground's standalone page. Frames arrive as server-sent events, and each click is a POST request.
 const GIVE_UP_MS = 15000;
 const withToken = (path) => path + location.search;
 
 async function act(verb, argument) {
-  const asked = { method: "POST", body: JSON.stringify({ verb, argument }) };
-  const answer = await fetch(withToken("/act"), asked).catch(() => null);
-  return answer ? answer.text() : "The playground does not answer.";
+  const options = { method: "POST", body: JSON.stringify({ verb, argument }) };
+  const response = await fetch(withToken("/act"), options).catch(() => null);
+  return response ? response.text() : "The playground is not responding.";
 }
 
 const picture = labkitPicture.mount(document.querySelector("main"), {
@@ -14,7 +14,7 @@ const picture = labkitPicture.mount(document.querySelector("main"), {
   lessonHref: (lesson) => withToken(`/lessons/${encodeURIComponent(lesson)}`),
 });
 
-// The browser connects again by itself, and says which frame it had last.
+// The browser reconnects automatically, and sends the last frame's number as Last-Event-ID.
 const events = new EventSource(withToken("/events"));
 let givingUp = null;
 

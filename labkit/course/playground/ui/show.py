@@ -1,4 +1,4 @@
-"""A stage from its start to its end, for the pages that watch it, however they are connected."""
+"""The lifetime of one playground, shared by the web page and the widget: start-up, frame feeds and idle timeout."""
 
 from __future__ import annotations
 
@@ -11,32 +11,60 @@ from types import FrameType
 
 from labkit.analysis.animation import Frame, to_json
 from labkit.course.playground import machines
+from labkit.course.playground.settings import PlaygroundPlan
 from labkit.course.playground.stage import LiveStage
-from labkit.course.playground.ui.audience import Attendance
-from labkit.course.playground.ui.plan import PlaygroundPlan
 from labkit.errors import LabkitError
 
 LOOK_S = 0.025
-"""How often a page's connection looks for a new frame."""
-_MOST_FRAMES = 600
-_BEFORE_S = -1000.0  # what is said while the servers start lies before all frames of the stage
+"""How often a page's connection checks for new frames."""
+_MAX_HISTORY_FRAMES = 600
+_STARTUP_TIME_S = -1000.0  # start-up messages get times before the engine's first frame
+LEFT_S = 60.0
+"""How long a playground keeps running after its last page was closed."""
+FIRST_PAGE_TIMEOUT_S = 600.0
+"""How long a playground waits for its first page. The user may need to copy the URL or open an SSH tunnel."""
+_MAX_CLOCK_STEP_S = 2.0
+
+
+class Attendance:
+    """Measures the time with no page open, excluding time in which this process was suspended (laptop sleep)."""
+
+    def __init__(self) -> None:
+        self.came = False
+        self._idle_s, self._checked_at = 0.0, time.monotonic()
+
+    def seen(self) -> None:
+        """Record that a page is open now."""
+        self.came, self._idle_s = True, 0.0
+
+    def has_left(self) -> bool:
+        """Return whether no page has been open for too long. Call this at least once a second."""
+        before, self._checked_at = self._checked_at, time.monotonic()
+        self._idle_s += min(self._checked_at - before, _MAX_CLOCK_STEP_S)
+        return self._idle_s >= (LEFT_S if self.came else FIRST_PAGE_TIMEOUT_S)
 
 
 class Show:
-    """`play` is for the main thread, all else for any. `ended` says why it is over; empty until then."""
+    """One playground from start-up to shutdown. Call `play` in the main thread; the rest works from any thread.
+
+    `ended` is empty while the playground runs, and then gives the reason why it stopped.
+    """
 
     def __init__(self, plan: PlaygroundPlan) -> None:
         self.audience, self.ended = Attendance(), ""
         self.stage: LiveStage | None = None
         self.waiting: list[Frame] = []
         self._plan = plan
-        self._wait("Starting the playground")
+        self._report_startup_step("Starting the playground")
 
     def play(self, ending: Callable[[], object] = lambda: None) -> None:
-        """Until nobody watches. Raises LabkitError, KeyboardInterrupt. The servers are deleted, after `ending`."""
-        with contextlib.ExitStack() as held:
+        """Run until no page is open, then call `ending` and delete the servers.
+
+        Raises LabkitError, KeyboardInterrupt.
+        """
+        with contextlib.ExitStack() as cleanup:
             try:
-                self.stage = held.enter_context(self._stage())
+                self.stage = cleanup.enter_context(self._create_engine())
                 while not self.audience.has_left():
                     if self.stage.failure is not None:
                         raise self.stage.failure
@@ -50,38 +78,40 @@ class Show:
                 ending()
 
     def act(self, verb: object, argument: object) -> str:
-        """Pass a click on; returns why it is refused, or nothing."""
+        """Pass a click to the engine. Return the reason if it is refused, otherwise an empty string."""
         if not isinstance(verb, str) or not isinstance(argument, str):
-            return "A click is a verb and its argument, both as text."
+            return "A click needs a verb and an argument, both strings."
         if self.ended or self.stage is None:
             return self.ended or "The servers are still starting."
         return self.stage.act(verb, argument)
 
-    def _stage(self) -> LiveStage:
+    def _create_engine(self) -> LiveStage:
         if self._plan.manager is None:
-            return LiveStage(self._plan.settings(), machines.plain, self._wait)
-        from labkit.course.playground import patroni  # the others need not wait for its imports
+            return LiveStage(self._plan.settings(), machines.plain, self._report_startup_step)
+        from labkit.course.playground import patroni  # slow to import, and only needed here
 
-        return LiveStage(self._plan.settings(), lambda: patroni.managed(self._wait), self._wait)
+        return LiveStage(
+            self._plan.settings(), lambda: patroni.managed(self._report_startup_step), self._report_startup_step
+        )
 
-    def _wait(self, what: str) -> None:
-        story, hint = f"{what[:1].upper()}{what[1:]} …", "They are real PostgreSQL servers, and yours to break."
-        self.waiting.append(Frame(_BEFORE_S + len(self.waiting), (story,), (hint,)))
+    def _report_startup_step(self, step: str) -> None:
+        story, hint = f"{step[:1].upper()}{step[1:]} …", "These are real PostgreSQL servers, and yours to break."
+        self.waiting.append(Frame(_STARTUP_TIME_S + len(self.waiting), (story,), (hint,)))
 
 
 class Feed:
-    """The frames that one page has not had yet. `since` is the stage's number of the next one."""
+    """One page's position in the stream of frames. `since` is the number of the next frame to send."""
 
-    def __init__(self, show: Show, since: int = 0) -> None:
-        self.since, self._show = since, show
+    def __init__(self, session: Show, since: int = 0) -> None:
+        self.since, self._session = since, session
         self.last: Frame | None = None
 
     def take(self) -> str:
-        """Them as JSON; empty if there are none."""
-        if self._show.stage is not None:
-            self.since, frames = self._show.stage.frames(self.since)
+        """Return the unsent frames as JSON, or an empty string if there are none."""
+        if self._session.stage is not None:
+            self.since, frames = self._session.stage.frames(self.since)
         else:
-            frames = [each for each in self._show.waiting[-1:] if each is not self.last]
+            frames = [frame for frame in self._session.waiting[-1:] if frame is not self.last]
         if not frames:
             return ""
         self.last = frames[-1]
@@ -89,34 +119,34 @@ class Feed:
 
 
 def thinned(frames: Sequence[Frame]) -> list[Frame]:
-    """A long past with fewer frames, for a page that was reloaded: all at which something happened, and the last."""
-    step = 1 + len(frames) // _MOST_FRAMES
+    """Downsample a long history for a reloaded page. Keep the last frame, and each with an event or a new status."""
+    step = 1 + len(frames) // _MAX_HISTORY_FRAMES
     return [
-        each
-        for at, each in enumerate(frames)
-        if at % step == 0 or each is frames[-1] or each.marks or each.story != frames[at - 1].story
+        frame
+        for index, frame in enumerate(frames)
+        if index % step == 0 or frame is frames[-1] or frame.marks or frame.story != frames[index - 1].story
     ]
 
 
 @contextlib.contextmanager
 def ended_by_signals() -> Iterator[None]:
-    """A terminal that is closed counts as SIGTERM, and a second Ctrl-C does not cut the tidying up short.
+    """Treat SIGHUP as SIGTERM, and ignore a second Ctrl-C so that it cannot interrupt the cleanup.
 
-    A signal that is ignored, as under nohup, or that the program handles itself, stays so.
+    A signal that is already ignored, as under nohup, or that has a custom handler is left unchanged.
     """
 
-    def hung_up(number: int, frame: FrameType | None) -> None:
+    def on_sighup(number: int, frame: FrameType | None) -> None:
         del number, frame
         signal.raise_signal(signal.SIGTERM)
 
-    def interrupted(number: int, frame: FrameType | None) -> None:
+    def on_sigint(number: int, frame: FrameType | None) -> None:
         del frame
-        signal.signal(number, lambda *_: None)  # programs that are started now would inherit SIG_IGN
+        signal.signal(number, lambda *_: None)  # not SIG_IGN, which child processes would inherit
         raise KeyboardInterrupt
 
-    wanted = ((signal.SIGHUP, signal.SIG_DFL, hung_up), (signal.SIGINT, signal.default_int_handler, interrupted))
+    handlers = ((signal.SIGHUP, signal.SIG_DFL, on_sighup), (signal.SIGINT, signal.default_int_handler, on_sigint))
     with contextlib.ExitStack() as restoring:
-        for number, usual, handler in wanted:
-            if threading.current_thread() is threading.main_thread() and signal.getsignal(number) is usual:
+        for number, default, handler in handlers:
+            if threading.current_thread() is threading.main_thread() and signal.getsignal(number) is default:
                 restoring.callback(signal.signal, number, signal.signal(number, handler))
         yield

@@ -1,4 +1,4 @@
-"""What the playground answers over HTTP: its page, the frames as server-sent events, clicks, and lessons."""
+"""The playground's HTTP routes: the page, frames as server-sent events, clicks and lesson pages."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from labkit.course import outline
 from labkit.course.playground.ui.lesson_pages import LessonPages
 from labkit.course.playground.ui.show import LOOK_S, Feed, Show
 
-_MOST_CLICK_BYTES = 1024
-_SILENT_S = 1.0
+_MAX_CLICK_BYTES = 1024
+_KEEPALIVE_S = 1.0
 _PAGE = Markup("""<!DOCTYPE html>
 <html lang="en">
 <head>
@@ -39,80 +39,83 @@ _PAGE = Markup("""<!DOCTYPE html>
 """)
 
 
-def make_app(show: Show, lessons: LessonPages) -> Starlette:
-    """For those whom the door has let in."""
+def make_app(session: Show, lessons: LessonPages) -> Starlette:
+    """Build the Starlette application. It checks no token, so wrap it with `TokenAuth.protect`."""
 
-    async def front(_: Request) -> Response:
+    async def index(_: Request) -> Response:
         return page()
 
     async def events(request: Request) -> Response:
-        had = request.headers.get("last-event-id", "")
-        feed = Feed(show, int(had) if re.fullmatch(r"[0-9]{1,12}", had) else 0)
-        return StreamingResponse(_events(show, feed), media_type="text/event-stream")
+        last_id = request.headers.get("last-event-id", "")
+        feed = Feed(session, int(last_id) if re.fullmatch(r"[0-9]{1,12}", last_id) else 0)
+        return StreamingResponse(_stream_events(session, feed), media_type="text/event-stream")
 
     async def act(request: Request) -> Response:
-        click = await _click(request)
+        click = await _read_click(request)
         if click is None:
             return PlainTextResponse('A click is {"verb": …, "argument": …}.', 400, {"connection": "close"})
-        # A refusal is an ordinary answer: a browser would report any other status as an error of the page.
-        return PlainTextResponse(show.act(click.get("verb"), click.get("argument")))
+        # Return a refusal with status 200, because a browser would log any other status as a page error.
+        return PlainTextResponse(session.act(click.get("verb"), click.get("argument")))
 
     async def lesson(request: Request) -> Response:
         notebook = request.path_params["notebook"]
         if notebook not in outline.LESSONS:
             return PlainTextResponse("There is no such lesson.", 404)
-        if drawn := lessons.page(notebook):
-            return HTMLResponse(drawn)
-        return _about_lesson(notebook, is_drawing=drawn is None)
+        if rendered := lessons.page(notebook):
+            return HTMLResponse(rendered)
+        return _lesson_placeholder(notebook, is_rendering=rendered is None)
 
-    routes = [Route("/", front), Route("/events", events), Route("/lessons/{notebook}", lesson)]
+    routes = [Route("/", index), Route("/events", events), Route("/lessons/{notebook}", lesson)]
     return Starlette(routes=[*routes, Route("/act", act, methods=["POST"])])
 
 
 def page() -> HTMLResponse:
-    """All in one piece. Its policy lets the browser run our script alone, and call nobody else."""
+    """Return the self-contained page. Its Content-Security-Policy allows only this script and same-origin requests."""
     script = animation.script() + Path(__file__).with_name("page.js").read_text(encoding="utf-8")
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     body = Markup("<main></main><noscript><p>The playground needs JavaScript.</p></noscript><script>{}</script>")
-    return _html("labkit playground", body.format(Markup(script)), f"script-src 'sha256-{digest}'; connect-src 'self'")
+    return _html_response(
+        "labkit playground", body.format(Markup(script)), f"script-src 'sha256-{digest}'; connect-src 'self'"
+    )
 
 
-def _about_lesson(notebook: str, *, is_drawing: bool) -> HTMLResponse:
+def _lesson_placeholder(notebook: str, *, is_rendering: bool) -> HTMLResponse:
     body = Markup("<p><b>{}</b></p>{}<p>To do this lesson, run <code>labkit lab</code> and open {}.</p>")
-    drawing = Markup("<p>Drawing it from a recorded run, which takes some seconds …</p>") if is_drawing else ""
-    answer = _html(outline.question(notebook), body.format(outline.question(notebook), drawing, notebook))
-    if is_drawing:
-        answer.headers["refresh"] = "1"
-    return answer
+    notice = Markup("<p>Rendering a recorded run, which takes a few seconds …</p>") if is_rendering else ""
+    response = _html_response(outline.question(notebook), body.format(outline.question(notebook), notice, notebook))
+    if is_rendering:
+        response.headers["refresh"] = "1"
+    return response
 
 
-def _html(title: str, body: Markup, allowed: str = "") -> HTMLResponse:
+def _html_response(title: str, body: Markup, allowed: str = "") -> HTMLResponse:
     policy = "default-src 'none'; img-src data:; style-src 'unsafe-inline'; form-action 'none'; base-uri 'none'"
     headers = {"content-security-policy": "; ".join(filter(None, [policy, allowed]))}
     return HTMLResponse(_PAGE.format(title=title, body=body), headers=headers)
 
 
-async def _events(show: Show, feed: Feed) -> AsyncIterator[str]:
+async def _stream_events(session: Show, feed: Feed) -> AsyncIterator[str]:
     yield "retry: 500\n\n"
-    said = time.monotonic()
-    while not show.ended:
-        show.audience.seen()
+    sent_at = time.monotonic()
+    while not session.ended:
+        session.audience.seen()
         if frames := feed.take():
             yield f"id: {feed.since}\ndata: {frames}\n\n"
-            said = time.monotonic()
-        elif time.monotonic() - said > _SILENT_S:
-            yield ":\n\n"  # only a write shows that nobody reads
-            said = time.monotonic()
+            sent_at = time.monotonic()
+        elif time.monotonic() - sent_at > _KEEPALIVE_S:
+            yield ":\n\n"  # a keepalive: only a write detects a closed connection
+            sent_at = time.monotonic()
         await asyncio.sleep(LOOK_S)
-    yield f"event: ended\ndata: {json.dumps(show.ended)}\n\n"
+    yield f"event: ended\ndata: {json.dumps(session.ended)}\n\n"
 
 
-async def _click(request: Request) -> dict[str, object] | None:
+async def _read_click(request: Request) -> dict[str, object] | None:
+    """Parse a click's JSON body. Return None if it is too large, incomplete or not an object."""
     body = b""
     try:
-        async for piece in request.stream():
-            body += piece
-            if len(body) > _MOST_CLICK_BYTES:
+        async for chunk in request.stream():
+            body += chunk
+            if len(body) > _MAX_CLICK_BYTES:
                 return None
         click = json.loads(body)
     except (ClientDisconnect, ValueError, RecursionError):
