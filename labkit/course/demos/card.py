@@ -1,4 +1,4 @@
-"""A scene in JupyterLab: its sentence, its buttons and its picture."""
+"""The Jupyter widget for a demo: its status text, buttons and chart."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from collections.abc import Callable
 import ipywidgets
 
 from labkit.analysis.charts.markup import styled, tag
-from labkit.course.demos.playing import Playing
-from labkit.course.demos.scene import Scene, Sight
+from labkit.course.demos.scene import Playing, Scene, Sight
 
 _STYLE = """
 .lk-scene{border:1px solid var(--jp-border-color2,#ddd);border-left:4px solid #0072b2;border-radius:6px;
@@ -24,73 +23,73 @@ padding:.7em 1em;max-width:62rem;box-sizing:border-box}
 
 
 class SceneCard:
-    """`widget` shows the scene's invitation and a Start button, and then the scene."""
+    """Displays a demo. `widget` first shows its introduction and a Start button, and then the running demo."""
 
-    def __init__(self, scene: Scene) -> None:
-        self._scene = scene
-        self._playing: Playing | None = None
-        self._words, self._status, self._picture = ipywidgets.HTML(), ipywidgets.HTML(), ipywidgets.HTML()
-        self._row = ipywidgets.HBox(layout={"flex_flow": "row wrap"})
+    def __init__(self, demo: Scene) -> None:
+        self._demo = demo
+        self._runner: Playing | None = None
+        self._text, self._status, self._picture = ipywidgets.HTML(), ipywidgets.HTML(), ipywidgets.HTML()
+        self._button_row = ipywidgets.HBox(layout={"flex_flow": "row wrap"})
         self._buttons: dict[str, ipywidgets.Button] = {}
-        self._start = _button("Start", self._begin, "primary")
-        self._stop = _button("Stop", self._end)
-        self._box = ipywidgets.Textarea(scene.typed or "", rows=2, layout={"width": "auto", "display": "none"})
+        self._start = _make_button("Start", self._start_demo, "primary")
+        self._stop = _make_button("Stop", self._stop_demo)
+        self._editor = ipywidgets.Textarea(demo.typed or "", rows=2, layout={"width": "auto", "display": "none"})
         sheets = ipywidgets.HTML(styled(tag("span")) + f"<style>{_STYLE}</style>", layout={"display": "none"})
-        self.widget = ipywidgets.VBox([sheets, self._words, self._box, self._row, self._status, self._picture])
+        self.widget = ipywidgets.VBox([sheets, self._text, self._editor, self._button_row, self._status, self._picture])
         self.widget.add_class("lk-scene")
         self.ended("")
 
     def waits(self, doing: str) -> None:
-        self._status.value = _in_card(tag("p.hint", f"{doing} …", role="status") if doing else "")
-        for button in self._row.children:
+        self._status.value = _wrap_html(tag("p.hint", f"{doing} …", role="status") if doing else "")
+        for button in self._button_row.children:
             button.disabled = button is not self._stop
 
-    def sees(self, sight: Sight, refusal: str) -> None:
-        self._words.value = _in_card(tag("div.told", tag("p.story", sight.says), tag("p.hint", sight.hint)))
-        self._status.value = _in_card(tag("p.refusal", refusal, role="alert") if refusal else "")
-        self._picture.value = _in_card(sight.chart.html() if sight.chart else "")
-        self._box.layout.display = "none" if self._scene.typed is None else None
-        self._offer(*(self._verb(button.words) for button in sight.verbs), self._stop)
+    def sees(self, view: Sight, refusal: str) -> None:
+        self._text.value = _wrap_html(tag("div.told", tag("p.story", view.says), tag("p.hint", view.hint)))
+        self._status.value = _wrap_html(tag("p.refusal", refusal, role="alert") if refusal else "")
+        self._picture.value = _wrap_html(view.chart.html() if view.chart else "")
+        self._editor.layout.display = "none" if self._demo.typed is None else None
+        self._show_buttons(*(self._action_button(button.words) for button in view.verbs), self._stop)
 
     def ended(self, why: str) -> None:
-        self._words.value = _in_card(tag("p.story", self._scene.title) + tag("p.hint", self._scene.invitation))
-        self._status.value = _in_card(tag("p.hint", why) if why else "")
-        self._box.layout.display = "none"
-        self._playing = None
-        self._offer(self._start)
+        self._text.value = _wrap_html(tag("p.story", self._demo.title) + tag("p.hint", self._demo.invitation))
+        self._status.value = _wrap_html(tag("p.hint", why) if why else "")
+        self._editor.layout.display = "none"
+        self._runner = None
+        self._show_buttons(self._start)
 
-    def _offer(self, *buttons: ipywidgets.Button) -> None:
-        self._row.children = buttons
+    def _show_buttons(self, *buttons: ipywidgets.Button) -> None:
+        self._button_row.children = buttons
         for button in buttons:
             button.disabled = False
 
-    def _verb(self, words: str) -> ipywidgets.Button:
+    def _action_button(self, label: str) -> ipywidgets.Button:
         def press() -> None:
-            if playing := self._playing:
-                if self._scene.typed is not None:
-                    self._scene.typed = self._box.value
-                playing.press(words)
+            if runner := self._runner:
+                if self._demo.typed is not None:
+                    self._demo.typed = self._editor.value
+                runner.press(label)
 
-        if words not in self._buttons:
-            self._buttons[words] = _button(words, press, "primary")
-        return self._buttons[words]
+        if label not in self._buttons:
+            self._buttons[label] = _make_button(label, press, "primary")
+        return self._buttons[label]
 
-    def _begin(self) -> None:
-        if self._stop not in self._row.children:  # a double click starts one
+    def _start_demo(self) -> None:
+        if self._stop not in self._button_row.children:  # so that a double click starts the demo only once
             self._picture.value = ""
-            self._offer(self._stop)
-            self._playing = Playing(self._scene, self)
+            self._show_buttons(self._stop)
+            self._runner = Playing(self._demo, self)
 
-    def _end(self) -> None:
-        if playing := self._playing:
-            playing.stop()
+    def _stop_demo(self) -> None:
+        if runner := self._runner:
+            runner.stop()
 
 
-def _button(words: str, does: Callable[[], None], style: str = "") -> ipywidgets.Button:
-    button = ipywidgets.Button(description=words, button_style=style)
-    button.on_click(lambda _: does())
+def _make_button(label: str, on_click: Callable[[], None], style: str = "") -> ipywidgets.Button:
+    button = ipywidgets.Button(description=label, button_style=style)
+    button.on_click(lambda _: on_click())
     return button
 
 
-def _in_card(content: str) -> str:
+def _wrap_html(content: str) -> str:
     return str(tag("div.lk", content))

@@ -1,4 +1,4 @@
-"""Users are added until the pool is full, and beyond."""
+"""Demo: add users until the connection pool is saturated and requests queue."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from labkit.course.demos.pool import QUERY_MS, PoolScene, PoolStep
 from labkit.course.demos.scene import Sight
 from labkit.loadgen.generator.arrivals import Closed
 
-_MOST_USERS, _MOST_CONNECTIONS = 128, 32
+_MAX_USERS, _MAX_CONNECTIONS = 128, 32
 
 
 class FillThePool(PoolScene):
-    """Users who ask again as soon as they have their answer."""
+    """A closed-loop load on a small pool: each user sends the next request as soon as the response arrives."""
 
     title = "Fill the pool"
     invitation = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. You send in the users."
@@ -26,19 +26,19 @@ class FillThePool(PoolScene):
 
     def look(self) -> Sight:
         users, connections, step = self.load, self.connections, self.now()
-        verbs = [self.button("Double the users", load=2 * users)] * (users < _MOST_USERS)
-        verbs += [self.button("Halve the users", load=users // 2)] * (users > 1)
-        verbs += [self.button("Double the pool", connections=2 * connections)] * (connections < _MOST_CONNECTIONS)
-        asking = f"{self.words(users)} on {connections} connections"
+        buttons = [self.button("Double the users", load=2 * users)] * (users < _MAX_USERS)
+        buttons += [self.button("Halve the users", load=users // 2)] * (users > 1)
+        buttons += [self.button("Double the pool", connections=2 * connections)] * (connections < _MAX_CONNECTIONS)
+        setup = f"{self.words(users)} on {connections} connections"
         if step is None:
-            return Sight(f"{asking}: counting their answers …", "", self.chart(), verbs)
-        says = f"{asking}: {step.per_s:,.0f} answers a second, each after {digits.duration(step.latency_ms)}."
-        return Sight(says, _hint(step), self.chart(), verbs)
+            return Sight(f"{setup}: counting responses …", "", self.chart(), buttons)
+        status = f"{setup}: {step.per_s:,.0f} responses a second, each after {digits.duration(step.latency_ms)}."
+        return Sight(status, _hint(step), self.chart(), buttons)
 
 
 def _hint(step: PoolStep) -> str:
     if step.load < step.connections:
-        return "There is a connection for everybody. Double the users: do the answers double too?"
+        return "There is a connection for everybody. Double the users: does the throughput double too?"
     if step.load == step.connections:
         return "The pool is full: each user has a connection. What will twice as many users get?"
     share = digits.percent(step.wait_ms / step.latency_ms)

@@ -1,4 +1,4 @@
-"""The rate is raised to what a pool can answer, and beyond."""
+"""Demo: raise the request rate up to and beyond a connection pool's capacity."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from labkit.course.demos.pool import QUERY_MS, PoolScene, PoolStep
 from labkit.course.demos.scene import Sight
 from labkit.loadgen.generator.arrivals import Open
 
-_STEP, _MOST = 40, 300
-_NEAR = 0.75
+_RATE_STEP, _MAX_RATE = 40, 300
+_HIGH_UTILIZATION = 0.75
 
 
 class RaiseTheRate(PoolScene):
-    """Requests that arrive at random, whether or not earlier ones were answered."""
+    """An open-loop load on a small pool: requests arrive at random, whether or not earlier ones have finished."""
 
     title = "Raise the rate until it breaks"
-    invitation = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. How many requests a second is that?"
+    invitation = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. How many requests/s can it serve?"
     first_load = 60
 
     def arrivals(self) -> Open:
@@ -26,22 +26,22 @@ class RaiseTheRate(PoolScene):
 
     def look(self) -> Sight:
         rate, step = self.load, self.now()
-        verbs = [self.button(f"{_STEP} more a second", load=rate + _STEP)] * (rate < _MOST)
-        verbs += [self.button(f"{_STEP} fewer", load=rate - _STEP)] * (rate > _STEP)
+        buttons = [self.button(f"{_RATE_STEP} more a second", load=rate + _RATE_STEP)] * (rate < _MAX_RATE)
+        buttons += [self.button(f"{_RATE_STEP} fewer", load=rate - _RATE_STEP)] * (rate > _RATE_STEP)
         if step is None:
-            return Sight(f"{rate} requests a second: counting the answers …", "", self.chart(), verbs)
-        says = f"{rate} requests a second: each is answered after {digits.duration(step.latency_ms)}."
-        return Sight(says, _hint(step), self.chart(), verbs)
+            return Sight(f"{rate} requests a second: counting responses …", "", self.chart(), buttons)
+        status = f"{rate} requests a second: each takes {digits.duration(step.latency_ms)}."
+        return Sight(status, _hint(step), self.chart(), buttons)
 
 
 def _hint(step: PoolStep) -> str:
-    used = step.load / step.most_per_s
-    if used > 1:
+    utilization = step.load / step.most_per_s
+    if utilization > 1:
         return (
-            f"The pool can answer {step.most_per_s:,.0f} a second, and more arrive. Watch the bar: the queue grows for "
+            f"The pool can serve {step.most_per_s:,.0f} a second, and more arrive. Watch the bar: the queue grows for "
             "as long as you wait, while the query takes no longer than before."
         )
-    busy = f"The connections are busy {digits.percent(used)} of the time."
-    if used > _NEAR:
-        return f"{busy} Requests come in bunches, so they queue before the pool is used up. One step more?"
+    busy = f"The connections are busy {digits.percent(utilization)} of the time."
+    if utilization > _HIGH_UTILIZATION:
+        return f"{busy} Requests arrive in bursts, so they queue before the pool is saturated. One step more?"
     return f"{busy} Raise the rate: when does the red part appear?"

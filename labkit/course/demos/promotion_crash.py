@@ -1,4 +1,4 @@
-"""The crash of a promotion, by hand: delete the file, promote, read the log, repair."""
+"""Demo: delete standby.signal, promote the replica, read the crash in its log, and repair it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from labkit.ha.temporary.making import cluster
 
 @dataclass(frozen=True)
 class Terminal(Chart):
-    """What was typed, and what came back."""
+    """A transcript of commands and their output."""
 
     lines: tuple[str, ...]
 
@@ -27,7 +27,7 @@ class Terminal(Chart):
 
 
 class CrashScene(Scene):
-    """One replica, and the buttons that crash and repair it."""
+    """A replica with buttons that make its promotion crash and then repair it."""
 
     title = "Crash a promotion"
     invitation = "A primary and a replica of your own."
@@ -38,28 +38,28 @@ class CrashScene(Scene):
         with cluster(replicas=1) as servers:
             self._replica = servers.replicas()[0]
             self._has_file, self._log_read = True, False
-            self._seen: SeenPromotion | None = None
+            self._promotion: SeenPromotion | None = None
             self._lines: list[str] = []
             yield
 
     def look(self) -> Sight:
-        says, hint, verbs = self._state()
-        return Sight(says, hint, Terminal(tuple(self._lines)) if self._lines else None, verbs)
+        status, hint, buttons = self._status_hint_and_buttons()
+        return Sight(status, hint, Terminal(tuple(self._lines)) if self._lines else None, buttons)
 
-    def _state(self) -> tuple[str, str, list[Button]]:
+    def _status_hint_and_buttons(self) -> tuple[str, str, list[Button]]:
         name = self._replica.name
         if not self._replica.control.running():
             if not self._log_read:
                 read = Button("Read the server's log", self._read_log)
                 return f"{name} has crashed.", "Does the message say why?", [read]
             repair = Button("Put the file back, and start", self._repair, f"starting {name}")
-            return "The log knows the reason.", "The data is unharmed: only an empty file is missing.", [repair]
+            return "The log shows the reason.", "The data is unharmed: only an empty file is missing.", [repair]
         if self._replica.role() == "primary":
             return f"{name} is a primary.", "The promotion has deleted standby.signal itself.", []
         promote = Button("SELECT pg_promote()", self._promote, f"promoting {name}")
         if not self._has_file:
             return f"The file is gone, and {name} is still a replica.", "All looks well. Now promote it.", [promote]
-        if self._seen is not None:
+        if self._promotion is not None:
             return f"{name} is a replica again.", "Promote it once more.", [promote]
         delete = Button("rm standby.signal", self._delete)
         return f"{name} is a replica.", "Delete the file. Will the server notice?", [delete]
@@ -70,12 +70,12 @@ class CrashScene(Scene):
         self._lines.append("$ rm standby.signal")
 
     def _promote(self) -> None:
-        self._seen = attempt(self._replica)
-        self._lines += ["=# SELECT pg_promote();", self._seen.client]
+        self._promotion = attempt(self._replica)
+        self._lines += ["=# SELECT pg_promote();", self._promotion.client]
 
     def _read_log(self) -> None:
         self._log_read = True
-        log = self._seen.log if self._seen is not None else self._replica.control.log_tail(5).splitlines()
+        log = self._promotion.log if self._promotion is not None else self._replica.control.log_tail(5).splitlines()
         self._lines = ["The server's log:", *log]
 
     def _repair(self) -> None:

@@ -1,4 +1,4 @@
-"""A query is explained on a primary and on a replica, without an index and with one."""
+"""Demo: compare EXPLAIN of a query on a primary and a replica, with and without an index."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from labkit.loadgen.explain import SentStatement, plan_text
 from labkit.loadgen.workloads.script import examples
 
 _TIMEOUT_S = 5.0
-_PRE = "font-size:.78em;line-height:1.3;margin:0;padding:.5em;background:var(--band);white-space:pre;overflow-x:auto"
+_PLAN_STYLE = (
+    "font-size:.78em;line-height:1.3;margin:0;padding:.5em;background:var(--band);white-space:pre;overflow-x:auto"
+)
 
 
 @dataclass(frozen=True)
@@ -27,16 +29,19 @@ class _Plans(Chart):
     texts: Mapping[str, str]
 
     def html(self) -> Markup:
-        once = "one more turn: a single time says little"
-        plans = [titled("plan", who, tag("pre", text, style=_PRE), hint=once) for who, text in self.texts.items()]
+        caveat = "one extra execution: a single timing is unreliable"
+        plans = [
+            titled("plan", server, tag("pre", text, style=_PLAN_STYLE), hint=caveat)
+            for server, text in self.texts.items()
+        ]
         return tag("div.beside", plans)
 
 
 class ExplainOnBoth(Scene):
-    """`found` is what the last EXPLAIN of `typed` showed."""
+    """Runs EXPLAIN for the student's query (`typed`) on both servers. `found` holds the latest result."""
 
     title = "Ask the servers why"
-    invitation = "A primary, a replica, and 300,000 orders. Run EXPLAIN on both, and compare what they say."
+    invitation = "A primary, a replica, and 300,000 orders. Run EXPLAIN on both, and compare the plans."
     starting = "creating two servers and the orders (6 s)"
     typed = examples.COUNT_ORDERS.strip()
 
@@ -51,12 +56,12 @@ class ExplainOnBoth(Scene):
 
     def _explain(self) -> None:
         self.found = self._plans = None
-        found = explain(self._servers, self.typed or "", seconds=3, timeout_s=_TIMEOUT_S)
+        explanation = explain(self._servers, self.typed or "", seconds=3, timeout_s=_TIMEOUT_S)
         sent, nodes = SentStatement(self.typed or ""), (self._servers.primary(), self._servers.replicas()[0])
         self._plans = _Plans({f"{node.name}, {node.role()}": plan_text(node, sent, _TIMEOUT_S) for node in nodes})
-        self.found = found
+        self.found = explanation
 
-    def _index(self) -> None:
+    def _toggle_index(self) -> None:
         with self._servers.primary().session() as connection:
             connection.execute("DROP INDEX regions" if self._has_index else "CREATE INDEX regions ON orders (region)")
         self._has_index = not self._has_index
@@ -64,22 +69,22 @@ class ExplainOnBoth(Scene):
         self._explain()
 
     def look(self) -> Sight:
-        turns = "running it up to 60 times on each server, in turns (3 s)"
-        verbs = [
-            Button("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain, turns),
-            Button("Drop the index" if self._has_index else "Add an index on region", self._index, turns),
+        progress = "running it up to 60 times on each server, interleaved (3 s)"
+        buttons = [
+            Button("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain, progress),
+            Button("Drop the index" if self._has_index else "Add an index on region", self._toggle_index, progress),
         ]
         if self.found is None or self._plans is None:
-            return Sight("Both servers have the same orders.", "Will they choose the same plan?", None, verbs)
-        return Sight(self.found.says, self._hint(self.found), Below([self.found.bars(), self._plans]), verbs)
+            return Sight("Both servers have the same orders.", "Will they choose the same plan?", None, buttons)
+        return Sight(self.found.says, self._hint(self.found), Below([self.found.bars(), self._plans]), buttons)
 
-    def _hint(self, found: Explanation) -> str:
-        if found.cause == "visibility check":
+    def _hint(self, explanation: Explanation) -> str:
+        if explanation.cause == "visibility check":
             test = "" if self._has_index else " If that is the reason, a plan that reads only an index shows no gap."
-            return f"Compare the plans, and the lines with Buffers. {found.because}{test}"
-        if found.cause == "no difference" and scans(found.measured.replica) == "Index Only Scan":
+            return f"Compare the plans, and the lines with Buffers. {explanation.because}{test}"
+        if explanation.cause == "no difference" and scans(explanation.measured.replica) == "Index Only Scan":
             return (
-                "An index-only scan asks the table's visibility map in the place of its rows, and a replica trusts "
-                "that map. Now change the query: put sum(total) for count(*), or anything you like."
+                "An index-only scan checks the table's visibility map instead of its rows, and a replica trusts "
+                "that map. Now change the query: replace count(*) with sum(total), or try your own."
             )
-        return found.because + " Press EXPLAIN again." * (not found.is_ratio_known)
+        return explanation.because + " Press EXPLAIN again." * (not explanation.is_ratio_known)

@@ -1,4 +1,4 @@
-"""A replica is killed or frozen under the readers of three routes."""
+"""Demo: kill or freeze a replica while readers use it through three routing methods."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from labkit.loadgen.routing.watch import watching
 from labkit.loadgen.routing.ways import WatchedNodes, by_libpq
 
 IN_TURN, WATCHED, LIBPQ = "round-robin", names.watched("least-in-flight"), names.LIBPQ
-_HOW = {IN_TURN: "each in turn", WATCHED: "with a health check", LIBPQ: "once a connection"}
+_ROUTE_CAPTIONS = {IN_TURN: "no health check", WATCHED: "with a health check", LIBPQ: "chosen per connection"}
 _RATE, _CONNECTIONS, _TIMEOUT_S, _SHOWN_S = 50, 8, 1.0, 30
 _State = Literal["up", "killed", "frozen", "back"]
 _HINTS: dict[_State, str] = {
     "up": "Each route sends 50 reads a second. On which will reads fail when pg3 dies?",
-    "killed": "Round-robin does not look whether a replica lives. Start pg3 again: which routes will use it?",
-    "frozen": "A frozen server refuses nothing, it just never answers. Reads that go there fail after a second.",
+    "killed": "Round-robin does not check whether a replica is up. Start pg3 again: which routes will use it?",
+    "frozen": "A frozen server refuses nothing, it just never responds. Reads that go there fail after a second.",
     "back": "libpq chooses only when it opens a connection: those that moved to pg2 stay there.",
 }
 
 
 class StopAReplica(Scene):
-    """The same reads on each route, to the replicas pg2 and pg3."""
+    """The same read load on each of three routes to the replicas pg2 and pg3."""
 
     title = "Stop a replica under its readers"
     invitation = "Readers reach two replicas on three routes. Kill one replica, or freeze it, and watch each route."
@@ -40,56 +40,64 @@ class StopAReplica(Scene):
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         with cluster(replicas=2) as servers, readers_of(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
-            replicas, fit = servers.replicas(), self._readers.folder / "fit"
+            replicas, health_file = servers.replicas(), self._readers.folder / "fit"
             self._replica = replicas[-1]
             self._state: _State = "up"
             self._began_s = self._changed_s = time.monotonic()
-            ways: dict[str, Serves] = {
+            routes: dict[str, Serves] = {
                 IN_TURN: Serving(replicas, _CONNECTIONS),
-                WATCHED: WatchedNodes(replicas, _CONNECTIONS, "least-in-flight", fit),
+                WATCHED: WatchedNodes(replicas, _CONNECTIONS, "least-in-flight", health_file),
                 LIBPQ: by_libpq(replicas, _CONNECTIONS),
             }
-            with watching(servers.nodes, replicas, fit, None):
+            with watching(servers.nodes, replicas, health_file, None):
                 try:
-                    self._readers.ask({name: (way, Open(_RATE, "constant")) for name, way in ways.items()})
+                    self._readers.ask({name: (route, Open(_RATE, "constant")) for name, route in routes.items()})
                     yield
                 finally:
                     if self._replica.is_frozen():
                         self._replica.resume()
-                    self._readers.stop()  # they read the watch's file
+                    self._readers.stop()  # before the health check ends, because the readers use its file
 
-    def _make(self, state: _State) -> None:
+    def _set_replica_state(self, state: _State) -> None:
         node, changed_s = self._replica, time.monotonic()
         last = list(self._readers.seconds(LIBPQ).values())[-1:]
-        self._spared = self._state == "back" and not any(second.nodes[1] for second in last)
+        self._libpq_unaffected = self._state == "back" and not any(second.nodes[1] for second in last)
         back = node.resume if self._state == "frozen" else node.start
         {"killed": node.kill, "frozen": node.freeze, "back": back}[state]()
         self._state, self._changed_s = state, changed_s
 
     def failed(self) -> dict[str, int]:
-        """Route -> reads that have failed since the last button."""
+        """Return the number of failed reads on each route since the last button press."""
         return {
             route: sum(second.errors for at, second in self._readers.seconds(route).items() if at > self._changed_s)
-            for route in _HOW
+            for route in _ROUTE_CAPTIONS
         }
 
     def look(self) -> Sight:
-        state, chart = self._state, Beside([self._plot(route) for route in _HOW])
+        state, chart = self._state, Beside([self._plot(route) for route in _ROUTE_CAPTIONS])
         if state in ("killed", "frozen"):
             failed = ", ".join(f"{route} {reads:,}" for route, reads in self.failed().items())
-            says = f"pg3 is {'dead' if state == 'killed' else 'frozen'}. Failed reads: {failed}."
-            words = "Start pg3 again" if state == "killed" else "Let pg3 go on"
-            hint = _HINTS[state] + " libpq has no connection to pg3 any more, so it is spared." * self._spared
-            return Sight(says, hint, chart, [Button(words, lambda: self._make("back"), "waiting for pg3")])
-        verbs = [Button("Kill pg3", lambda: self._make("killed")), Button("Freeze pg3", lambda: self._make("frozen"))]
-        return Sight("pg3 is back." if state == "back" else "Both replicas are up.", _HINTS[state], chart, verbs)
+            status = f"pg3 is {'dead' if state == 'killed' else 'frozen'}. Failed reads: {failed}."
+            label = "Start pg3 again" if state == "killed" else "Resume pg3"
+            hint = (
+                _HINTS[state]
+                + " libpq has no connection to pg3 any more, so it is unaffected." * self._libpq_unaffected
+            )
+            return Sight(
+                status, hint, chart, [Button(label, lambda: self._set_replica_state("back"), "waiting for pg3")]
+            )
+        buttons = [
+            Button("Kill pg3", lambda: self._set_replica_state("killed")),
+            Button("Freeze pg3", lambda: self._set_replica_state("frozen")),
+        ]
+        return Sight("pg3 is back." if state == "back" else "Both replicas are up.", _HINTS[state], chart, buttons)
 
     def _plot(self, route: str) -> Plot:
         end = max(time.monotonic() - self._began_s, _SHOWN_S)
         seconds = {at - self._began_s - 0.5: second for at, second in self._readers.seconds(route).items()}
         shown: dict[float, Second] = {at: second for at, second in seconds.items() if at > end - _SHOWN_S + 0.5}
         x = list(shown)
-        # Later columns cover earlier ones, so each is as high as all that stands below it too.
+        # Later series are drawn over earlier ones, so use cumulative heights to stack the columns.
         series = [
             Series("failed", x, [second.ok + second.errors for second in shown.values()], "red", "columns"),
             Series("from pg3", x, [second.ok for second in shown.values()], "green", "columns"),
@@ -98,4 +106,6 @@ class StopAReplica(Scene):
         changed = self._changed_s - self._began_s
         marks = [Mark(self._state, x=changed)] if self._state != "up" and changed > end - _SHOWN_S else []
         time_axis = Axis(unit="s", low=end - _SHOWN_S, high=end)
-        return Plot(route, series, time_axis, Axis(unit="reads/s", high=1.5 * _RATE), marks, _HOW[route], height=8)
+        return Plot(
+            route, series, time_axis, Axis(unit="reads/s", high=1.5 * _RATE), marks, _ROUTE_CAPTIONS[route], height=8
+        )

@@ -1,21 +1,34 @@
-"""What a scene is. It knows nothing of widgets, so a test or a script can play it too."""
+"""The base class of all demos, and the thread that runs one. Needs no widgets, so tests can run a demo too."""
 
 from __future__ import annotations
 
+import atexit
+import functools
+import importlib
+import queue
+import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Protocol
 
+from labkit._internal import interrupts, quiet
 from labkit._internal.progress import watched
 from labkit.analysis.charts import Chart
-from labkit.errors import BadInput
+from labkit.errors import BadInput, LabkitError
+
+IDLE_S = 120.0
+"""A demo stops when no button has been pressed for this long."""
+LONGEST_S = 900.0
+_REFRESH_INTERVAL_S = 0.5
+_SHUTDOWN_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True)
 class Button:
-    """Something that the student can do now. `doing` is shown while it takes its time."""
+    """An action that the student can take now. `words` is its label, and `doing` is shown while `does` runs."""
 
     words: str
     does: Callable[[], object]
@@ -24,7 +37,7 @@ class Button:
 
 @dataclass(frozen=True)
 class Sight:
-    """A moment of a scene: what happens, what to try, the picture, and what can be done."""
+    """The current display of a demo: status text (`says`), a hint, a chart and the available buttons (`verbs`)."""
 
     says: str
     hint: str = ""
@@ -32,29 +45,29 @@ class Sight:
     verbs: Sequence[Button] = ()
 
     def press(self, words: str) -> None:
-        """Do what the button with these words does. Raises BadInput if there is none."""
+        """Run the action of the button with this label. Raises BadInput if there is no such button."""
         offered = {button.words: button for button in self.verbs}
         if words not in offered:
-            raise BadInput(f"{words!r} cannot be done now; there are: {', '.join(offered) or 'none'}")
+            raise BadInput(f"{words!r} is not available now; the buttons are: {', '.join(offered) or 'none'}")
         offered[words].does()
 
 
 class Scene(ABC):
-    """Servers of its own to act on. As the last line of a cell it shows a card; only its Start button starts them."""
+    """A demo on temporary servers. As the last line of a cell it displays a widget, whose Start button runs it."""
 
     title: ClassVar[str]
     invitation: ClassVar[str]
     starting: ClassVar[str] = "creating three servers (5 s)"
     typed: str | None = None
-    """Text that the student may edit, such as a query; None for a scene without any."""
+    """Text that the student can edit, such as a query. None if the demo has no text box."""
 
     @abstractmethod
     def running(self) -> AbstractContextManager[None]:
-        """Its servers and its load, from the beginning each time. Nothing is left of them afterwards."""
+        """Return a context manager that starts fresh servers and their load, and removes both on exit."""
 
     @abstractmethod
     def look(self) -> Sight:
-        """How things are now. Called twice a second while it runs, never during a button's work."""
+        """Return the current display. Called twice a second while the demo runs, but never during a button's action."""
 
     def __repr__(self) -> str:
         return f"{self.title}: open this lesson in JupyterLab (`labkit lab`) to try it on live servers."
@@ -68,3 +81,95 @@ class Scene(ABC):
             display(SceneCard(self).widget)
         else:
             display({"text/plain": repr(self)}, raw=True)
+
+
+class Audience(Protocol):
+    """The receiver of a running demo's updates. All methods are called from the demo's thread."""
+
+    def waits(self, doing: str) -> None: ...
+
+    def sees(self, view: Sight, refusal: str) -> None: ...
+
+    def ended(self, reason: str) -> None: ...
+
+
+class Playing:
+    """Runs a demo in a background thread, so that the notebook stays usable, until it is stopped or times out.
+
+    Creating a runner stops any other demo or playground in this process. Starting a measured run stops this one.
+    """
+
+    def __init__(self, demo: Scene, listener: Audience, idle_s: float = IDLE_S) -> None:
+        self._demo, self._listener, self._idle_s = demo, listener, idle_s
+        self._pressed: queue.Queue[str | None] = queue.Queue()
+        self._stop_reason = ""
+        _register_exit_hooks()
+        quiet.make("Stopped, because something else was started.")
+        quiet.ends(self._stop_and_wait)
+        self._thread = threading.Thread(target=self._run, name="labkit-scene")
+        self._thread.start()
+
+    def press(self, label: str) -> None:
+        """Queue a button press. It is ignored if the button is no longer available when its turn comes."""
+        self._pressed.put(label)
+
+    def stop(self, reason: str = "Stopped.") -> None:
+        """Request the demo to stop, without waiting."""
+        self._stop_reason = self._stop_reason or reason
+        self._pressed.put(None)
+
+    def wait(self) -> None:
+        """Wait until the demo has stopped and its servers are deleted."""
+        self._thread.join(_SHUTDOWN_TIMEOUT_S)
+
+    def _stop_and_wait(self, reason: str) -> None:
+        self.stop(reason)
+        self.wait()
+
+    def _run(self) -> None:
+        message = "The demo ended with an error."
+        try:
+            self._listener.waits(self._demo.starting)
+            with self._demo.running():
+                self._refresh_until_stopped()
+                self._listener.waits("deleting the servers")
+            message = f"{self._stop_reason} The servers are deleted."
+        except (LabkitError, OSError) as error:
+            message = f"The demo failed: {error}"
+        finally:
+            self._listener.ended(message)
+
+    def _refresh_until_stopped(self) -> None:
+        began = pressed = time.monotonic()
+        refusal = ""
+        while not self._stop_reason:
+            view = self._demo.look()
+            self._listener.sees(view, refusal)
+            try:
+                label = self._pressed.get(timeout=_REFRESH_INTERVAL_S)
+            except queue.Empty:
+                label = None
+            if button := next((button for button in view.verbs if button.words == label), None):
+                refusal, pressed = self._run_action(button), time.monotonic()
+            if time.monotonic() - pressed > self._idle_s:
+                self.stop(f"Stopped, because no button was pressed for {self._idle_s:g} s.")
+            if time.monotonic() - began > LONGEST_S:
+                self.stop(f"Stopped after {LONGEST_S / 60:g} minutes.")
+
+    def _run_action(self, button: Button) -> str:
+        """Run a button's action. Return the error message, or an empty string on success."""
+        self._listener.waits(button.doing)
+        try:
+            button.does()
+        except LabkitError as error:
+            return str(error)
+        return ""
+
+
+@functools.cache
+def _register_exit_hooks() -> None:
+    # At exit, Python joins load generators and threads before it runs atexit handlers, so use threading's earlier
+    # hook. Its handlers run in reverse order, so the process pool's handler must be registered before this one.
+    importlib.import_module("concurrent.futures.process")
+    getattr(threading, "_register_atexit", atexit.register)(quiet.make, "Stopped, because Python is exiting.")
+    interrupts.before_the_end(quiet.make)
