@@ -1,4 +1,4 @@
-"""The whole site: pages, lessons, reference and gallery, put together by Sphinx into static files."""
+"""Builds the static site with Sphinx from the documentation, lessons, API reference and run gallery."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from labkit.experiments import catalogue
 from labkit.results.store import Run
 
 _HERE = Path(__file__).parent
-_BUILT = ".buildinfo"  # what Sphinx leaves in a folder that it wrote
-_SWAP_S = 10.0  # for other processes that replace a site: each takes a moment
-_COLOURS = re.compile(r"\x1b\[[\d;]*m")
-_SETTINGS: dict[str, Any] = {
+_SPHINX_MARKER = ".buildinfo"  # Sphinx writes this file into every output directory
+_SWAP_LOCK_TIMEOUT_S = 10.0  # the wait for another process that is replacing a site, which takes only a moment
+_ANSI_COLOURS = re.compile(r"\x1b\[[\d;]*m")
+_SPHINX_SETTINGS: dict[str, Any] = {
     "project": "labkit",
     "html_title": "labkit",
     "extensions": ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"],
@@ -41,7 +41,7 @@ _SETTINGS: dict[str, Any] = {
     "html_show_sourcelink": False,
     "html_copy_source": False,
     "html_show_copyright": False,
-    "html_show_search_summary": False,  # it fetches pages, which a browser refuses for files
+    "html_show_search_summary": False,  # summaries fetch pages, which browsers forbid for file:// URLs
     "default_role": "code",  # docstrings write code between single backticks
     "smartquotes": False,
     "autodoc_typehints": "signature",
@@ -51,10 +51,10 @@ _SETTINGS: dict[str, Any] = {
 
 
 def build(collected: Sequence[CollectedRun | Unreadable], output: Path, own: str = HERE) -> tuple[Path, list[str]]:
-    """Write a site of these runs into a folder, in the place of the one that it holds; `own` is the machine to mark.
+    """Build a site of these runs in `output`, replacing any site there. `own` is the machine to highlight.
 
-    Returns its first page, and a line for each thing that it lacks, or that Sphinx warned of. Raises BadInput if the
-    folder holds anything else, and LabkitError without Sphinx.
+    Return the index page and a list of warnings: missing content, and Sphinx's own warnings. Raises BadInput if
+    `output` contains anything but a site, and LabkitError if Sphinx is not installed.
     """
     try:
         from sphinx.application import Sphinx
@@ -62,44 +62,47 @@ def build(collected: Sequence[CollectedRun | Unreadable], output: Path, own: str
         install = Remedy("install", packages="furo myst-parser sphinx")
         raise LabkitError("Sphinx, which makes the site, is not installed", remedy=install) from error
     output = output.resolve()
-    if output.exists() and (not output.is_dir() or (any(output.iterdir()) and not (output / _BUILT).exists())):
+    if output.exists() and (not output.is_dir() or (any(output.iterdir()) and not (output / _SPHINX_MARKER).exists())):
         raise BadInput(f"{output} holds something other than a site: name a new folder", subject="command")
-    runs = [found for found in collected if isinstance(found, CollectedRun)]
-    samples = [found.run for found in runs if found.machine == SAMPLES]
+    runs = [entry for entry in collected if isinstance(entry, CollectedRun)]
+    samples = [entry.run for entry in runs if entry.machine == SAMPLES]
     course = {each: lessons.samples_for(each, samples) for each in notebooks()} | {lab: {} for lab in labs()}
     output.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{output.name}-", dir=output.parent) as folder:
-        source, extra, made, old = (Path(folder) / name for name in ("source", "extra", "site", "old"))
+        source, extra, new_site, old = (Path(folder) / name for name in ("source", "extra", "site", "old"))
         source.mkdir()
         extra.mkdir()
-        drawn = drawing.draw([*map(_report, runs), *(drawing.of(*each) for each in course.items() if each[1])])
-        cards = _write_reports(runs, drawn, extra / "runs")
-        cards += [gallery.unreadable(found) for found in collected if isinstance(found, Unreadable)]
-        lacks = [f"{each.machine}, {each.id}: {each.heading}" for each in cards if not each.page]
+        outputs = drawing.draw([*map(_report_job, runs), *(drawing.of(*each) for each in course.items() if each[1])])
+        cards = _write_reports(runs, outputs, extra / "runs")
+        cards += [gallery.unreadable(entry) for entry in collected if isinstance(entry, Unreadable)]
+        problems = [f"{each.machine}, {each.id}: {each.heading}" for each in cards if not each.page]
         pages = sources.lay_out(source)
         sources.link_reports(source, {each.id: each.page for each in cards if each.machine == SAMPLES and each.page})
-        lacks += _write_lessons(source, course, drawn)
+        problems += _write_lessons(source, course, outputs)
         _write_index(source, pages)
         gallery.write(source / "runs.md", cards, own)
         warnings = io.StringIO()
         charts = Path(folder) / "charts.css"
         charts.write_text(style(), encoding="utf-8")
-        settings = _SETTINGS | {
+        settings = _SPHINX_SETTINGS | {
             "html_extra_path": [str(extra)],
             "html_static_path": [str(_HERE / "static"), str(charts)],
         }
-        with _annotations_kept():
+        with _preserve_pydantic_annotations():
             trees = Path(folder) / "doctrees"
-            Sphinx(source, None, made, trees, "html", settings, status=None, warning=warnings).build()
-        made.chmod(0o755)
-        _swap(made, output, old)
-    said = _COLOURS.sub("", warnings.getvalue()).replace(folder, "").splitlines()
-    return output / "index.html", [*lacks, *(line for line in said if line.strip())]
+            Sphinx(source, None, new_site, trees, "html", settings, status=None, warning=warnings).build()
+        new_site.chmod(0o755)
+        _swap(new_site, output, old)
+    sphinx_lines = _ANSI_COLOURS.sub("", warnings.getvalue()).replace(folder, "").splitlines()
+    return output / "index.html", [*problems, *(line for line in sphinx_lines if line.strip())]
 
 
 @contextlib.contextmanager
-def _annotations_kept() -> Iterator[None]:
-    """Sphinx adds annotations to the bases of a class that it documents. With them pydantic could read no more runs."""
+def _preserve_pydantic_annotations() -> Iterator[None]:
+    """Restore BaseModel's annotations on exit.
+
+    Sphinx adds annotations to the base classes of a documented class, after which pydantic cannot read runs.
+    """
     before = dict(BaseModel.__annotations__)
     try:
         yield
@@ -107,55 +110,55 @@ def _annotations_kept() -> Iterator[None]:
         BaseModel.__annotations__ = before
 
 
-def _swap(made: Path, output: Path, old: Path) -> None:
-    """Put a site in the place of the one that is there, which becomes `old`: interrupted in between, it comes back."""
+def _swap(new_site: Path, output: Path, old: Path) -> None:
+    """Move the new site to `output` and the previous one to `old`. If interrupted, restore the previous site."""
     busy = LabkitError(f"{output} is being replaced by another process")
-    with files.locked(paths.data() / "site" / "swap.lock", lambda _: busy, _SWAP_S):
+    with files.locked(paths.data() / "site" / "swap.lock", lambda _: busy, _SWAP_LOCK_TIMEOUT_S):
         try:
             if output.exists():
                 output.rename(old)
-            made.rename(output)
+            new_site.rename(output)
         finally:
             if old.exists() and not output.exists():
                 old.rename(output)
 
 
-def _report(found: CollectedRun) -> Drawing:
-    return drawing.of(catalogue.kind_of(found.run).report_template, {"run_id": found.run})
+def _report_job(entry: CollectedRun) -> Drawing:
+    return drawing.of(catalogue.kind_of(entry.run).report_template, {"run_id": entry.run})
 
 
-def _write_reports(runs: Sequence[CollectedRun], drawn: Mapping[Drawing, Path | str], folder: Path) -> list[Card]:
+def _write_reports(runs: Sequence[CollectedRun], outputs: Mapping[Drawing, Path | str], folder: Path) -> list[Card]:
     cards: list[Card] = []
     with progress.Progress("writing reports", len(runs), "reports") as bar:
-        for found in runs:
-            cards.append(gallery.card(found, drawn[_report(found)], folder))
+        for entry in runs:
+            cards.append(gallery.card(entry, outputs[_report_job(entry)], folder))
             bar.update(len(cards))
     return cards
 
 
 def _write_lessons(
-    source: Path, course: Mapping[Path, Mapping[str, Run]], drawn: Mapping[Drawing, Path | str]
+    source: Path, course: Mapping[Path, Mapping[str, Run]], outputs: Mapping[Drawing, Path | str]
 ) -> list[str]:
-    """With what runs show; as the notebook is, where there are none or they could not be drawn.
+    """Write each lesson's page, with the output of its sample runs if it has any and was executed successfully.
 
-    Returns which could not, and why.
+    Return a warning for each lesson that failed to execute.
     """
-    lacks: list[str] = []
+    problems: list[str] = []
     for notebook, runs in course.items():
         page = source / notebook.relative_to(paths.home())
-        executed = drawn.get(drawing.of(notebook, runs))
+        executed = outputs.get(drawing.of(notebook, runs))
         if isinstance(executed, Path):
             reports = ((run.id, gallery.page_of(CollectedRun(run, SAMPLES))) for run in runs.values())
             shown = [lessons.ShownRun(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]
             lessons.write(executed, page, shown)
         else:
             lessons.write(notebook, page, [])
-            lacks += [f"{notebook.name} is shown without results: {executed}"] if executed else []
-    return lacks
+            problems += [f"{notebook.name} is shown without results: {executed}"] if executed else []
+    return problems
 
 
 def _write_index(source: Path, pages: list[str]) -> None:
-    """What every page lists at its side: the pages by kind, with the public names."""
+    """Write the API reference, and append the sidebar's tables of contents to index.md."""
     (source / "names").mkdir()
     reference = {f"names/{name}": text for name, text in api.pages().items()}
     for name, text in reference.items():

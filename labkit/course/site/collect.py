@@ -1,4 +1,4 @@
-"""Which runs a site shows, and whose they are: those named, and in a folder all that lie below it."""
+"""Finds the runs that a site shows, and the machine that each run belongs to."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from labkit.results.store import Run, open_run, read_run
 
 HERE = "this machine"
 SAMPLES = "samples"
-_EVERYBODY_S = {"data", "runs", *catalogue.EXPERIMENTS}  # folders that runs lie in, whosever they are
+_STANDARD_FOLDERS = {"data", "runs", *catalogue.EXPERIMENTS}  # standard folder names, which identify no machine
 
 
 @dataclass(frozen=True)
 class CollectedRun:
-    """A run, and the machine that it is shown under: the name of a folder where runs of several were collected."""
+    """A run and the machine to list it under. For a class's runs, the machine is the name of a student's folder."""
 
     run: Run
     machine: str
@@ -33,7 +33,7 @@ class CollectedRun:
 
 @dataclass(frozen=True)
 class Unreadable:
-    """A run, or a folder that may hold some, that cannot be read; the machine that it is shown under, and why."""
+    """A run or folder that cannot be read, with the machine to list it under and the reason."""
 
     path: Path
     machine: str
@@ -41,93 +41,98 @@ class Unreadable:
 
 
 def collect(names: Sequence[str]) -> list[CollectedRun | Unreadable]:
-    """The samples, then what `names` say: runs as `open_run` takes them, and folders that hold runs.
+    """Return the sample runs, followed by the runs in `names`: run names as for `open_run`, or folders of runs.
 
-    A folder of folders is a class: each of them is a machine (`class/ann`, `class/ben`). What cannot be read in a
-    folder keeps nothing else from being shown. Raises BadInput with every name that is no run and holds none, or is
-    that of a run that cannot be read.
+    Each subfolder of a named folder counts as one machine (`class/ann`, `class/ben`). An unreadable run inside a folder
+    is returned as such and does not affect the others. Raises BadInput listing every name that is neither a readable
+    run nor a folder with runs.
     """
-    found = _below(paths.sample_runs())
+    entries = _find_runs(paths.sample_runs())
     problems: list[str] = []
     for name in names:
         folder = Path(name).expanduser()
         try:
             if folder.is_dir() and not (folder / RECORD).exists():
-                below = _below(folder)
+                below = _find_runs(folder)
                 if not below:
-                    problems.append(f"{name} holds no run: no run.json lies in it, or below it")
-                found += below
+                    problems.append(f"{name} holds no run: there is no run.json in it or its subfolders")
+                entries += below
             else:
-                run = _known(open_run(name))
-                holds_runs = run.path.resolve().parent
-                found.append(CollectedRun(run, _machine(holds_runs, holds_runs)))
+                run = _require_known_experiment(open_run(name))
+                runs_folder = run.path.resolve().parent
+                entries.append(CollectedRun(run, _machine_name(runs_folder, runs_folder)))
         except LabkitError as error:
             problems.append(error.reason)
         except OSError as error:
             problems.append(f"{name} cannot be read: {error.strerror}")
     if problems:
         raise BadInput(problems, subject="command")
-    return _each_once(found)
+    return _deduplicate(entries)
 
 
-def _read(path: Path, machine: str) -> CollectedRun | Unreadable:
+def _try_read_run(path: Path, machine: str) -> CollectedRun | Unreadable:
     try:
-        return CollectedRun(_known(read_run(path)), machine)
+        return CollectedRun(_require_known_experiment(read_run(path)), machine)
     except Exception as error:
         return Unreadable(path, machine, reason_of(error))
 
 
 def reason_of(error: Exception) -> str:
-    """Why one run is not shown. It may be anybody's and raise anything, which must not keep the others off the site."""
+    """Describe why a run cannot be shown. Accepts any exception, because an untrusted run may raise anything."""
     if isinstance(error, OSError) and error.strerror:
-        return error.strerror  # its path may be one of the site's own
+        return error.strerror  # omit the path, which may be one of the build's temporary files
     return error.reason if isinstance(error, LabkitError) else f"{type(error).__name__}: {error}"
 
 
-def _known(run: Run) -> Run:
-    """The run, if this labkit has its experiment. Raises BadInput."""
+def _require_known_experiment(run: Run) -> Run:
+    """Return the run. Raises BadInput if this version of labkit does not have its experiment."""
     catalogue.kind_of(run)
     return run
 
 
-def _each_once(found: Sequence[CollectedRun | Unreadable]) -> list[CollectedRun | Unreadable]:
-    """Without what was named twice, and without a copy beside its run: `scp -r` makes a folder of the link `latest`."""
-    directories = {each.path: each for each in found}
+def _deduplicate(entries: Sequence[CollectedRun | Unreadable]) -> list[CollectedRun | Unreadable]:
+    """Remove runs that were named twice or copied: `scp -r` turns the `latest` symlink into a second copy."""
+    directories = {entry.path: entry for entry in entries}
     runs: dict[object, CollectedRun | Unreadable] = {}
-    for path, each in directories.items():
-        begun = (each.machine, each.run.record.epoch) if isinstance(each, CollectedRun) else path
-        runs.setdefault(begun, each)
+    for path, entry in directories.items():
+        identity = (entry.machine, entry.run.record.epoch) if isinstance(entry, CollectedRun) else path
+        runs.setdefault(identity, entry)
     return list(runs.values())
 
 
-def _below(folder: Path) -> list[CollectedRun | Unreadable]:
-    """Every run below a folder, oldest first, and every folder that could not be looked into.
+def _find_runs(folder: Path) -> list[CollectedRun | Unreadable]:
+    """Return every run below a folder, oldest first, and every subfolder that cannot be read.
 
-    Links are not followed: those in a student's folder may lead to anybody's runs. One that leads to a place that is
-    looked into anyway, as `latest` does, is not mentioned.
+    Symlinks are not followed, because one in a student's folder may point to someone else's runs. They are reported as
+    unreadable, unless they point inside the folder, as `latest` does.
     """
     folder = folder.resolve()
-    found: list[CollectedRun | Unreadable] = []
+    entries: list[CollectedRun | Unreadable] = []
 
-    def closed(path: Path, reason: str | None) -> None:
-        holds_runs = path.parent if path.parent.name in catalogue.EXPERIMENTS else path
-        found.append(Unreadable(path, _machine(folder, holds_runs), str(reason)))
+    def add_unreadable(path: Path, reason: str | None) -> None:
+        runs_folder = path.parent if path.parent.name in catalogue.EXPERIMENTS else path
+        entries.append(Unreadable(path, _machine_name(folder, runs_folder), str(reason)))
 
-    for name, folders, names in os.walk(folder, onerror=lambda error: closed(Path(error.filename), error.strerror)):
+    for name, folders, names in os.walk(
+        folder, onerror=lambda error: add_unreadable(Path(error.filename), error.strerror)
+    ):
         here = Path(name)
         if RECORD in names:
-            found.append(_read(here, _machine(folder, here.parent)))
+            entries.append(_try_read_run(here, _machine_name(folder, here.parent)))
             folders.clear()
         for link in (here / each for each in folders if (here / each).is_symlink()):
-            if not (there := link.resolve()).is_relative_to(folder):
-                closed(link, f"it is a link, which is not followed; name {there} as well")
-    return sorted(found, key=lambda each: each.path.name)
+            if not (target := link.resolve()).is_relative_to(folder):
+                add_unreadable(link, f"it is a link, which is not followed; name {target} as well")
+    return sorted(entries, key=lambda each: each.path.name)
 
 
-def _machine(named: Path, holds_runs: Path) -> str:
-    """Whose the runs in a folder are: the first one below the named folder that says so, else the nearest above."""
+def _machine_name(named: Path, runs_folder: Path) -> str:
+    """Return the machine name for the runs in `runs_folder`.
+
+    The name is that of the first non-standard folder below `named`, or else of the nearest one at or above it.
+    """
     for ours, machine in ((paths.sample_runs(), SAMPLES), (paths.runs(), HERE)):
-        if holds_runs.is_relative_to(ours.resolve()):
+        if runs_folder.is_relative_to(ours.resolve()):
             return machine
-    downwards = [*holds_runs.relative_to(named).parts, *(above.name for above in (named, *named.parents))]
-    return printable(next((name for name in downwards if name and name not in _EVERYBODY_S), named.name), keep="")
+    candidates = [*runs_folder.relative_to(named).parts, *(above.name for above in (named, *named.parents))]
+    return printable(next((name for name in candidates if name and name not in _STANDARD_FOLDERS), named.name), keep="")

@@ -1,4 +1,4 @@
-"""Recorded runs as executed notebooks: drawn once, and again only when the run, its notebook or labkit changed."""
+"""Executes lessons and report templates for the site, cached until the run, the notebook or labkit changes."""
 
 from __future__ import annotations
 
@@ -18,64 +18,68 @@ from labkit.results.layout import RECORD
 from labkit.results.store import Run, read_run
 
 _FOLDERS = ("_internal", "analysis", "course", "experiments", "results")
-_DRAWS = ("*.py", *(f"{folder}/**/*.{suffix}" for folder in _FOLDERS for suffix in ("py", "md")))
-"""The code that decides what a page shows."""
+_SOURCE_PATTERNS = ("*.py", *(f"{folder}/**/*.{suffix}" for folder in _FOLDERS for suffix in ("py", "md")))
+"""The source files that affect a page's content. Their digest is part of the cache key."""
 
 
 Drawing = tuple[Path, tuple[tuple[str, Path], ...]]
-"""A lesson or a report template, and for each run that it shows the parameter's name and the run's directory."""
+"""A lesson or report template to execute, with a (parameter name, run directory) pair for each run that it shows."""
 
 
 def of(notebook: Path, runs: Mapping[str, Run]) -> Drawing:
-    """The drawing of a notebook with these runs, by the parameters that name them."""
+    """Return the job that executes `notebook` with these runs, which are keyed by parameter name."""
     return notebook, tuple((name, run.path) for name, run in runs.items())
 
 
-def draw(wanted: Iterable[Drawing]) -> dict[Drawing, Path | str]:
-    """The executed notebook of each; in its place the reason where it could not be drawn.
+def draw(jobs: Iterable[Drawing]) -> dict[Drawing, Path | str]:
+    """Return the path of each job's executed notebook, or the error message if the job failed.
 
-    They lie in `data/site`, by digest. Those that are missing are executed side by side, one for each core.
+    Results are cached in `data/site` by digest. Missing ones are executed in parallel, one per core.
     """
-    found: dict[Drawing, Path | str] = {each: _place(*each) for each in wanted}
-    missing = {each: place for each, place in found.items() if isinstance(place, Path) and not place.exists()}
+    results: dict[Drawing, Path | str] = {job: _cache_path(*job) for job in jobs}
+    missing = {
+        job: cache_path
+        for job, cache_path in results.items()
+        if isinstance(cache_path, Path) and not cache_path.exists()
+    }
     if missing:
         workers = min(len(missing), os.cpu_count() or 1)
         folders.private(paths.data() / "site")
         with (
             _safe_path(),
             Workers(workers) as pool,
-            progress.Progress("drawing runs", len(missing), "runs") as bar,
+            progress.Progress("rendering runs", len(missing), "runs") as bar,
         ):
-            waiting = {pool.submit(_execute, *each, place): each for each, place in missing.items()}
+            futures = {pool.submit(_execute, *job, cache_path): job for job, cache_path in missing.items()}
             try:
-                for done, future in enumerate(as_completed(waiting), start=1):
+                for done, future in enumerate(as_completed(futures), start=1):
                     if reason := future.result():
-                        found[waiting[future]] = reason
+                        results[futures[future]] = reason
                     bar.update(done)
             except BaseException:
-                pool.shutdown(wait=False, cancel_futures=True)  # or those that wait would be drawn after a Ctrl-C
+                pool.shutdown(wait=False, cancel_futures=True)  # otherwise queued jobs would still run after Ctrl-C
                 raise
-    return found
+    return results
 
 
 @contextlib.contextmanager
 def _safe_path() -> Iterator[None]:
-    """Else the workers import modules from the current folder, which may be what somebody handed in."""
+    """Set PYTHONSAFEPATH, so that workers import nothing from the current folder, which may be a student's work."""
     before = os.environ.get("PYTHONSAFEPATH", "")
     os.environ["PYTHONSAFEPATH"] = "1"
     try:
         yield
     finally:
-        os.environ["PYTHONSAFEPATH"] = before  # empty is not set
+        os.environ["PYTHONSAFEPATH"] = before  # an empty value counts as unset
 
 
-def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], place: Path) -> str:
-    """In a process of the pool. Returns what went wrong."""
+def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Path) -> str:
+    """Execute one job in a worker process. Return the error message, or an empty string on success."""
     from labkit.analysis.report import template
     from labkit.course.runtime import headless
     from labkit.experiments import catalogue
 
-    unfinished = place.with_suffix(f".{os.getpid()}.tmp")
+    unfinished = cache_path.with_suffix(f".{os.getpid()}.tmp")
     try:
         if notebook.suffix == ".ipynb":
             headless.execute(notebook, {name: str(run) for name, run in runs}, unfinished)
@@ -85,16 +89,16 @@ def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], place: Path) ->
     except Exception as error:
         unfinished.unlink(missing_ok=True)
         return reason_of(error)
-    unfinished.replace(place)
+    unfinished.replace(cache_path)
     return ""
 
 
-def _place(notebook: Path, runs: tuple[tuple[str, Path], ...]) -> Path:
-    """Where the executed notebook lies, or will: its name changes with everything that it is made from."""
+def _cache_path(notebook: Path, runs: tuple[tuple[str, Path], ...]) -> Path:
+    """Return the cache path of an executed notebook. The file name is a digest of all its inputs."""
     digest = hashlib.sha256(_code())
     digest.update(notebook.read_bytes())
     for name, run in runs:
-        digest.update((run / RECORD).read_bytes())  # it holds the digests of all tables
+        digest.update((run / RECORD).read_bytes())  # the record contains the digests of all tables
         digest.update(os.fsencode(f"{name}={run}"))
     return paths.data() / "site" / f"{digest.hexdigest()[:32]}.ipynb"
 
@@ -102,6 +106,6 @@ def _place(notebook: Path, runs: tuple[tuple[str, Path], ...]) -> Path:
 @cache
 def _code() -> bytes:
     digest = hashlib.sha256()
-    for file in sorted(file for files in _DRAWS for file in paths.PACKAGE.glob(files)):
+    for file in sorted(file for files in _SOURCE_PATTERNS for file in paths.PACKAGE.glob(files)):
         digest.update(file.read_bytes())
     return digest.digest()

@@ -1,4 +1,4 @@
-"""The gallery: every run with its answer, its picture and the command that repeats it."""
+"""The site's gallery: a card for each run, with its conclusion, its chart and the command that repeats it."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from labkit.course.site.collect import CollectedRun, Unreadable, reason_of
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 
-_FIGURES = {
+_METRIC_LABELS = {
     "requests_per_s": "requests, rows or commits per second",
     "p99_ms": "p99, ms",
     "rto_ms": "time without an acknowledged row, ms",
     "rto_p50_ms": "median outage of the trials, ms",
     "lost": "acknowledged rows lost",
 }
-"""What the runs of several machines are compared by, where an experiment's headline has it."""
+"""The headline metrics by which runs from different machines are compared, with their labels."""
 _UNKNOWN_HOST, _UNKNOWN_EXPERIMENT = "unknown machine", "unknown experiment"
 
 
 @dataclass(frozen=True)
 class Card:
-    """One run as the gallery shows it, in the words of its Answer; without one, `heading` says why.
+    """One run in the gallery. The texts come from the run's Answer; if it has none, `heading` gives the reason.
 
-    `page` is relative to the gallery, `picture` is HTML; empty: there is none.
+    `page` is the report's URL relative to the gallery, and `picture` is HTML. Both are empty if missing.
     """
 
     id: str
@@ -54,29 +54,29 @@ class Card:
     picture: str = ""
 
 
-def page_of(found: CollectedRun) -> str:
-    """Where a run's report lies, seen from the folder of all reports."""
-    return f"{found.machine}/{found.run.experiment}-{found.run.path.name}.html"
+def page_of(entry: CollectedRun) -> str:
+    """Return the path of a run's report, relative to the reports folder."""
+    return f"{entry.machine}/{entry.run.experiment}-{entry.run.path.name}.html"
 
 
-def card(found: CollectedRun, notebook: Path | str, folder: Path) -> Card:
-    """Write a run's report below `folder`, and say what the gallery shows of it.
+def card(entry: CollectedRun, notebook: Path | str, folder: Path) -> Card:
+    """Write a run's report below `folder` and return its gallery card.
 
-    `notebook` is the executed one, or the reason why there is none.
+    `notebook` is the path of the executed report notebook, or the error message if execution failed.
     """
     try:
-        return _card(found, notebook, folder)
+        return _build_card(entry, notebook, folder)
     except Exception as error:
-        return unreadable(Unreadable(found.path, found.machine, reason_of(error)))
+        return unreadable(Unreadable(entry.path, entry.machine, reason_of(error)))
 
 
-def _card(found: CollectedRun, notebook: Path | str, folder: Path) -> Card:
-    run = found.run
+def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> Card:
+    run = entry.run
     host = run.record.host
     facts: dict[str, Any] = {
         "id": run.id,
         "experiment": run.experiment,
-        "machine": found.machine,
+        "machine": entry.machine,
         "host": f"{host.cores} cores, {host.cpu}" if host else _UNKNOWN_HOST,
         "when": run.record.epoch.utc[:16].replace("T", " "),
         "parameters": {name: value for name, value in run.parameters.items() if name != "run_id"},
@@ -85,17 +85,17 @@ def _card(found: CollectedRun, notebook: Path | str, folder: Path) -> Card:
     reason = str(notebook)
     if isinstance(notebook, Path):
         try:
-            return Card(**facts, **_reported(found, notebook, folder, facts["command"]))
-        except LabkitError as error:  # a table was damaged after the run was drawn
+            return Card(**facts, **_write_report(entry, notebook, folder, facts["command"]))
+        except LabkitError as error:  # a table was damaged after the notebook was executed
             reason = error.reason
     return Card(state=run.state, heading=printable(f"No report: {reason}."), **facts)
 
 
-def _reported(found: CollectedRun, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
-    """Write a run's report; gives what a card says only of a run that has one."""
+def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
+    """Write a run's report, and return the card fields that only a run with a report has."""
     from labkit.analysis.report import report
 
-    run, name = found.run, page_of(found)
+    run, name = entry.run, page_of(entry)
     summary = catalogue.summary(run)
     answer, picture = summary.answer or run.answer, catalogue.picture(run)
     report.export_run(notebook, folder / name, run, summary, picture, command, home="../../runs.html")
@@ -105,43 +105,44 @@ def _reported(found: CollectedRun, notebook: Path, folder: Path, command: str) -
         "heading": answer.heading,
         "short": answer.short,
         "tag": answer.tag,
-        "headline": _headline(summary.headline),
+        "headline": _headline_metrics(summary.headline),
         "page": quote(f"runs/{name}"),
         "picture": picture.html() if picture else "",
     }
 
 
-def unreadable(found: Unreadable) -> Card:
-    """The card of what cannot be read: which run or folder it is, and why."""
-    where = found.path
+def unreadable(entry: Unreadable) -> Card:
+    """Return the card for an unreadable run or folder, with its name and the reason."""
+    where = entry.path
     return Card(
         id=printable(f"{where.parent.name}/{where.name}", keep=""),
         experiment=where.parent.name if where.parent.name in catalogue.EXPERIMENTS else _UNKNOWN_EXPERIMENT,
-        machine=found.machine,
+        machine=entry.machine,
         host=_UNKNOWN_HOST,
         when="",
         state="unreadable",
-        heading=printable(f"cannot be read: {found.reason.replace(f'{where}/', '')}"),
+        heading=printable(f"cannot be read: {entry.reason.replace(f'{where}/', '')}"),
     )
 
 
-def _headline(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Of each row what it is about, and the figures that are compared."""
+def _headline_metrics(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Reduce each headline row to a label (workload and arm) and the metrics that the gallery compares."""
     return [
         {"of": f"{row['workload']}, {arm_words(str(row['arm']))}"}
-        | {name: row[name] for name in _FIGURES if row.get(name) is not None}
+        | {name: row[name] for name in _METRIC_LABELS if row.get(name) is not None}
         for row in rows
     ]
 
 
 def write(page: Path, cards: list[Card], own: str) -> None:
-    """Write the gallery as MyST's Markdown; `own` is the machine whose runs are marked at first."""
+    """Write the gallery as MyST Markdown. `own` is the machine whose runs are highlighted initially."""
     cards = sorted(cards, key=lambda each: each.when, reverse=True)
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent / "templates"), autoescape=True, trim_blocks=True
     )
     environment.filters |= {"raw_html": sources.raw_html, "with_code": with_code}
-    # All of it ASCII, as MyST breaks lines at several other characters, and without `<`, which may end a script.
+    # Keep the JSON ASCII, because MyST treats several other characters as line breaks. Escape `<`, which could close
+    # the script element.
     plain = [{name: value for name, value in vars(each).items() if name != "picture"} for each in cards]
     data = json.dumps(json.loads(to_json(plain, inf_nan_mode="strings")), separators=(",", ":"))
     names = {
@@ -149,6 +150,6 @@ def write(page: Path, cards: list[Card], own: str) -> None:
         for name in ("experiment", "machine", "host")
     }
     text = environment.get_template("gallery.html.j2").render(
-        cards=cards, data=data.replace("<", "\\u003c"), figures=_FIGURES, own=own, names=names
+        cards=cards, data=data.replace("<", "\\u003c"), figures=_METRIC_LABELS, own=own, names=names
     )
     page.write_text(text, encoding="utf-8")

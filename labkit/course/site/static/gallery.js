@@ -1,21 +1,21 @@
-// The gallery of runs: filters, two runs side by side, and how runs are spread over machines. Asks no server for anything.
+// The run gallery: filters, a comparison of two runs, and a dot plot across machines. Makes no network requests.
 "use strict";
 const runs = JSON.parse(document.getElementById("recorded").textContent);
 const cards = [...document.querySelectorAll(".card")];
-const comparable = cards.filter((card) => card.querySelector(".choose")); // a run that cannot be read is not
+const comparable = cards.filter((card) => card.querySelector(".choose")); // unreadable runs have no checkbox
 const filters = document.getElementById("filters");
 const spread = document.getElementById("spread");
 const labels = Object.fromEntries([...spread.elements.figure.options].map((each) => [each.value, each.text]));
 
-// An element with attributes and children; text stays text, whatever a run says.
-function make(name, attributes = {}, ...children) {
+// Create an element. String children become text nodes, so a run's data cannot inject HTML.
+function createNode(name, attributes = {}, ...children) {
   const element = document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
   element.append(...children);
   return element;
 }
 
-function number(value) {
+function formatNumber(value) {
   if (!Number.isFinite(value)) return "–";
   return value >= 1000 ? Math.round(value).toLocaleString("en-US") : String(Number(value.toPrecision(3)));
 }
@@ -36,22 +36,22 @@ function filter() {
 }
 
 function table(caption, head, rows, kind = "numbers") {
-  const cells = (name, texts) => texts.map((text) => make(name, {}, text));
-  const body = rows.map(([name, ...texts]) => make("tr", {}, make("th", { scope: "row" }, name), ...cells("td", texts)));
-  const top = make("thead", {}, make("tr", {}, ...cells("th", head)));
-  const whole = make("table", { class: kind }, make("caption", {}, caption), top, make("tbody", {}, ...body));
-  return make("div", { class: "scrolls", tabindex: "0" }, whole);
+  const cells = (name, texts) => texts.map((text) => createNode(name, {}, text));
+  const body = rows.map(([name, ...texts]) => createNode("tr", {}, createNode("th", { scope: "row" }, name), ...cells("td", texts)));
+  const top = createNode("thead", {}, createNode("tr", {}, ...cells("th", head)));
+  const tableElement = createNode("table", { class: kind }, createNode("caption", {}, caption), top, createNode("tbody", {}, ...body));
+  return createNode("div", { class: "scrolls", tabindex: "0" }, tableElement);
 }
 
-// Rows of what a and b have in common or not: workload and arm, figure, both values, b against a.
-function figures(a, b) {
+// Build the rows that compare runs a and b: label (workload, arm and metric), both values, and the ratio b / a.
+function comparisonRows(a, b) {
   const rows = [];
   for (const of of new Set([...a.headline, ...b.headline].map((row) => row.of))) {
     const [left, right] = [a, b].map((run) => run.headline.find((row) => row.of === of) || {});
     for (const name of Object.keys(labels)) {
       if (left[name] === undefined && right[name] === undefined) continue;
-      const ratio = number(right[name] / left[name]);
-      rows.push([`${of}: ${labels[name]}`, number(left[name]), number(right[name]), ratio === "–" ? ratio : `× ${ratio}`]);
+      const ratio = formatNumber(right[name] / left[name]);
+      rows.push([`${of}: ${labels[name]}`, formatNumber(left[name]), formatNumber(right[name]), ratio === "–" ? ratio : `× ${ratio}`]);
     }
   }
   return rows;
@@ -68,12 +68,12 @@ function compare() {
   status.replaceChildren();
   if (chosen.length === 1) status.append("One run chosen: choose another one of the same experiment.");
   if (chosen.length < 2) return;
-  status.append(make("a", { href: "#two-runs-side-by-side" }, "See the two side by side"));
+  status.append(createNode("a", { href: "#two-runs-side-by-side" }, "See the two side by side"));
   const [a, b] = chosen;
   const sides = chosen.map((run) => {
-    const side = make("div", {}, make("h3", {}, run.page ? make("a", { href: run.page }, run.id) : run.id));
-    side.append(make("p", { class: "facts" }, `${run.when} UTC · ${run.machine} · ${run.host}`));
-    side.append(make("p", {}, run.short || run.heading, run.tag ? ` (${run.tag})` : ""));
+    const side = createNode("div", {}, createNode("h3", {}, run.page ? createNode("a", { href: run.page }, run.id) : run.id));
+    side.append(createNode("p", { class: "facts" }, `${run.when} UTC · ${run.machine} · ${run.host}`));
+    side.append(createNode("p", {}, run.short || run.heading, run.tag ? ` (${run.tag})` : ""));
     return side;
   });
   const names = [...new Set([...Object.keys(a.parameters), ...Object.keys(b.parameters)])];
@@ -81,11 +81,11 @@ function compare() {
   const text = (run, name) => (name in run.parameters ? String(run.parameters[name]) : "–");
   const parameters = differing.map((name) => [name, text(a, name), text(b, name)]);
   document.getElementById("compared").replaceChildren(
-    make("div", { class: "sides" }, ...sides),
-    table("Figures", ["", "first", "second", "second against first"], figures(a, b)),
+    createNode("div", { class: "sides" }, ...sides),
+    table("Metrics", ["", "first", "second", "second ÷ first"], comparisonRows(a, b)),
     differing.length
       ? table("Parameters that differ", ["", "first", "second"], parameters, "words")
-      : make("p", {}, "No parameter differs."),
+      : createNode("p", {}, "No parameter differs."),
   );
 }
 
@@ -95,7 +95,7 @@ function median(values) {
   return sorted.length % 2 ? sorted[Math.floor(middle)] : (sorted[middle - 1] + sorted[middle]) / 2;
 }
 
-function draw() {
+function drawDotPlot() {
   const { experiment, figure, own } = spread.elements;
   const rows = new Map();
   for (const run of runs.filter((each) => each.experiment === experiment.value)) {
@@ -105,34 +105,34 @@ function draw() {
       rows.get(row.of).push({ run, value: row[figure.value] });
     }
   }
-  const most = Math.max(...[...rows.values()].flat().map((dot) => dot.value)) || 1;
+  const axisMax = Math.max(...[...rows.values()].flat().map((dot) => dot.value)) || 1;
   const strips = [...rows].map(([of, dots]) => {
-    const track = make("div", { class: "track" });
+    const track = createNode("div", { class: "track" });
     for (const { run, value } of dots.sort((a, b) => a.value - b.value)) {
       const marked = run.machine === own.value;
-      const said = `${run.machine}: ${number(value)} (${run.short})`;
-      const dot = make("a", { class: marked ? "dot own" : "dot", title: said, "aria-label": said });
+      const tooltip = `${run.machine}: ${formatNumber(value)} (${run.short})`;
+      const dot = createNode("a", { class: marked ? "dot own" : "dot", title: tooltip, "aria-label": tooltip });
       if (run.page) dot.href = run.page;
-      dot.style.left = `${(100 * value) / most}%`;
+      dot.style.left = `${(100 * value) / axisMax}%`;
       track.append(dot);
     }
     const machines = new Set(dots.map((dot) => dot.run.machine)).size;
-    const mine = dots.filter((dot) => dot.run.machine === own.value).map((dot) => number(dot.value));
+    const mine = dots.filter((dot) => dot.run.machine === own.value).map((dot) => formatNumber(dot.value));
     const words = `${dots.length} run${dots.length > 1 ? "s" : ""} on ${machines} machine${machines > 1 ? "s" : ""}, median `
-      + number(median(dots.map((dot) => dot.value))) + (mine.length ? `; ${own.value}: ${mine.join(", ")}` : "");
-    return make("div", { class: "strip" }, make("p", {}, make("strong", {}, of), ` ${words}`), track);
+      + formatNumber(median(dots.map((dot) => dot.value))) + (mine.length ? `; ${own.value}: ${mine.join(", ")}` : "");
+    return createNode("div", { class: "strip" }, createNode("p", {}, createNode("strong", {}, of), ` ${words}`), track);
   });
-  const axis = make("p", { class: "axis" }, make("span", {}, "0"), make("span", {}, number(most)));
+  const axis = createNode("p", { class: "axis" }, createNode("span", {}, "0"), createNode("span", {}, formatNumber(axisMax)));
   document.getElementById("strips").replaceChildren(
-    ...(strips.length ? [...strips, axis] : [make("p", {}, "Runs of this experiment do not have this figure.")]),
+    ...(strips.length ? [...strips, axis] : [createNode("p", {}, "Runs of this experiment do not have this metric.")]),
   );
 }
 
 for (const element of [filters, spread, ...document.querySelectorAll(".choose")]) element.hidden = false;
 for (const form of [filters, spread]) form.addEventListener("submit", (event) => event.preventDefault());
 filters.addEventListener("input", filter);
-spread.addEventListener("input", draw);
+spread.addEventListener("input", drawDotPlot);
 for (const box of document.querySelectorAll(".choose input")) box.addEventListener("change", compare);
 filter();
 compare();
-draw();
+drawDotPlot();
