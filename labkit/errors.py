@@ -1,22 +1,22 @@
 """The errors that labkit raises on purpose; everything else that escapes is a bug.
 
     LabkitError
-    ├── BadInput          parameters or arguments: every problem at once, before anything starts
-    ├── ClusterError      a server or the machinery around it
-    │   ├── Declined      tables that could not be made; the servers are as whole as before
+    ├── BadInput          invalid parameters or arguments; lists every problem before anything starts
+    ├── ClusterError      a server or its provider failed
+    │   ├── Declined      tables could not be created; the servers are unaffected
     │   ├── Refused       a failover that would lose data, or cannot be done; nothing was promoted
     │   ├── WaitTimeout   a condition that did not come true before its deadline
-    │   └── ProviderUnavailable   no PostgreSQL binaries, no engine: what to install
+    │   └── ProviderUnavailable   no PostgreSQL binaries or Docker engine; says what to install
     ├── LoadError         the load could not be started or had to be abandoned
-    └── RunError          a run directory
+    └── RunError          a problem with a run directory
         ├── RunNotFound
-        └── RunUnreadable     cut off before it was measured, or written by a newer labkit
-            └── RunDamaged    a part of a table is not what was recorded
+        └── RunUnreadable     interrupted before it measured anything, or written by a newer labkit
+            └── RunDamaged    a file was changed or lost after it was recorded
 
-Each holds fields; _internal/wording.py makes the text where it is shown, for Python and notebooks or for a shell.
-What is wrong with a cluster, and what helps, is also reported without being raised: then it is one of these as a value.
+An error holds structured fields; _internal/error_text.py formats them for Python and notebooks or for a shell.
+These classes are also returned as values, without being raised, to report a cluster's problems and their remedies.
 
-A failed operation under load is a row in the run, never one of these.
+A request that fails under load is recorded as a row in the run, and raises none of these.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from typing import Any
 from labkit._internal import deprecation, wording
 from labkit._internal.remedies import Remedy
 
-_LABKIT = Path(__file__).parent
+_PACKAGE_FOLDER = Path(__file__).parent
 
 
 class LabkitError(deprecation.Members, Exception):
-    """What happened, where, and what to do next.
+    """The base class of labkit's errors: what happened, where, and what to do next.
 
     Attributes:
-        reason: what happened, a part of a sentence.
-        node: the server that it is about, or None.
-        remedies: what helps, each by itself; `remedy` is the first of them, or None.
-        log_tail: the last lines that the server, or the program, wrote.
-        exit_code: what the command line returns.
+        reason: what happened, as part of a sentence.
+        node: the server concerned, or None.
+        remedies: alternative fixes; `remedy` is the first of them, or None.
+        log_tail: the last lines of the log of the server or program.
+        exit_code: the exit code of the command line.
     """
 
     exit_code = 2
@@ -65,22 +65,22 @@ class LabkitError(deprecation.Members, Exception):
 
     @property
     def notes(self) -> list[str]:
-        """What was added on the error's way up (PEP 678)."""
+        """The notes added with `add_note` while the error propagated (PEP 678)."""
         return list(getattr(self, "__notes__", []))
 
     def __str__(self) -> str:
         return wording.explain(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # As it is, into another process: subclasses take other arguments.
-        return _made, (type(self), self.args), self.__dict__
+        # Unpickle without calling __init__, because subclasses take different arguments.
+        return _unpickle, (type(self), self.args), self.__dict__
 
     def _render_traceback_(self) -> list[str]:
-        """What a notebook shows: where it called labkit, and the error; not the way through labkit's own code."""
+        """Return the lines that a notebook shows: the user's call and the error, without labkit's own frames."""
         return [*called_at(self), f"{type(self).__name__}: {self}", *self.notes]
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields and notes as plain values, which `from_dict` takes."""
+        """Return the fields and notes as plain values for `from_dict`."""
         return {
             "reason": self.reason,
             "node": self.node,
@@ -92,28 +92,28 @@ class LabkitError(deprecation.Members, Exception):
 
     @staticmethod
     def from_dict(plain: Mapping[str, Any]) -> LabkitError:
-        """The error with these fields: a plain LabkitError, whichever subclass it was."""
+        """Rebuild an error from `as_dict`. The result is always a plain LabkitError, never a subclass."""
         remedies = [Remedy.from_dict(each) for each in plain["remedies"]]
-        made = LabkitError(plain["reason"], node=plain["node"], remedy=remedies, log_tail=plain["log_tail"])
-        made.exit_code = plain["exit_code"]
+        error = LabkitError(plain["reason"], node=plain["node"], remedy=remedies, log_tail=plain["log_tail"])
+        error.exit_code = plain["exit_code"]
         for note in plain["notes"]:
-            made.add_note(note)
-        return made
+            error.add_note(note)
+        return error
 
 
 def called_at(error: BaseException) -> list[str]:
-    """The last line on an error's way that lies before labkit's own code; empty if it is not known."""
+    """Return the last traceback line before labkit's own code, as a list of one; empty if it is unknown."""
     frames = traceback.extract_tb(error.__traceback__)
-    outside = list(itertools.takewhile(lambda frame: not Path(frame.filename).is_relative_to(_LABKIT), frames))
+    outside = list(itertools.takewhile(lambda frame: not Path(frame.filename).is_relative_to(_PACKAGE_FOLDER), frames))
     return [f"line {frame.lineno}: {frame.line}" for frame in outside[-1:] if frame.line]
 
 
-def _made(kind: type[LabkitError], args: tuple[Any, ...]) -> LabkitError:
+def _unpickle(kind: type[LabkitError], args: tuple[Any, ...]) -> LabkitError:
     return kind.__new__(kind, *args)
 
 
 class BadInput(LabkitError):
-    """Input that cannot be used. `problems` lists all that is wrong, one sentence each; `subject` says with what."""
+    """Invalid input. `problems` has one sentence for each problem, and `subject` names the input."""
 
     def __init__(
         self,
@@ -130,38 +130,38 @@ class BadInput(LabkitError):
 
 
 class ClusterError(LabkitError):
-    """A server could not do what was asked."""
+    """An operation on a server failed."""
 
 
 class Declined(ClusterError):
-    """Tables could not be made as asked. Nothing is wrong with the servers, so they need not be recreated."""
+    """Tables could not be created as requested. The servers are healthy and need not be recreated."""
 
 
 class WaitTimeout(ClusterError):
-    """A condition did not come true in time: says what was waited for, on which node and how long."""
+    """A wait timed out. The message names the condition, the node and the time waited."""
 
 
 class ProviderUnavailable(ClusterError):
-    """Servers are unavailable on this machine: says what was looked for and what to install."""
+    """This machine cannot run servers. The message says what is missing and what to install."""
 
 
 class LoadError(LabkitError):
-    """The load could not start, or was abandoned because measuring on would mean nothing."""
+    """The load could not start, or was aborted because further measurements would be meaningless."""
 
 
 class RunError(LabkitError):
-    """Something about a run directory."""
+    """A problem with a run directory."""
 
 
 class RunNotFound(RunError):
-    """No run of that name: lists the nearest ones."""
+    """No run has that name. The message lists the closest candidates."""
 
 
 class RunUnreadable(RunError):
-    """The directory is there but holds no readable measurement: says which file and why."""
+    """The directory exists but holds no readable measurement. The message names the file and the reason."""
 
 
 class RunDamaged(RunUnreadable):
-    """A part of a table is not what was recorded: nothing is concluded from it. Says which file."""
+    """A file of a run differs from what was recorded, so no result is derived from it. The message names the file."""
 
     exit_code = 1

@@ -1,4 +1,4 @@
-"""labkit's version, and the names under which it is installed. `labkit` on PyPI is somebody else's package."""
+"""labkit's version and distribution names. `labkit` on PyPI is an unrelated package."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ if TYPE_CHECKING:
 __version__ = "0.3.0"
 WHOLE = "postgres-labkit"
 SLIM = "postgres-labkit-slim"
-"""The same code, with the packages that analysing needs."""
-_EARLIER = "labkit"  # in a checkout that was pulled and not installed again
+"""The same code, with only the dependencies that analysis needs."""
+_LEGACY_NAME = "labkit"  # the former name, still found in a checkout that was pulled but not reinstalled
 
 
 def installed() -> Distribution | None:
-    """The distribution that has brought labkit; None if it is merely on Python's path."""
+    """Return the distribution that installed labkit, or None if labkit is only on `sys.path`."""
     from importlib.metadata import distributions
 
-    return next((found for name in (WHOLE, SLIM, _EARLIER) for found in distributions(name=name)), None)
+    return next((found for name in (WHOLE, SLIM, _LEGACY_NAME) for found in distributions(name=name)), None)

@@ -1,4 +1,4 @@
-"""Files that are replaced whole, and files that are locks, for everything that labkit keeps on disk."""
+"""Atomic writes and lock files, used for everything that labkit stores on disk."""
 
 from __future__ import annotations
 
@@ -11,57 +11,61 @@ from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
-from labkit._internal import forks
 from labkit._internal.remedies import setting
 from labkit.errors import BadInput, LabkitError
 
-_BETWEEN_TRIES_S = 0.05
-HAS_LOCKS = find_spec("fcntl") is not None  # Windows has none: it reads runs, and drives none
+_RETRY_INTERVAL_S = 0.05
+HAS_LOCKS = find_spec("fcntl") is not None  # not on Windows, where labkit only reads runs
+_NOT_INHERITED: set[int] = set()
+"""Locks and pipes that must end with this process, even if a forked child outlives it."""
 
 
 def replace(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:
-    """Put `content` (text as UTF-8) in the place of what `file` holds; a reader finds the old or the new, never a part.
+    """Replace a file's content atomically: a reader sees the old or the new content, never a partial write.
 
-    `mode` holds from the first moment, less the process's umask. `durable`: on disk before the name points to it, so
-    that a crash of the machine leaves one of the two as well. Raises OSError; the file is then what it was.
+    Text is written as UTF-8. `mode`, less the umask, applies from the moment of creation. With `durable`, the data is
+    fsynced before the rename, so that a machine crash also leaves one of the two versions. Raises OSError, and then
+    leaves the file unchanged.
     """
-    fresh = file.with_name(f"{file.name}.tmp")
-    fresh.unlink(missing_ok=True)  # of a process that was killed here; its mode may be another
+    temporary = file.with_name(f"{file.name}.tmp")
+    temporary.unlink(missing_ok=True)  # left by a killed process, possibly with another mode
     try:
-        with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as opened:
+        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as opened:
             opened.write(content.encode() if isinstance(content, str) else content)
             if durable:
                 opened.flush()
                 os.fsync(opened.fileno())
-        fresh.replace(file)
+        temporary.replace(file)
     except BaseException:
-        fresh.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
 
 
 @contextlib.contextmanager
 def new_folder(folder: Path, what: str) -> Iterator[Path]:
-    """A folder to fill, which gets its name at the end: there is all of it, or nothing. Raises BadInput if it exists
-    or cannot be made."""
-    fresh = folder.with_name(f"{folder.name}.tmp")
+    """Yield a temporary folder to fill, and rename it to `folder` on success, so that no partial folder appears.
+
+    Raises BadInput if `folder` exists or cannot be created.
+    """
+    temporary = folder.with_name(f"{folder.name}.tmp")
     try:
         if folder.exists():
             raise FileExistsError(errno.EEXIST, "it exists")
         folder.parent.mkdir(parents=True, exist_ok=True)
-        shutil.rmtree(fresh, ignore_errors=True)  # of a process that was killed here
-        fresh.mkdir(mode=0o700)
+        shutil.rmtree(temporary, ignore_errors=True)  # left by a killed process
+        temporary.mkdir(mode=0o700)
     except OSError as error:
         raise BadInput(f"{folder} cannot become {what}: {error.strerror}") from error
     try:
-        yield fresh
-        fresh.rename(folder)
+        yield temporary
+        temporary.rename(folder)
     except BaseException:
-        shutil.rmtree(fresh, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
         raise
 
 
 def tail(file: Path, lines: int) -> str:
-    """The last lines of a log, read from its last `400 * lines` bytes; empty if there is no such file."""
+    """Return the last lines of a log, taken from its last `400 * lines` bytes; "" if the file is missing."""
     try:
         with file.open("rb") as opened:
             opened.seek(0, 2)
@@ -73,11 +77,11 @@ def tail(file: Path, lines: int) -> str:
 
 @contextlib.contextmanager
 def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float = 0.0) -> Iterator[None]:
-    """Hold the lock `file` for this process, however that ends; its folder is made if it is missing.
+    """Hold an exclusive flock on `file`, creating its folder if needed. The lock is released even if the process dies.
 
-    Raises what `refusal` makes of the holder's process id (`unknown` if it has not written it yet) when another one
-    still holds it at the deadline, and LabkitError if the folder cannot be written to. The file stays: deleting it
-    could let two processes hold two files of one name.
+    If another process still holds it at the deadline, raises `refusal(pid)`; the pid is `unknown` if the holder has not
+    written it yet. Raises LabkitError if the folder is not writable. The file is never deleted: two processes could
+    then lock different files of the same name.
     """
     if not HAS_LOCKS:
         raise LabkitError("this needs Linux or macOS; on this system labkit reads and analyses runs")
@@ -85,24 +89,24 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
         file.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     except OSError as error:
-        helps = setting("LABKIT_DATA", "a folder that can be written to")
-        raise LabkitError(f"the folder {file.parent} cannot be used ({error.strerror})", remedy=helps) from error
+        remedy = setting("LABKIT_DATA", "a folder that can be written to")
+        raise LabkitError(f"the folder {file.parent} cannot be used ({error.strerror})", remedy=remedy) from error
     try:
-        give_up = time.monotonic() + deadline_s
-        while not _taken(descriptor):
-            if time.monotonic() >= give_up:
+        deadline = time.monotonic() + deadline_s
+        while not _try_flock(descriptor):
+            if time.monotonic() >= deadline:
                 raise refusal(os.pread(descriptor, 32, 0).decode().strip() or "unknown")
-            time.sleep(_BETWEEN_TRIES_S)
+            time.sleep(_RETRY_INTERVAL_S)
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
-        with forks.not_inherited(descriptor):
+        with not_inherited(descriptor):
             yield
     finally:
         os.close(descriptor)
 
 
 def is_locked(file: Path) -> bool:
-    """Whether a process holds the lock; false if there is no such file, or a link in its place."""
+    """Return whether a process holds the lock; False if the file is missing or is a symlink."""
     if not HAS_LOCKS or file.is_symlink():
         return False
     try:
@@ -110,12 +114,12 @@ def is_locked(file: Path) -> bool:
     except FileNotFoundError:
         return False
     try:
-        return not _taken(descriptor, shared=True)
+        return not _try_flock(descriptor, shared=True)
     finally:
         os.close(descriptor)
 
 
-def _taken(descriptor: int, *, shared: bool = False) -> bool:
+def _try_flock(descriptor: int, *, shared: bool = False) -> bool:
     import fcntl
 
     try:
@@ -123,3 +127,24 @@ def _taken(descriptor: int, *, shared: bool = False) -> bool:
     except BlockingIOError:
         return False
     return True
+
+
+@contextlib.contextmanager
+def not_inherited(descriptor: int) -> Iterator[None]:
+    """Replace this descriptor with the null device in any child that is forked inside the with-block."""
+    _NOT_INHERITED.add(descriptor)
+    try:
+        yield
+    finally:
+        _NOT_INHERITED.discard(descriptor)
+
+
+def _drop_descriptors() -> None:
+    while _NOT_INHERITED:  # do not just close it: its owner in the child would later close a reused descriptor number
+        null = os.open(os.devnull, os.O_RDWR)
+        os.dup2(null, _NOT_INHERITED.pop(), inheritable=False)
+        os.close(null)
+
+
+if hasattr(os, "register_at_fork"):  # Windows does not fork
+    os.register_at_fork(after_in_child=_drop_descriptors)

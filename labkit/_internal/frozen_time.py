@@ -1,29 +1,32 @@
-"""labkit in a process whose tests stop the clocks with freezegun, which labkit itself never imports."""
+"""Compatibility with users' tests that freeze time with freezegun. labkit itself never imports freezegun."""
 
 from __future__ import annotations
 
 import sys
 
-_TIMED = ("labkit.", "psycopg.", "subprocess")
-"""The modules that keep labkit's deadlines."""
+_DEADLINE_MODULES = ("labkit.", "psycopg.", "subprocess")
+"""The modules that enforce labkit's deadlines."""
 
 
-def _freezes() -> list[tuple[str, ...]]:
-    """For each `freeze_time` that is in force, the modules that it ignores."""
+def _ignore_lists() -> list[tuple[str, ...]]:
+    """Return the ignored modules of each active `freeze_time`."""
     return getattr(sys.modules.get("freezegun.api"), "ignore_lists", [])
 
 
 def in_force() -> bool:
-    """Whether time is frozen. freezegun begins by looking up all that `dir` lists, of every module, with a `datetime`
-    of its own in place: what is imported then keeps that class, and pandas crashes the interpreter."""
-    return bool(_freezes())
+    """Return whether freezegun has frozen time.
+
+    On start, freezegun looks up every name that `dir` lists in every module, with its own `datetime` class patched in.
+    A module that is lazily imported at that point keeps the fake class, and pandas crashes the interpreter.
+    """
+    return bool(_ignore_lists())
 
 
 def exempt() -> None:
-    """Give labkit the real time until the freeze ends, or no deadline would ever pass.
+    """Exempt labkit from the current freeze; otherwise no deadline would ever pass.
 
-    `freezegun.configure` would come too late: a decorator has read the configuration when its test was collected.
+    `freezegun.configure` would come too late: a decorator reads the configuration when its test is collected.
     """
-    freezes = _freezes()
-    if freezes and _TIMED[0] not in freezes[-1]:
-        freezes[-1] = (*freezes[-1], *_TIMED)
+    freezes = _ignore_lists()
+    if freezes and _DEADLINE_MODULES[0] not in freezes[-1]:
+        freezes[-1] = (*freezes[-1], *_DEADLINE_MODULES)

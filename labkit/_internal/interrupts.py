@@ -1,10 +1,10 @@
-"""SIGTERM is taken as Ctrl-C is: batch systems, `timeout` and systemd send it, often twice, and wait a little.
+"""Handling of SIGTERM like Ctrl-C. Batch systems, `timeout` and systemd send it, often twice, and wait briefly.
 
-Within `sigterm()` it is raised in the main thread, as Terminated, a KeyboardInterrupt: code that cleans up after Ctrl-C
-does so after SIGTERM too. Only the first is raised; a second one while things are put in order would leave them half
-done. Where nothing is under way, `put_in_order` is called, and the process ends by the signal.
+Inside `raise_on_sigterm()` it is raised in the main thread as Terminated, a KeyboardInterrupt, so code that cleans up
+after Ctrl-C also does so after SIGTERM. Only the first signal is raised: a second would interrupt the cleanup. Outside
+such a block, `run_cleanups` is called and the process exits by the signal.
 
-A program that handles SIGTERM itself keeps its handler, and nothing here changes anything for it.
+A program that has its own SIGTERM handler keeps it and is not affected.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from types import FrameType
 
 
 class Terminated(KeyboardInterrupt):
-    """SIGTERM."""
+    """Raised in the main thread when the process receives SIGTERM."""
 
 
 @dataclass
 class _State:
     sections: int = 0
-    """How many `sigterm()` are open."""
+    """The number of open `raise_on_sigterm()` blocks."""
     shields: int = 0
-    """How many `shielded()` are open."""
+    """The number of open `defer_sigterm()` blocks."""
     waiting: bool = False
-    """It came within `shielded()`."""
+    """Whether SIGTERM arrived inside `defer_sigterm()`."""
     raised: bool = False
-    """It was raised within what is open now."""
+    """Whether Terminated was already raised in the open blocks."""
     left_open: list[Callable[[str], object]] = field(default_factory=list)
 
 
@@ -41,11 +41,12 @@ _state = _State()
 
 @contextlib.contextmanager
 def sigterm(*, then_end: bool = True) -> Iterator[None]:
-    """Raise SIGTERM here, as Terminated. May be nested; the outermost ends this process afterwards, by SIGTERM.
+    """Raise Terminated on SIGTERM inside the with-block. Blocks may be nested.
 
-    Not with `then_end` false: then whoever catches Terminated says how it goes on.
+    After a signal, the outermost block ends the process with SIGTERM. With `then_end=False` it does not, and the code
+    that catches Terminated decides how to continue.
     """
-    _listen()
+    _install_handler()
     _state.sections += 1
     try:
         yield
@@ -54,12 +55,12 @@ def sigterm(*, then_end: bool = True) -> Iterator[None]:
         if not _state.sections and _state.raised:
             _state.raised = False
             if then_end:
-                _end()
+                _exit_by_sigterm()
 
 
 @contextlib.contextmanager
 def shielded() -> Iterator[None]:
-    """Let this cleanup finish first: SIGTERM is raised after it, Ctrl-C at once."""
+    """Delay SIGTERM until the with-block ends, so that a cleanup can finish. Ctrl-C is still raised at once."""
     _state.shields += 1
     try:
         yield
@@ -67,23 +68,23 @@ def shielded() -> Iterator[None]:
         _state.shields -= 1
         if not _state.shields and _state.waiting:
             _state.waiting = False
-            _take()
+            _raise_or_exit()
 
 
 def before_the_end(close: Callable[[str], object]) -> None:
-    """Have `put_in_order` call `close`, with the reason in words: it closes what is held from one call to the next."""
-    _listen()
+    """Register `close` for `run_cleanups`, which passes it the reason. Use it for resources that outlive a call."""
+    _install_handler()
     _state.left_open.append(close)
 
 
 def put_in_order(why: str) -> None:
-    """Close what is still held: nobody will go on with it."""
+    """Call the registered cleanups to release resources that will not be used again."""
     for close in _state.left_open:
         close(why)
 
 
 def sent(error: BaseException) -> signal.Signals:
-    """The signal behind an interrupt: SIGTERM if Terminated is what it came of, else SIGINT, as Ctrl-C sends."""
+    """Return the signal behind an interrupt: SIGTERM if Terminated is in its exception chain, else SIGINT."""
     seen: BaseException | None = error
     while seen is not None and not isinstance(seen, Terminated):
         seen = seen.__cause__ or seen.__context__
@@ -91,16 +92,16 @@ def sent(error: BaseException) -> signal.Signals:
 
 
 def reason(error: BaseException) -> str:
-    """What ended it, in words: `interrupted by Ctrl-C`."""
+    """Describe an interrupt, for example `interrupted by Ctrl-C`."""
     return f"interrupted by {'SIGTERM' if sent(error) is signal.SIGTERM else 'Ctrl-C'}"
 
 
 def exit_code(error: BaseException) -> int:
-    """What a shell expects of a command that this interrupt has ended: 130 for Ctrl-C, 143 for SIGTERM."""
+    """Return the shell's conventional exit code for an interrupt: 130 for Ctrl-C, 143 for SIGTERM."""
     return 128 + sent(error)
 
 
-def _listen() -> None:
+def _install_handler() -> None:
     in_main_thread = threading.current_thread() is threading.main_thread()
     if in_main_thread and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _on_sigterm)
@@ -113,22 +114,22 @@ def _on_sigterm(number: int, frame: FrameType | None) -> None:
     if _state.shields:
         _state.waiting = True
     else:
-        _take()
+        _raise_or_exit()
 
 
-def _take() -> None:
+def _raise_or_exit() -> None:
     if not _state.sections:
-        _end()
+        _exit_by_sigterm()
     elif not _state.raised:
         _state.raised = True
         raise Terminated
 
 
-def _end() -> None:
-    _state.raised = True  # it may be sent again meanwhile
+def _exit_by_sigterm() -> None:
+    _state.raised = True  # ignore a second SIGTERM during the cleanup
     put_in_order("SIGTERM ended its process")
     for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(RuntimeError):  # it came while this stream was being written
+        with contextlib.suppress(RuntimeError):  # the signal arrived during a write to this stream
             stream.flush()
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     os.kill(os.getpid(), signal.SIGTERM)

@@ -1,10 +1,10 @@
-"""A user's own text without the passwords that can be recognized in it. For a terminal: files get none of such text."""
+"""Masking of recognizable passwords in user-supplied text, for terminal output. Such text is never stored in files."""
 
 from __future__ import annotations
 
 import re
 
-# A variable or a command in a secret's place is no secret, and has to be seen.
+# A shell variable or command substitution is not a secret, and must stay visible.
 _VALUE = r"""(?!"?[$`])(?:"[^"]*"|'[^']*'|[^\s"'&;])+"""
 _NAME = r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|credentials?)"
 _BEFORE_A_SECRET = (
@@ -22,6 +22,6 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 def masked(text: str) -> str:
-    """With *** for what looks like a secret, and with escapes for characters that would steer a terminal."""
+    """Replace likely secrets with ***, and escape terminal control characters."""
     hidden = _SECRET.sub(r"\1***", _IN_URL.sub(r"\1***@", text))
     return _CONTROL.sub(lambda found: repr(found[0])[1:-1], hidden)

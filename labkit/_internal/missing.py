@@ -1,6 +1,7 @@
-"""What to do where a package that labkit needs is not installed, as after a `git pull` that brought new ones.
+"""A helpful error for a missing dependency, for example after a `git pull` that added one.
 
-Python asks the last of `sys.meta_path` only for what it found nowhere else, so no other import is slower.
+Python consults the last finder in `sys.meta_path` only for modules that no other finder has, so successful imports are
+no slower.
 """
 
 from __future__ import annotations
@@ -8,34 +9,34 @@ from __future__ import annotations
 import sys
 from types import TracebackType
 
-_IMPORTING = "<frozen importlib._bootstrap>"
+_IMPORTLIB_FILE = "<frozen importlib._bootstrap>"
 
 
 class PackageMissing(ModuleNotFoundError):
-    """Reported in one line: a traceback to where labkit imports the package would not help."""
+    """A dependency is not installed. It is reported in one line, because a traceback would not help."""
 
     def _render_traceback_(self) -> list[str]:
-        """What a notebook shows."""
+        """Return the lines that IPython shows instead of a traceback."""
         return [str(self)]
 
 
-class _Last:
-    """The last finder: it finds no module, and says what helps if the import was labkit's."""
+class _MissingPackageFinder:
+    """The last import finder. It finds nothing, and raises PackageMissing if labkit made the import."""
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> None:
         del path, target
-        asking = sys._getframe(1)
-        while asking.f_back and asking.f_code.co_filename == _IMPORTING:
-            asking = asking.f_back
-        if "." in name or str(asking.f_globals.get("__name__")).partition(".")[0] != "labkit":
+        frame = sys._getframe(1)
+        while frame.f_back and frame.f_code.co_filename == _IMPORTLIB_FILE:
+            frame = frame.f_back
+        if "." in name or str(frame.f_globals.get("__name__")).partition(".")[0] != "labkit":
             return
         if sys.excepthook is sys.__excepthook__:
-            sys.excepthook = _end
-        raise PackageMissing(f"labkit needs {name}, which is not installed: {_reason(name)}", name=name)
+            sys.excepthook = _excepthook
+        raise PackageMissing(f"labkit needs {name}, which is not installed: {_install_hint(name)}", name=name)
 
 
-def _reason(package: str) -> str:
+def _install_hint(package: str) -> str:
     import shlex
     from pathlib import Path
 
@@ -44,21 +45,23 @@ def _reason(package: str) -> str:
     if package in sys.stdlib_module_names or (package == "uvloop" and sys.platform == "win32"):
         return "servers and load need Linux or macOS; on this system labkit reads and analyses runs"
     if (installed := distribution.installed()) and installed.name == distribution.SLIM:
-        whole = f"its extra `cluster` adds servers for tests, and {distribution.WHOLE} in its place runs experiments"
-        return f"{distribution.SLIM} only analyses runs; {whole}. See {paths.docs() / 'installing.md'}"
+        alternatives = f"its extra `cluster` adds servers for tests, and {distribution.WHOLE} instead runs experiments"
+        return f"{distribution.SLIM} only analyses runs; {alternatives}. See {paths.docs() / 'installing.md'}"
     home = paths.home()
     if not (home / "pyproject.toml").exists():
-        return "installing labkit's wheel again brings all that it needs"
-    makes_it = home in Path(sys.prefix).parents
-    helps = "make install" if makes_it else shlex.join([sys.executable, "-m", "pip", "install", "-e", str(home)])
-    return f"its packages have changed, and `{helps}` brings the new ones"
+        return "reinstall labkit's wheel to get all its dependencies"
+    venv_in_checkout = home in Path(sys.prefix).parents
+    command = (
+        "make install" if venv_in_checkout else shlex.join([sys.executable, "-m", "pip", "install", "-e", str(home)])
+    )
+    return f"its dependencies have changed, and `{command}` installs the new ones"
 
 
-def _end(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+def _excepthook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     if not isinstance(error, PackageMissing):
         return sys.__excepthook__(kind, error, trace)
     print(error, file=sys.stderr)
-    raise SystemExit(2)  # as wherever labkit cannot run
+    raise SystemExit(2)  # labkit's exit code for "cannot run"
 
 
-sys.meta_path.append(_Last)
+sys.meta_path.append(_MissingPackageFinder)

@@ -1,4 +1,4 @@
-"""The names of arms, workloads and policies, as parameters take and runs record them: once, for both sides. Pure."""
+"""Names of arms, workloads and policies, shared by the code that executes runs and the code that analyses them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SEARCH_USERS: Final = "search-users"
 APPEND_ROWS: Final = "append-rows"
 INSERT = "insert"
 LOAD_TEST = "load-test"
-"""Takes the place of an experiment's name in the runs of `labkit.load_test` and `labkit.background_load`."""
+"""The experiment name recorded for runs of `labkit.load_test` and `labkit.background_load`."""
 REGISTERS: Final = "registers"
 
 BuiltInScript = Literal["select-only", "simple-update", "tpcb-like"]
@@ -30,24 +30,24 @@ Policy = Literal[
     "two-random-choices",
     "latency-weighted",
 ]
-"""How the node that serves an operation is picked, see `labkit.loadgen.routing.policies`."""
+"""A load-balancing policy; see `labkit.loadgen.routing.policies`."""
 
 LIBPQ: Final = "libpq"
 """The route on which libpq chooses a host for each connection."""
 
 Condition = Literal["alike", "slowed", "behind"]
-"""How the replicas are while routes to them are compared: alike; or one has half of its CPU time, or old data."""
+"""The replicas' state while routes are compared: identical, one with half its CPU time, or one lagging."""
 
 Trouble = Literal["killed", "paused", "behind", "failover", "patroni-failover"]
-"""What happens to a replica that reads go to; in a failover the primary is lost, and a replica takes its place:
-labkit's own steps promote it, or Patroni does."""
+"""A fault injected while reads are routed to replicas. In `failover` and `patroni-failover` the primary is lost, and
+the built-in failover or Patroni promotes a replica.
+"""
 
 Manager = Literal["labkit", "patroni", "pg_auto_failover", "repmgr", "external"]
-"""Who watches a cluster and promotes: labkit's own steps, a program that people run for that, or whatever somebody
-else's servers have."""
+"""The HA manager of a cluster: the built-in failover, a third-party manager, or that of attached servers."""
 
 Phase = Literal["detected", "elected", "promoted"]
-"""What a manager's log says of a failover: it noticed, it chose (or won), the new primary takes writes."""
+"""A failover phase in a manager's log: failure detected, candidate elected, new primary accepting writes."""
 
 ReadPolicy = Literal[
     "primary-only",
@@ -60,45 +60,55 @@ ReadPolicy = Literal[
     "wait-for-lsn",
     "remote-apply",
 ]
-"""Where a session reads. primary-only: the control. round-robin: all nodes in turn. sticky-replica: one replica per
-session. primary-after-write: the primary for some seconds after an own write, then replicas. The session carries the
-LSN of what it wrote and read: token-skip passes over a replica that has not replayed it, token-wait polls until it has,
-wait-for-lsn lets the server wait (PostgreSQL 19), token-any is the mistake of dropping the token as soon as any replica
-has replayed it. remote-apply: all nodes in turn, and commits wait until replicas have replayed them."""
+"""The rule that decides which node a session reads from.
+
+primary-only: the control.
+round-robin: all nodes.
+sticky-replica: one replica per session.
+primary-after-write: the primary for some seconds after the session's own write, then replicas.
+remote-apply: round-robin over all nodes, and commits wait until replicas have replayed them.
+
+In the other policies the session carries a token, the LSN of what it wrote and read:
+token-skip: skip a replica that has not replayed the LSN.
+token-wait: poll until the replica has replayed it.
+wait-for-lsn: let the server wait (PostgreSQL 19).
+token-any: the mistake of dropping the token as soon as any replica has replayed it.
+"""
 
 ReadScenario = Literal["steady", "replica-behind", "replay-held", "replica-dies", "failover"]
-"""What happens while sessions read: nothing; a replica receives no WAL; a query on it conflicts with replay; it is
-killed and comes back; the primary is killed and a replica is promoted."""
+"""The event injected while sessions read: none; a replica receives no WAL; a query on a replica conflicts with replay;
+a replica is killed and restarted; the primary is killed and a replica promoted.
+"""
 
 Anomaly = Literal["stale-own-write", "older-than-before", "reply-before-original", "long-fork", "unseen-write"]
-"""What readers can see that one copy of the data would never show, see `labkit.results.checkers.consistency`."""
+"""A read anomaly that a single server would never show; see `labkit.results.checkers.consistency`."""
 
 
 def expectation(anomaly: Anomaly) -> str:
-    """The parameter in which a student names the read policies that will show an anomaly: `expect_long_fork`."""
+    """Return the parameter in which a student predicts the policies that show an anomaly: `expect_long_fork`."""
     return f"expect_{anomaly.replace('-', '_')}"
 
 
 def direct(arm: str) -> str:
-    """The arm whose nodes are asked without the service between."""
+    """Return the name of the arm that queries the nodes directly, bypassing the HTTP service."""
     return f"{arm}-direct"
 
 
 def several(arm: str) -> str:
-    """The arm whose nodes are asked through several processes of the service."""
+    """Return the name of the arm that runs the HTTP service in several processes."""
     return f"{arm}-several-processes"
 
 
 def watched(policy: Policy) -> str:
-    """The route on which that policy picks among replicas that neither hang nor lag."""
+    """Return the name of the route on which the policy skips hanging and lagging replicas."""
     return f"{policy}-watched"
 
 
 def pool_of(connections: int) -> str:
-    """The arm of a service with so many connections to each node."""
+    """Return the name of the arm whose service has this many connections to each node."""
     return f"pool of {connections}"
 
 
 def some_replicas(count: int) -> str:
-    """The arm of the first `count` replicas."""
+    """Return the name of the arm that reads from the first `count` replicas."""
     return f"{REPLICAS}-{count}"

@@ -1,4 +1,4 @@
-"""Where things are: the checkout's own folders, or the copies that an installed package carries."""
+"""Locations of labkit's folders, in a checkout or in an installed package."""
 
 from __future__ import annotations
 
@@ -11,15 +11,20 @@ from pathlib import Path
 PACKAGE = Path(__file__).resolve().parents[1]
 """The folder of the `labkit` package."""
 OWN_NOTEBOOKS = "my_notebooks"
-"""The folder, in the one that somebody works in, of their copies of the notebooks; git ignores it."""
+"""The subfolder of the working folder that holds the user's copies of the notebooks. Git ignores it."""
 LABS = "labs"
-"""The folder of the labs, among the original notebooks and among the copies."""
-_WORKED_IN = (OWN_NOTEBOOKS, "data/clusters/.*.lock", "data/clusters/*/cluster.json", "data/runs/*/*/run.json")
-_fixed_data: ContextVar[Path | None] = ContextVar("data", default=None)
+"""The subfolder for the labs, both among the original notebooks and among the copies."""
+_WORKING_FOLDER_MARKERS = (
+    OWN_NOTEBOOKS,
+    "data/clusters/.*.lock",
+    "data/clusters/*/cluster.json",
+    "data/runs/*/*/run.json",
+)
+_data_override: ContextVar[Path | None] = ContextVar("data", default=None)
 
 
 def home() -> Path:
-    """The folder that holds configs/, notebooks/ and data/."""
+    """Return the project folder, which holds configs/, notebooks/ and data/."""
     checkout = PACKAGE.parent
     return checkout if (checkout / "pyproject.toml").exists() else PACKAGE / "_project"
 
@@ -29,7 +34,7 @@ def configs() -> Path:
 
 
 def notebooks() -> Path:
-    """The originals: what batch runs and reports execute."""
+    """Return the folder of the original notebooks, which batch runs and reports execute."""
     return home() / "notebooks"
 
 
@@ -38,19 +43,19 @@ def docs() -> Path:
 
 
 def from_here(path: Path) -> Path:
-    """A path as it is, or from the project's folder where it exists only there: `configs/experiments/quick/…`."""
+    """Return the path unchanged, or under the project folder if it exists only there: `configs/experiments/…`."""
     return home() / path if not (is_in_reach(path) and path.exists()) and (home() / path).exists() else path
 
 
 def is_in_reach(path: Path) -> bool:
-    """False for a relative path if the current folder is closed to this user, as a teacher's is after `sudo -u`."""
+    """Return False for a relative path if the user may not enter the current folder, as after `sudo -u`."""
     return path.is_absolute() or os.access(os.curdir, os.X_OK)
 
 
 def workplace() -> Path:
-    """What JupyterLab shows: the checkout, with its README and docs; else the folder that one works in.
+    """Return the root folder for JupyterLab: the checkout, with its README and docs, or else the current folder.
 
-    A notebook's own folder is the one that contains it: for a copy, the working folder is the one above.
+    A notebook runs in the folder that contains it, so from a user's copy this returns the parent of `my_notebooks`.
     """
     if home() == PACKAGE.parent:
         return home()
@@ -59,45 +64,50 @@ def workplace() -> Path:
 
 
 def reference() -> Path:
-    """The original report's figures and the project's own recorded results."""
+    """Return the folder with the original report's figures and the project's recorded results."""
     return home() / "data" / "reference"
 
 
 def sample_runs() -> Path:
-    """Small recorded runs that come with the project."""
+    """Return the folder of the small sample runs that ship with labkit."""
     return home() / "data" / "sample"
 
 
 def data() -> Path:
-    """Where runs/ and clusters/ are written: $LABKIT_DATA; else data/ in the checkout, in a folder that `labkit lab`
-    has set up, or in one that has labkit's runs or clusters there already; else `users_data`."""
-    if chosen := _fixed_data.get() or os.environ.get("LABKIT_DATA"):
+    """Return the folder that holds runs/ and clusters/.
+
+    In order of preference: $LABKIT_DATA; data/ in the checkout, in a folder set up by `labkit lab`, or in a folder that
+    already has runs or clusters; `user_data_folder()`.
+    """
+    if chosen := _data_override.get() or os.environ.get("LABKIT_DATA"):
         return Path(chosen).expanduser().resolve()
-    place = workplace()
-    if place == home() or (os.access(place, os.X_OK) and any(next(place.glob(sign), None) for sign in _WORKED_IN)):
-        return place / "data"
-    return users_data() or place / "data"
+    folder = workplace()
+    if folder == home() or (
+        os.access(folder, os.X_OK) and any(next(folder.glob(marker), None) for marker in _WORKING_FOLDER_MARKERS)
+    ):
+        return folder / "data"
+    return users_data() or folder / "data"
 
 
 @contextlib.contextmanager
 def data_in(folder: Path) -> Iterator[None]:
-    """Have `data` be this folder for this thread, whatever the environment and the current folder have become."""
-    before = _fixed_data.set(folder)
+    """Make `data()` return this folder in this thread, regardless of the environment and the current folder."""
+    token = _data_override.set(folder)
     try:
         yield
     finally:
-        _fixed_data.reset(before)
+        _data_override.reset(token)
 
 
 def users_data() -> Path | None:
-    """The user's one data folder, by the XDG Base Directory Specification; None without a home to write to."""
-    shared = Path(os.environ.get("XDG_DATA_HOME", ""))
-    if not shared.is_absolute():
-        own = Path(os.path.expanduser("~"))  # noqa: PTH111  Path.home() raises for a user id without a name
-        if not own.is_absolute() or not os.access(own, os.W_OK):
+    """Return the user's data folder under the XDG Base Directory Specification; None without a writable home."""
+    base = Path(os.environ.get("XDG_DATA_HOME", ""))
+    if not base.is_absolute():
+        user_home = Path(os.path.expanduser("~"))  # noqa: PTH111  Path.home() raises for a user id without a name
+        if not user_home.is_absolute() or not os.access(user_home, os.W_OK):
             return None
-        shared = own / ".local" / "share"
-    return (shared / "labkit").resolve()
+        base = user_home / ".local" / "share"
+    return (base / "labkit").resolve()
 
 
 def runs() -> Path:

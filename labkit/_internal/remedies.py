@@ -1,4 +1,4 @@
-"""What helps after an error, as a value: a verb and its arguments; and how each verb reads, wherever it is shown."""
+"""Remedies: suggested fixes for an error, stored as a verb with arguments, and the template for each verb."""
 
 from __future__ import annotations
 
@@ -7,20 +7,22 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 Verb = str
-"""One of `VERBS`."""
+"""A key of `VERBS`."""
 Argument = str | int | float | bool
 DEFAULT_PROVIDER = "embedded"
-"""Where a cluster's provider is not said, it is this one."""
+"""The provider of a cluster that does not name one."""
 
 
 class Form(NamedTuple):
-    """How a verb reads. It has one of `command`, `line` and `words`; _internal/wording.py fills in the arguments.
+    """The template that displays a verb. It has one of `command`, `line` and `words`.
+
+    _internal/error_text.py fills in the arguments.
 
     Attributes:
-        command: labkit's, which takes the arguments as its options.
-        call: the same in Python, where labkit has a function for it; else `labkit.command` takes the command.
-        line: for a shell, of another program.
-        words: in plain English.
+        command: a labkit command, which takes the arguments as options.
+        call: the equivalent Python call, if there is one; otherwise the command is shown as `labkit.command(…)`.
+        line: a shell command of another program.
+        words: an instruction in plain English.
     """
 
     command: str = ""
@@ -44,26 +46,26 @@ VERBS: Mapping[Verb, Form] = {
     "audit": Form("audit {run}"),
     "report": Form("report {run}", call="labkit.report(labkit.open_run({run}))"),
     "begin": Form("exercise {exercise}"),
-    "again": Form(words="`{arguments}`"),  # what was just asked for, with these
-    "install": Form(line="{installing}"),  # `packages` of Python or `system`, Debian's, with blanks between; `kernel`
+    "again": Form(words="`{arguments}`"),  # repeat the failed call with these arguments
+    "install": Form(line="{installing}"),  # takes `packages` (pip) or `system` (Debian), space-separated, or `kernel`
     "open_files": Form(line="ulimit -n {number}"),
     "add_account": Form(line="useradd --system {user}"),
     "list_contexts": Form(line="docker context ls"),
     "use_context": Form(line="docker context use {context}"),
     "set": Form(words="set {variable} to {to}"),
-    "sql": Form(words="{statement} on {node}"),  # without `node`: on the one that the error names
+    "sql": Form(words="{statement} on {node}"),  # without `node`: on the node that the error names
     "do": Form(words="{words}"),
 }
 
 
 @dataclass(frozen=True, init=False)
 class Remedy:
-    """One thing that helps: `Remedy("rejoin", "makes it a replica", node="pg1", name="lab", provider="embedded")`.
+    """A suggested fix: `Remedy("rejoin", "makes it a replica", node="pg1", name="lab", provider="embedded")`.
 
     Attributes:
-        verb: what to do, one of `VERBS`.
-        effect: what comes of it, the end of a sentence that begins with the verb; may be empty.
-        arguments: of the verb, by name.
+        verb: the action, a key of `VERBS`.
+        effect: its result, as the end of a sentence that begins with the action; may be empty.
+        arguments: the verb's arguments, by name.
     """
 
     verb: Verb
@@ -76,7 +78,7 @@ class Remedy:
         object.__setattr__(self, "arguments", arguments)
 
     def as_dict(self) -> dict[str, Any]:
-        """As plain values, which `from_dict` takes."""
+        """Return the remedy as plain values for `from_dict`."""
         return {"verb": self.verb, "effect": self.effect, "arguments": dict(self.arguments)}
 
     @classmethod
@@ -85,10 +87,10 @@ class Remedy:
 
 
 def advice(words: str) -> Remedy:
-    """A remedy that no verb names, in plain English: `wait for its end`."""
+    """Return a free-text remedy, such as `wait for its end`."""
     return Remedy("do", words=words)
 
 
 def setting(variable: str, to: str) -> Remedy:
-    """An environment variable, and in words what to set it to."""
+    """Return the remedy of setting an environment variable; `to` describes the value."""
     return Remedy("set", variable=variable, to=to)

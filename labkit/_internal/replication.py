@@ -1,4 +1,4 @@
-"""What commits wait for: the value (mode, k, level), how it is written, and what it promises. Pure."""
+"""The synchronous replication setting (mode, k, level): parsing, formatting, validation and its guarantee."""
 
 from __future__ import annotations
 
@@ -26,15 +26,14 @@ REMOTE_LEVELS = LEVELS[2:]
 
 
 ASYNC = "async"
-"""How it is written that commits wait for no replica."""
+"""The text form of mode `off`, in which commits wait for no replica."""
 
 
 @dataclass(frozen=True, eq=False)
 class Replication(str):
-    """Which replicas a commit waits for: none (`off`), the first `k` that are connected (`FIRST`), or any `k` (`ANY`).
+    """The replicas that a commit waits for: none (`off`), the first `k` connected (`FIRST`), or any `k` (`ANY`).
 
-    `level` is synchronous_commit, how far they must have come. It can also be used as text, which does not include the
-    level.
+    `level` is the value of synchronous_commit. The object is also a string, such as `ANY 1`, without the level.
     """
 
     mode: Mode = "off"
@@ -60,24 +59,24 @@ class Replication(str):
 
     @classmethod
     def of_arguments(cls, mode: Mode | str, k: int, level: Level) -> Replication:
-        """Read the arguments of `Cluster.synchronous`, whose mode may include the count: `ANY 1`, or `async`."""
+        """Build from the arguments of `Cluster.synchronous`, whose mode may include the count: `ANY 1`, or `async`."""
         has_count = isinstance(mode, str) and (mode == ASYNC or " " in mode) and k == 1
         return cls.parse(mode, level) if has_count else cls(cast("Mode", mode), k, level)
 
     @classmethod
     def parse(cls, words: str, level: str = "on") -> Replication:
-        """From `off`, `async`, `FIRST 1` or `ANY 2`. Raises BadInput."""
-        found = re.fullmatch(r"\s*(?:(off|async)|(FIRST|ANY)\s+(\d+))\s*", words, re.IGNORECASE)
-        if found is None:
+        """Parse `off`, `async`, `FIRST 1` or `ANY 2`. Raises BadInput."""
+        match = re.fullmatch(r"\s*(?:(off|async)|(FIRST|ANY)\s+(\d+))\s*", words, re.IGNORECASE)
+        if match is None:
             raise BadInput(f"{words!r} is not a replication mode; there are: {ASYNC}, FIRST k, ANY k")
-        made = cls("off") if found[1] else cls(found[2].upper(), int(found[3]))  # type: ignore[arg-type]
-        return cls(made.mode, made.k, level)  # type: ignore[arg-type]
+        parsed = cls("off") if match[1] else cls(match[2].upper(), int(match[3]))  # type: ignore[arg-type]
+        return cls(parsed.mode, parsed.k, level)  # type: ignore[arg-type]
 
     @classmethod
     def from_setting(cls, names: str, level: str = "on") -> Replication:
-        """What a value of synchronous_standby_names means, labkit's or not. Raises BadInput.
+        """Parse any value of synchronous_standby_names, whether or not labkit set it. Raises BadInput.
 
-        A bare list is FIRST 1, and `2 (…)` is FIRST 2 (PostgreSQL's documentation of the setting).
+        As in PostgreSQL, a bare list is FIRST 1, and `2 (…)` is FIRST 2.
         """
         if not names.strip():
             return cls.parse("off", level)
@@ -86,20 +85,20 @@ class Replication(str):
         return cls.parse(f"FIRST {method}" if method.isdigit() else method, level)
 
     def at(self, level: Level) -> Replication:
-        """The same commits wait, at another level."""
+        """Return a copy with another synchronous_commit level."""
         return replace(self, level=level)
 
     @property
     def promises(self) -> int:
-        """On how many replicas an acknowledged commit is."""
+        """The number of replicas that are guaranteed to have an acknowledged commit."""
         return self.k if self.mode != "off" and self.level in REMOTE_LEVELS else 0
 
     def standby_names(self, replicas: Sequence[str]) -> str:
-        """The value of synchronous_standby_names."""
+        """Return the value of synchronous_standby_names for these replicas."""
         return "" if self.mode == "off" else f"{self.mode} {self.k} ({', '.join(replicas)})"
 
     def sync_states(self, replicas: Sequence[str]) -> dict[str, str]:
-        """What pg_stat_replication.sync_state must say of connected replicas, given in the order they are listed."""
+        """Return the expected pg_stat_replication.sync_state of connected replicas, given in priority order."""
         if self.mode == "off":
             return dict.fromkeys(replicas, "async")
         if self.mode == "ANY":
@@ -107,7 +106,10 @@ class Replication(str):
         return {name: "sync" if place < self.k else "potential" for place, name in enumerate(replicas)}
 
     def check(self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = ()) -> None:
-        """Raises BadInput naming all that is impossible with that many replicas, beside those `down` or `cut` off."""
+        """Raise BadInput if the setting is invalid or needs more than the available `replicas`.
+
+        `down` and `cut` name the stopped and the partitioned replicas, which are not counted in `replicas`.
+        """
         problems = []
         if self.mode not in MODES:
             problems.append(f"mode: {self.mode!r} is not among {', '.join(MODES)}")
@@ -118,28 +120,27 @@ class Replication(str):
         elif self.mode != "off" and self.k < 1:
             problems.append(f"k: {self.k} is out of range, it must be at least 1")
         elif self.mode != "off" and self.k > replicas:
-            known = count(replicas, "replica there is", "replicas there are")
-            there = count(replicas, "replica that runs", "replicas that run") if down else known
-            more = f"start {', '.join(down)}" if down else "add replicas"
+            existing = count(replicas, "replica there is", "replicas there are")
+            available = count(replicas, "replica that runs", "replicas that run") if down else existing
+            alternative = f"start {', '.join(down)}" if down else "add replicas"
             if cut:
-                there = f"{count(replicas, 'replica')} that the primary reaches"
-                more = f"end the cut between it and {', '.join(cut)}"
-            asks = f"{self.mode} {self.k} asks for more than the {there}"
-            problems.append(f"k: {asks}; no commit would end. Lower k, or {more}")
+                available = f"{count(replicas, 'replica')} that the primary reaches"
+                alternative = f"heal the partition between it and {', '.join(cut)}"
+            excess = f"{self.mode} {self.k} asks for more than the {available}"
+            problems.append(f"k: {excess}; no commit would end. Lower k, or {alternative}")
         if problems:
             raise BadInput(problems, subject="synchronous replication")
 
 
 def strictest(found: Sequence[Replication]) -> Replication:
-    """The setting whose commits are on the most replicas and have come furthest there, the first among equals; `off` if
-    there is none.
+    """Return the setting that guarantees the most replicas, then the highest level; the first of equals, or `off`.
 
-    Where no commit waits, the replicas that are listed still count: a session may set a higher level for itself.
+    Listed replicas count even if commits do not wait for them: a session may raise its own synchronous_commit.
     """
 
-    def rank(each: Replication) -> tuple[int, int, int]:
-        return each.promises, 0 if each.mode == "off" else each.k, LEVELS.index(each.level)
+    def rank(setting: Replication) -> tuple[int, int, int]:
+        return setting.promises, 0 if setting.mode == "off" else setting.k, LEVELS.index(setting.level)
 
     best = max(found, key=rank, default=Replication("off"))
-    # A list of replicas must not cost the wait for the primary's own disk.
+    # Preferring a setting for its replica list must not turn off the primary's local WAL flush.
     return best.at("local") if best.level == "off" and any(each.level != "off" for each in found) else best

@@ -1,4 +1,4 @@
-"""Open text files as people keep them: compressed or not, and in any encoding."""
+"""Opening of text files that may be compressed and may be in any encoding."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ class _Transcoder(io.RawIOBase):
         return size
 
     def _transcode(self, chunk: bytes, *, is_last: bool) -> bytes:
-        """Return the whole lines of a chunk as UTF-8, and keep the rest for the next one."""
+        """Return the complete lines of a chunk as UTF-8, and keep the rest for the next chunk."""
         end = len(chunk) if is_last else max(chunk.rfind(b"\n"), chunk.rfind(b"\r")) + 1 or len(chunk)
         with contextlib.suppress(UnicodeDecodeError):
             _, end = codecs.utf_8_decode(chunk[:end], "strict", False)  # a very long line may end within a character

@@ -1,6 +1,6 @@
-"""What IPython shows of an interrupt in labkit and of a cell that was run too early: a sentence, not frames.
+"""One-line IPython messages, instead of tracebacks, for an interrupt inside labkit and for a cell run out of order.
 
-`labkit lab` loads it into its kernels as an extension; elsewhere a notebook's check of its parameters does.
+`labkit lab` loads this module into its kernels as an extension. Elsewhere, a notebook's parameter check installs it.
 """
 
 from __future__ import annotations
@@ -18,42 +18,44 @@ from labkit.errors import called_at
 
 
 def shorten() -> None:
-    """Have IPython show these as a sentence from now on. Does nothing outside IPython, or if it has another handler."""
+    """Install the exception handler. Do nothing outside IPython, or if another custom handler is installed."""
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     if shell is not None and not shell.custom_exceptions:
-        shell.set_custom_exc((KeyboardInterrupt, NameError), _show)
+        shell.set_custom_exc((KeyboardInterrupt, NameError), _show_exception)
 
 
 def load_ipython_extension(_: Any) -> None:
-    """What IPython calls for `--ext`."""
+    """Install the handler when IPython loads this module with `--ext`."""
     shorten()
 
 
-def _show(shell: Any, kind: type[BaseException], error: Any, trace: TracebackType, tb_offset: Any = None) -> None:
-    if said := _said(error):
-        error._render_traceback_ = lambda: [*called_at(error), f"{kind.__name__}: {said}"]
+def _show_exception(
+    shell: Any, kind: type[BaseException], error: Any, trace: TracebackType, tb_offset: Any = None
+) -> None:
+    if message := _short_message(error):
+        error._render_traceback_ = lambda: [*called_at(error), f"{kind.__name__}: {message}"]
     shell.showtraceback((kind, error, trace), tb_offset=tb_offset)
 
 
-def _said(error: BaseException) -> str:
-    """The sentence for an error; empty if it has nothing to do with labkit, or is a bug of labkit's."""
+def _short_message(error: BaseException) -> str:
+    """Return the one-line message for an error; "" if it is unrelated to labkit, or is a bug in labkit."""
     frames = traceback.extract_tb(error.__traceback__)
-    within = any(Path(frame.filename).is_relative_to(Path(__file__).parents[1]) for frame in frames)
+    in_labkit = any(Path(frame.filename).is_relative_to(Path(__file__).parents[1]) for frame in frames)
     if isinstance(error, NameError):
-        if within or error.name not in _set_by_lessons():
+        if in_labkit or error.name not in _names_defined_by_lessons():
             return ""
         return f"`{error.name}` is not set yet. Run the cells above this one first: Run > Run All Above Selected Cell."
-    return "what was measured until then, if anything, is kept: `labkit runs` lists it." * within
+    return "what was measured until then, if anything, is kept: `labkit runs` lists it." * in_labkit
 
 
 def original_cells() -> list[list[str]]:
-    """The code of each original notebook, cell by cell."""
+    """Return the source of the code cells of each original notebook."""
     notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks().glob("[0-9]*.ipynb"))
     return [["".join(cell["source"]) for cell in each["cells"] if cell["cell_type"] == "code"] for each in notebooks]
 
 
-def _set_by_lessons() -> set[str]:
-    """The names that the cells of the original notebooks assign or import."""
+def _names_defined_by_lessons() -> set[str]:
+    """Return the names that the original notebooks assign or import."""
     code = [cell for cells in original_cells() for cell in cells]
     lists = re.findall(r"^([\w, ]+) = |\bimport (.+)$", "\n".join(code), re.MULTILINE)
     return {name for assigned, imported in lists for name in (assigned or imported).split(", ")}

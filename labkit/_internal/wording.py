@@ -1,4 +1,4 @@
-"""Puts errors and remedies into words, for Python and notebooks or for a shell."""
+"""Formatting of errors and remedies, for Python and notebooks or for a shell."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from typing import Protocol
 from labkit._internal.remedies import DEFAULT_PROVIDER, VERBS, Argument, Remedy
 
 Say = Callable[[Remedy], str]
-"""Gives the words for a remedy's verb and arguments."""
+"""A function that formats a remedy's verb and arguments."""
 
-_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")  # the last are bytes of a file's name that are no text
-_ELSEWHERE = {"etcd-server": "etcd", "etcd-client": "etcd", "haproxy": "haproxy", "pgbouncer": "pgbouncer"}
-"""Debian's package -> what Homebrew and conda-forge call it."""
-_CLUSTER = ("name", "provider")
+_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")  # surrogates are undecodable bytes of a file name
+_NON_DEBIAN_PACKAGES = {"etcd-server": "etcd", "etcd-client": "etcd", "haproxy": "haproxy", "pgbouncer": "pgbouncer"}
+"""Debian package -> its name in Homebrew and conda-forge."""
+_CLUSTER_ARGUMENTS = ("name", "provider")
 
 
 class Explainable(Protocol):
-    """What an error carries."""
+    """The fields of an error that are needed to format it."""
 
     @property
     def reason(self) -> str: ...
@@ -35,17 +35,17 @@ class Explainable(Protocol):
 
 
 def in_python(remedy: Remedy) -> str:
-    """A remedy as a call of labkit's public names, unless it is another program's or has plain words."""
-    return _worded(remedy, python=True)
+    """Format a remedy as a call of labkit's public API, unless it is another program's command or free text."""
+    return _format_remedy(remedy, python=True)
 
 
 def in_shell(remedy: Remedy) -> str:
-    """A remedy as a line to type, unless it has plain words."""
-    return _worded(remedy, python=False)
+    """Format a remedy as a shell command, unless it is free text."""
+    return _format_remedy(remedy, python=False)
 
 
 def explain(error: Explainable, say: Say = in_python) -> str:
-    """What happened, what to do next, and the last lines of the server's log."""
+    """Format an error: its reason, its remedies, and the last lines of the server's log."""
     text = f"{error.node}: {error.reason}" if error.node else error.reason
     if error.remedies:
         text = f"{text}; {suggest(error.remedies, say)}"
@@ -56,70 +56,76 @@ def explain(error: Explainable, say: Say = in_python) -> str:
 
 
 def printable(text: str, keep: str = "\n\t") -> str:
-    """A text with its control characters written out, as `\\x1b`: a terminal would obey them."""
-    return _CONTROL.sub(lambda found: found[0] if found[0] in keep else ascii(found[0])[1:-1], text)
+    """Escape control characters, as in `\\x1b`, so that a terminal does not interpret them."""
+    return _CONTROL.sub(lambda match: match[0] if match[0] in keep else ascii(match[0])[1:-1], text)
 
 
 def suggest(remedies: Sequence[Remedy], say: Say = in_python) -> str:
-    """The remedies as the rest of a sentence, each with what comes of it."""
+    """Join the remedies, each with its effect, into the end of a sentence."""
     *first, last = [f"{say(remedy)} {remedy.effect}".rstrip() for remedy in remedies] or [""]
     return f"{', '.join(first)}, or {last}" if first else last
 
 
-def _worded(remedy: Remedy, *, python: bool) -> str:
+def _format_remedy(remedy: Remedy, *, python: bool) -> str:
     form = VERBS[remedy.verb]
-    given = {name: value for name, value in remedy.arguments.items() if (name, value) != ("provider", DEFAULT_PROVIDER)}
+    arguments = {
+        name: value for name, value in remedy.arguments.items() if (name, value) != ("provider", DEFAULT_PROVIDER)
+    }
     if form.words:
-        return form.words.format_map({"node": "it", "arguments": (_keywords if python else _options)(given)} | given)
-    quoted = {name: shlex.quote(str(value)) for name, value in given.items()}
+        return form.words.format_map(
+            {"node": "it", "arguments": (_format_call_arguments if python else _format_options)(arguments)} | arguments
+        )
+    quoted = {name: shlex.quote(str(value)) for name, value in arguments.items()}
     if form.line:
-        line = form.line.format(**quoted, installing=_installing(given) if remedy.verb == "install" else "")
+        line = form.line.format(**quoted, installing=_install_command(arguments) if remedy.verb == "install" else "")
         return f"`{line}` in a shell" if python else f"`{line}`"
-    options = _options({name: value for name, value in given.items() if f"{{{name}}}" not in form.command})
+    options = _format_options({name: value for name, value in arguments.items() if f"{{{name}}}" not in form.command})
     line = f"{form.command.format_map(quoted)} {options}".rstrip()
     if not python:
-        said = f"`labkit {line}`"
+        text = f"`labkit {line}`"
     elif form.call:
-        literals = {name: _literal(value) for name, value in given.items()}
-        said = f"`{form.call.format(**literals, arguments=_keywords(given))}`"
+        literals = {name: _python_literal(value) for name, value in arguments.items()}
+        text = f"`{form.call.format(**literals, arguments=_format_call_arguments(arguments))}`"
     else:
-        said = f"`labkit.command({_literal(line)})`"
+        text = f"`labkit.command({_python_literal(line)})`"
     if remedy.verb != "recreate":
-        return said
-    deleted = Remedy("down", **{name: given[name] for name in _CLUSTER if name in given}, purge=True)
-    return f"{_worded(deleted, python=python)}, then {said}"
+        return text
+    purge = Remedy("down", **{name: arguments[name] for name in _CLUSTER_ARGUMENTS if name in arguments}, purge=True)
+    return f"{_format_remedy(purge, python=python)}, then {text}"
 
 
-def _keywords(given: Mapping[str, Argument]) -> str:
-    """The arguments of a call; the cluster's name is the first."""
-    first = [_literal(value) for name, value in given.items() if name == "name"]
-    return ", ".join([*first, *(f"{name}={_literal(value)}" for name, value in given.items() if name != "name")])
+def _format_call_arguments(given: Mapping[str, Argument]) -> str:
+    """Format the arguments of a Python call, with the cluster's name first."""
+    first = [_python_literal(value) for name, value in given.items() if name == "name"]
+    return ", ".join([*first, *(f"{name}={_python_literal(value)}" for name, value in given.items() if name != "name")])
 
 
-def _options(given: Mapping[str, Argument]) -> str:
-    """The options of a command; those that name the cluster are the last."""
+def _format_options(given: Mapping[str, Argument]) -> str:
+    """Format the options of a command, with those that identify the cluster last."""
     words = []
-    for name in [name for name in given if name not in _CLUSTER] + [name for name in _CLUSTER if name in given]:
+    for name in [name for name in given if name not in _CLUSTER_ARGUMENTS] + [
+        name for name in _CLUSTER_ARGUMENTS if name in given
+    ]:
         option, value = f"--{name.replace('_', '-')}", given[name]
         if value is not False:
             words.append(option if value is True else f"{option} {shlex.quote(str(value))}")
     return " ".join(words)
 
 
-def _literal(value: Argument) -> str:
+def _python_literal(value: Argument) -> str:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
 
 
-def _installing(given: Mapping[str, Argument]) -> str:
-    """The line that installs something; for Debian's packages, those that this machine's manager has instead."""
+def _install_command(given: Mapping[str, Argument]) -> str:
+    """Return the install command. Without apt, Debian packages are mapped to Homebrew or conda if possible."""
     if kernel := given.get("kernel"):
         return shlex.join([sys.executable, "-m", "ipykernel", "install", "--sys-prefix", "--name", str(kernel)])
     if "packages" in given:
         return f"pip install {shlex.join(str(given['packages']).split())}"
     packages = str(given["system"]).split()
-    elsewhere = {_ELSEWHERE.get(package, "") for package in packages}
-    if shutil.which("apt") is None and all(elsewhere):
+    translated = {_NON_DEBIAN_PACKAGES.get(package, "") for package in packages}
+    if shutil.which("apt") is None and all(translated):
         for program, line in (("brew", "brew install"), ("conda", "conda install -c conda-forge")):
             if shutil.which(program):
-                return f"{line} {shlex.join(sorted(elsewhere))}"
+                return f"{line} {shlex.join(sorted(translated))}"
     return f"apt install {shlex.join(packages)}"
