@@ -1,4 +1,4 @@
-"""What can be asked of every run. Its experiment answers."""
+"""The analysis methods of `Run`. They delegate to the run's experiment."""
 
 from __future__ import annotations
 
@@ -14,41 +14,41 @@ if TYPE_CHECKING:
     import pandas as pd
 
 RUN_MIME = "application/vnd.labkit.run+json"
-"""The type of what an executed notebook holds to say which run it made."""
+"""The MIME type of the notebook output that identifies the run which a notebook produced."""
 
 
 class Answered:
-    """The part of a Run that asks its experiment."""
+    """The methods of `Run` whose results depend on the run's experiment."""
 
     @property
     def answer(self) -> Answer:
-        """What it found, or why that is unknown. Raises RunUnreadable if a file that it rests on is damaged."""
+        """The run's result, or why it is unknown. Raises RunUnreadable if a file that it needs is damaged."""
         return analysis_hook.implementation().answer(self)
 
     @property
     def passed(self) -> bool:
-        """Whether it is complete and valid, and no acknowledged row was lost. If not, `problem` says why.
+        """Whether the run is complete and valid, and no acknowledged row was lost. If not, `problem` says why.
 
-        A loss counts even where the replication mode allows it. To ask only whether the measurement is valid, use
+        A loss counts even where the replication mode allows it. To check only whether the measurement is valid, use
         `answer.problems`. The rows of a load test are checked by `labkit.audit`, whose result is not part of the run.
         """
         return self.problem is None
 
     @property
     def problem(self) -> str | None:
-        """Why it did not pass; None if it did."""
+        """The reason why the run did not pass; None if it passed."""
         return analysis_hook.implementation().problem(self)
 
     @property
     def trials(self) -> list[AuditedBlock]:
-        """Its blocks as trials, each with `verdict`, `counts`, `rto_ms` and `fault_ns`.
+        """The run's blocks as trials, each with `verdict`, `counts`, `rto_ms` and `fault_ns`.
 
         Raises RunUnreadable unless it is a run of failover, durability-matrix or managed-failover.
         """
         return cast("list[AuditedBlock]", cast(Any, self).blocks_of(AuditedBlock))
 
     def report(self, path: str | Path | None = None) -> Path:
-        """Write its report as one HTML page, and return its path.
+        """Write the run's report as one HTML page, and return its path.
 
         Without a `path` the page is written into the run's directory. If that is read-only, or the run is a sample of
         an installed labkit, the page goes into `reports/` of the data folder. Raises RunUnreadable if nothing was
@@ -57,28 +57,28 @@ class Answered:
         return analysis_hook.implementation().report(self, path)
 
     def requests(self) -> pd.DataFrame:
-        """One row per measured request: the warm-up and rounds that were measured again are left out.
+        """Return one row per measured request, without the warm-up and the rounds that were replaced by a repeat.
 
-        workload, arm, node: category. round, block: int. latency_ms: float, from the moment the user wanted to ask;
-        NaN if its end was not recorded. outcome: category, `ok`, `fail` or `unknown`; of a write also
-        `ok-with-warning`. second: float, when it was asked for, with the rounds of an arm joined end to end.
-        phase: category, what else distinguishes the blocks of an arm, such as a scenario; mostly empty.
-        vus, offered_per_s: float, the users or the rate of a read load; else NaN. in_table: bool, whether `table()`
-        counts it.
+        workload, arm, node: category. round, block: int. latency_ms: float, from the intended send time; NaN if the
+        request's end was not recorded. outcome: category, `ok`, `fail` or `unknown`; for a write also
+        `ok-with-warning`. second: float, the intended send time, with the rounds of an arm joined end to end. phase:
+        category, anything else that distinguishes the blocks of an arm, such as a scenario; mostly empty. vus,
+        offered_per_s: float, the users or the rate of a read load; else NaN. in_table: bool, whether `table()` counts
+        the request.
 
-        The latencies of a report are those of the rows `in_table` whose outcome is `ok`. Where writers are measured, a
-        request is a transaction. In a failover the phase is `before the fault` or `after the fault`. For a run without
-        single requests the frame is empty, and a warning says what the run has.
-        Raises RunUnreadable if a file is damaged.
+        A report's latencies come from the rows `in_table` whose outcome is `ok`. For writers, a request is a
+        transaction. In a failover the phase is `before the fault` or `after the fault`. For a run without individual
+        requests the frame is empty, and a warning says what the run has instead. Raises RunUnreadable if a file is
+        damaged.
         """
         return analysis_hook.implementation().requests(self)
 
     def per_second(self) -> pd.DataFrame:
-        """`requests()` second by second, one row per workload, arm and second. A long read load has longer spans.
+        """Aggregate `requests()` into one row per workload, arm and second. A long read load uses longer intervals.
 
-        workload, arm: str. round: int. second: float, the middle of the span. requests_per_s: float, right answers that
-        came in it. errors_per_minute, p50_ms, p90_ms, p99_ms: float, of the requests that were due in it; the latencies
-        are NaN where none got a right answer. A read load has more columns, see `frames.per_second`.
+        workload, arm: str. round: int. second: float, the middle of the interval. requests_per_s: float, correct
+        responses received in it. errors_per_minute, p50_ms, p90_ms, p99_ms: float, over the requests that were due in
+        it; the latencies are NaN if none succeeded. A read load has more columns; see `frames.per_second`.
         """
         return analysis_hook.implementation().per_second(self)
 

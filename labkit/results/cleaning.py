@@ -1,4 +1,4 @@
-"""Deleting old runs."""
+"""Deletion of old runs."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from labkit._internal import files, paths
 from labkit.errors import RunUnreadable
 from labkit.results import foreign, layout
 
-_NAME = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{6}")
+_RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{6}")
 
 
 def older(age: dt.timedelta) -> list[Path]:
-    """One's own runs that began longer ago, oldest first.
+    """Return the user's runs that started more than `age` ago, oldest first.
 
-    None of them is running, is a sample, lies behind a link, was given another name, or was moved to another folder.
+    Runs that are in progress, are samples, are behind a symlink, or were renamed or moved are left out.
     """
-    before = f"{dt.datetime.now(dt.UTC) - age:%Y%m%dT%H%M%SZ}"
-    found = [
+    cutoff = f"{dt.datetime.now(dt.UTC) - age:%Y%m%dT%H%M%SZ}"
+    old_runs = [
         path
         for path in paths.runs().resolve().glob("*/*/")
-        if _NAME.fullmatch(path.name)
-        and path.name < before
+        if _RUN_NAME.fullmatch(path.name)
+        and path.name < cutoff
         and path.resolve() == path
         and not path.is_relative_to(paths.sample_runs().resolve())
         and not files.is_locked(path / layout.DRIVEN)
-        and _experiment(path) == path.parent.name
+        and _read_experiment(path) == path.parent.name
     ]
-    return sorted(found, key=lambda path: path.name)
+    return sorted(old_runs, key=lambda path: path.name)
 
 
-def _experiment(run: Path) -> object:
-    """What its record says; None if that cannot be read."""
+def _read_experiment(run: Path) -> object:
+    """Return the experiment named in run.json; None if the file cannot be read."""
     try:
         foreign.check_entry(run / layout.RECORD)
         return json.loads((run / layout.RECORD).read_bytes())["experiment"]
@@ -44,12 +44,12 @@ def _experiment(run: Path) -> object:
 
 
 def size_bytes(run: Path) -> int:
-    """The bytes that deleting a run frees."""
+    """Return the number of bytes that deleting a run frees."""
     return sum(file.lstat().st_size for file in run.rglob("*"))
 
 
 def delete(run: Path) -> None:
-    """Delete a run, and the link `latest` if it leads there. Nothing is written: the disk may be full."""
+    """Delete a run, and the `latest` symlink if it points there. Write nothing, because the disk may be full."""
     shutil.rmtree(run)
     if (latest := run.parent / layout.LATEST).is_symlink() and not latest.exists():
         latest.unlink(missing_ok=True)

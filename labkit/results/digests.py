@@ -1,4 +1,4 @@
-"""Digests: how recorded data is verified. They cover a file, the lines of a growing file, and run.json itself."""
+"""SHA-256 digests that verify recorded data: whole files, the lines of an append-only file, and run.json itself."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from labkit._internal.remedies import advice
 from labkit.errors import RunDamaged
 from labkit.results.schema import Lines
 
-ALGORITHM = "sha256"  # the fastest of hashlib where the processor helps, and `sha256sum` prints the same
+ALGORITHM = "sha256"  # hashlib's fastest with CPU support, and comparable with `sha256sum` output
 OTHER = f"is not what was recorded, by its {ALGORITHM}"
 
 
 def of_file(file: Path) -> str:
-    """The digest of a file, read piece by piece. Raises RunDamaged."""
+    """Return the digest of a file, reading it in chunks. Raises RunDamaged."""
     try:
         with file.open("rb") as opened:
             return f"{ALGORITHM}:{hashlib.file_digest(opened, ALGORITHM).hexdigest()}"
@@ -24,20 +24,20 @@ def of_file(file: Path) -> str:
 
 
 def of_text(text: str) -> str:
-    """The digest of a text, encoded in UTF-8 as in its file."""
+    """Return the digest of a text in UTF-8, which equals the digest of its file."""
     return _digest(text.encode())
 
 
 def of_lines(file: Path) -> Lines:
-    """The digest of the whole lines of a growing file; of no lines if there is no such file. Raises RunDamaged."""
-    content = _content(file)
-    whole = content[: content.rfind(b"\n") + 1]
-    return Lines(bytes=len(whole), digest=_digest(whole))
+    """Return the length and digest of a file's complete lines. A missing file counts as empty. Raises RunDamaged."""
+    content = _read_bytes(file)
+    complete = content[: content.rfind(b"\n") + 1]
+    return Lines(bytes=len(complete), digest=_digest(complete))
 
 
 def compare_lines(file: Path, known: Lines, *, ended: bool) -> None:
-    """Raises RunDamaged if the lines that are noted have changed, or if there are more although the run has `ended`."""
-    content = _content(file)
+    """Raise RunDamaged if the recorded lines have changed, or if lines were added after the run `ended`."""
+    content = _read_bytes(file)
     if known.bytes and not file.exists():
         raise damaged(file, "is missing")
     if len(content) < known.bytes or _digest(content[: known.bytes]) != known.digest:
@@ -47,18 +47,18 @@ def compare_lines(file: Path, known: Lines, *, ended: bool) -> None:
 
 
 def of_record(content: str | bytes) -> str:
-    """The digest of all that run.json holds except its own digest, however it is formatted."""
-    known = json.loads(content)
-    known.pop("seal", None)
-    return _digest(json.dumps(known, sort_keys=True, separators=(",", ":")).encode())
+    """Return the digest of the content of run.json, ignoring its formatting and its own `seal` field."""
+    fields = json.loads(content)
+    fields.pop("seal", None)
+    return _digest(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())
 
 
 def damaged(file: Path, how: str, helps: str = "restore it from a copy of the run") -> RunDamaged:
-    """The error, not raised, that says what is wrong with a file."""
+    """Build the RunDamaged error for a file; `how` describes the damage."""
     return RunDamaged(f"{file} {how}; whatever depends on it is unknown", remedy=advice(helps))
 
 
-def _content(file: Path) -> bytes:
+def _read_bytes(file: Path) -> bytes:
     try:
         return file.read_bytes() if file.exists() else b""
     except OSError as error:

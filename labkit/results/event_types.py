@@ -1,4 +1,4 @@
-"""Which type the events of a kind have: those that steps note by the table of steps, the others by their own name."""
+"""The mapping from an event's `kind` to its class, built from the table of failover steps and the schema."""
 
 from __future__ import annotations
 
@@ -7,32 +7,32 @@ from typing import Any
 from labkit.results import steps
 from labkit.results.schema import Event, events, trial_events
 
-_NAMED = {
+_DECLARED_TYPES = {
     each.named(): each
     for each in vars(events).values()
     if isinstance(each, type) and issubclass(each, Event) and not each.model_fields["kind"].is_required()
 }
-"""Kind -> type, of the types that name their kind."""
+"""Kind -> class, for the classes that declare a default `kind`."""
 
 
 def known() -> dict[str, type[Event]]:
-    """Kind -> the type of its events."""
-    noted: dict[str, type[Event]] = {step.failed: trial_events.StepFailed for step in steps.TRIAL}
-    return _NAMED | noted | {moment.named(): moment for moment in steps.moments() if not moment.fact}
+    """Return the class of every known event kind."""
+    failures: dict[str, type[Event]] = {step.failed: trial_events.StepFailed for step in steps.TRIAL}
+    return _DECLARED_TYPES | failures | {moment.named(): moment for moment in steps.moments() if not moment.fact}
 
 
 def event_of(kind: str) -> type[Event]:
-    """The type of the events of a kind. Those of a kind that is not known keep what they carry."""
+    """Return the class for an event kind. An unknown kind gets the base class Event, which keeps all fields."""
     return known().get(kind, Event)
 
 
 def event(kind: str, **details: Any) -> Event:
-    """An event of a kind that is known only when it happens.
+    """Build an event whose kind is known only at run time.
 
-    Raises pydantic.ValidationError, and TypeError for a detail that its type does not document.
+    Raises pydantic.ValidationError, and TypeError for a field that the event's class does not declare.
     """
-    of = event_of(kind)
-    made = of.model_validate({"kind": kind, **details})
-    if made.model_extra and of not in (Event, trial_events.StepFailed):
-        raise TypeError(f"an event of kind {kind} has no {', '.join(made.model_extra)}; see {of.__name__}")
-    return made
+    event_type = event_of(kind)
+    built = event_type.model_validate({"kind": kind, **details})
+    if built.model_extra and event_type not in (Event, trial_events.StepFailed):
+        raise TypeError(f"an event of kind {kind} has no {', '.join(built.model_extra)}; see {event_type.__name__}")
+    return built

@@ -1,5 +1,8 @@
-"""A run for a program that wants its results. The commands use `store.open_run`: they also audit and resume runs that
-were cut off, and must not report an older run in place of one that crashed."""
+"""Selection of recorded runs by name or label, for programs that want their results.
+
+The commands use `store.open_run` instead: they also audit and resume interrupted runs, and must not report an older run
+in place of one that crashed.
+"""
 
 from __future__ import annotations
 
@@ -11,42 +14,42 @@ from labkit._internal import paths
 from labkit._internal.progress import log
 from labkit._internal.remedies import advice
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.results import labels, layout, run_names, store, unknown_run
+from labkit.results import labels, layout, run_names, store
 from labkit.results.store import Run, RunStore, read_run
 
 Given = Run | str | Path
 
 
 def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -> Run:
-    """A recorded run: by label, id, a unique part of it, its directory, `latest` or `<experiment>/latest`.
+    """Open a recorded run by label, id, unique part of an id, directory, `latest` or `<experiment>/latest`.
 
-    A Run is itself. Of several runs with one label it is the newest.
+    A Run is returned unchanged. If several runs share the label, the newest is opened.
 
-    `latest` is the newest run that can be read and has measured something; the logger warns if a newer one is passed
-    over. If there is no such run, it is the newest. With an `experiment`, only its runs count.
+    `latest` is the newest run that is readable and has measured something; a warning is logged if a newer one is
+    skipped. If no run qualifies, it is the newest run. With `experiment`, only that experiment's runs count.
 
-    Looks among your runs first, then among the samples that come with labkit. Raises RunNotFound, RunUnreadable.
+    Searches your runs first, then the samples that ship with labkit. Raises RunNotFound, RunUnreadable.
     """
     if isinstance(name, Run):
         return name
-    of, _, last = str(name).rpartition("/")
+    prefix, _, last = str(name).rpartition("/")
     own = RunStore(paths.runs())
-    newest_first = own.ids(of or experiment)[::-1] if last == layout.LATEST else []
-    for known in newest_first:
+    newest_first = own.ids(prefix or experiment)[::-1] if last == layout.LATEST else []
+    for run_id in newest_first:
         with contextlib.suppress(RunUnreadable):
-            run = read_run((own.root / known).resolve())
+            run = read_run((own.root / run_id).resolve())
             if any(block.has_figures for block in run.blocks):
-                if known != newest_first[0]:
+                if run_id != newest_first[0]:
                     log.warning("%s has no results, so %s is %s", newest_first[0], name, run.id)
                 return run
     return store.open_run(name, experiment)
 
 
 def exactly(name: Given, experiment: str | None = None) -> Run:
-    """The run of exactly that name, for a verdict.
+    """Open the run with exactly this name, for checking thresholds.
 
-    An id that holds the name by chance does not count. `latest` is never a sample, nor a run before one that crashed.
-    Raises RunNotFound, RunUnreadable.
+    An id that merely contains the name does not match. `latest` never falls back to a sample, or to the run before one
+    that crashed. Raises RunNotFound, RunUnreadable.
     """
     if isinstance(name, Run):
         return name
@@ -54,27 +57,27 @@ def exactly(name: Given, experiment: str | None = None) -> Run:
     for root in (paths.runs(), *[paths.sample_runs()] * (not is_latest)):
         if (path := run_names.find(root, name, experiment, parts=False)) is not None:
             return read_run(path)
-    takes = "thresholds take a run's label, its name in the list of runs, its whole id or its directory"
-    helps = advice("no sample is judged in its place" if is_latest else takes)
+    accepted = "thresholds take a run's label, its name in the list of runs, its full id or its directory"
+    remedy = advice("no sample is judged in its place" if is_latest else accepted)
     of = f" of {experiment}" if experiment else ""
     raise RunNotFound(
-        f"there is no run {str(name)!r}{of} in {paths.runs()}", remedy=[*unknown_run.as_text(str(name)), helps]
+        f"there is no run {str(name)!r}{of} in {paths.runs()}", remedy=[*run_names.as_text(str(name)), remedy]
     )
 
 
 def as_runs(given: Given | Sequence[Given], opened: Callable[[Given], Run] = open_run) -> list[Run]:
-    """One side of a comparison: a run, its name, several of these, or their label."""
+    """Return the runs on one side of a comparison, given as a run, a name, a sequence of these, or a label."""
     if isinstance(given, str) and (repeated := labelled(given)):
         return repeated
     return [opened(each) for each in ([given] if isinstance(given, Given) else given)]
 
 
 def labelled(label: str) -> list[Run]:
-    """The runs that repeat one measurement under a label, oldest first; empty if no run has that label.
+    """Return the runs that repeat one measurement under a label, oldest first; empty if no run has the label.
 
-    These are the newest, and the complete ones of its experiment before it. The newest counts even if it has failed:
-    older ones must not pass in its place. Raises RunUnreadable.
+    These are the newest run and the earlier complete runs of the same experiment. The newest is included even if it
+    failed, so that older runs cannot pass in its place. Raises RunUnreadable.
     """
-    found = labels.runs(paths.runs(), label)
-    every = [read_run(path.resolve()) for path in found if path.parent == found[-1].parent]
-    return [run for run in every[:-1] if run.state == "complete"] + every[-1:]
+    folders = labels.runs(paths.runs(), label)
+    candidates = [read_run(path.resolve()) for path in folders if path.parent == folders[-1].parent]
+    return [run for run in candidates[:-1] if run.state == "complete"] + candidates[-1:]

@@ -1,4 +1,4 @@
-"""Labels and notes: what people call their runs, and which runs a label stands for."""
+"""Labels and notes of runs: validation, assignment to new runs, and lookup by label."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ if TYPE_CHECKING:
 LONGEST_LABEL, LONGEST_NOTE = 40, 2000
 PREVIOUS = "previous"
 
-_GIVEN: ContextVar[tuple[str, str]] = ContextVar("labels", default=("", ""))
+_CURRENT: ContextVar[tuple[str, str]] = ContextVar("labels", default=("", ""))
 
 
 def problems(label: object, note: object = "") -> list[str]:
-    """What is wrong with a label and a note, one sentence each. Both may be empty."""
-    found = []
-    for name, text, longest, keep in (("label", label, LONGEST_LABEL, ""), ("note", note, LONGEST_NOTE, "\n\t")):
+    """Return one sentence for each problem with a label and a note. Both may be empty."""
+    messages = []
+    for name, text, max_length, keep in (("label", label, LONGEST_LABEL, ""), ("note", note, LONGEST_NOTE, "\n\t")):
         if not isinstance(text, str):
-            found.append(f"{name}: {text!r} is not a text")
-        elif len(text.strip()) > longest:
-            found.append(f"{name}: it has {len(text.strip()):,} characters, and may have {longest:,}")
+            messages.append(f"{name}: {text!r} is not a string")
+        elif len(text.strip()) > max_length:
+            messages.append(f"{name}: it has {len(text.strip()):,} characters, and may have {max_length:,}")
         elif printable(text.strip(), keep) != text.strip():
-            found.append(f"{name}: {text!r:.60} holds a control character")
-    if isinstance(label, str) and _is_taken(label.strip()):
-        found.append(f"label: {label!r} already names a run; choose another")
-    return found
+            messages.append(f"{name}: {text!r:.60} holds a control character")
+    if isinstance(label, str) and _names_a_run(label.strip()):
+        messages.append(f"label: {label!r} already names a run; choose another")
+    return messages
 
 
-def _is_taken(label: str) -> bool:
-    """Whether it is the name of a run already. Labels are looked up first, so it would hide that run."""
+def _names_a_run(label: str) -> bool:
+    """Return whether the label is already a run's name. Labels are looked up first, so it would hide that run."""
     last = label.rpartition("/")[2]
     if label == PREVIOUS or last == layout.LATEST:
         return True
@@ -49,36 +49,38 @@ def _is_taken(label: str) -> bool:
 
 
 def ignored(parameters: Mapping[str, object], label: str, note: str) -> list[str]:
-    """The problems of a label or a note that would be ignored, because the parameters name a recorded run."""
-    by = [name for name in ("run_id", "resume") if parameters.get(name)]
+    """Return a problem for each label or note that would be ignored because the parameters name a recorded run."""
+    selectors = [name for name in ("run_id", "resume") if parameters.get(name)]
     named = [name for name, text in (("label", label), ("note", note)) if text]
-    return [f"{name}: it would be ignored, as {each} names a recorded run" for name in named for each in by]
+    return [
+        f"{name}: it would be ignored, as {selector} names a recorded run" for name in named for selector in selectors
+    ]
 
 
 @contextlib.contextmanager
 def given(label: str = "", note: str = "") -> Iterator[None]:
-    """Within the with-block, the runs that this thread creates have this label and note. Raises BadInput."""
+    """Give this label and note to the runs that this thread creates inside the with-block. Raises BadInput."""
     if wrong := problems(label, note):
         raise BadInput(wrong)
-    outer_label, outer_note = _GIVEN.get()  # `labkit run` names a run that a notebook makes
-    token = _GIVEN.set((label.strip() or outer_label, note.strip() or outer_note))
+    outer_label, outer_note = _CURRENT.get()  # `labkit run` may have labelled the run that a notebook creates
+    token = _CURRENT.set((label.strip() or outer_label, note.strip() or outer_note))
     try:
         yield
     finally:
-        _GIVEN.reset(token)
+        _CURRENT.reset(token)
 
 
 def facts() -> Facts:
-    """What `given` wants a new run to note."""
-    label, note = _GIVEN.get()
-    found: Facts = {"label": label} if label else {}
+    """Return the label and note set by `label_new_runs`, as fields for run.json."""
+    label, note = _CURRENT.get()
+    fields: Facts = {"label": label} if label else {}
     if note:
-        found["note"] = note
-    return found
+        fields["note"] = note
+    return fields
 
 
-def _begun(path: Path, label: str) -> str:
-    """When a run began; empty if it has not that label, or cannot be read. Quicker than to open the run."""
+def _start_time_if_labelled(path: Path, label: str) -> str:
+    """Return a run's start time; "" if it lacks the label or is unreadable. This is faster than opening the run."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError, RunUnreadable):
         foreign.check_entry(file := path / layout.RECORD)
         if b'"label"' in (content := file.read_bytes()) and (record := json.loads(content))["label"] == label:
@@ -87,8 +89,8 @@ def _begun(path: Path, label: str) -> str:
 
 
 def runs(root: Path, label: str, experiment: str | None = None) -> list[Path]:
-    """The runs with a label in a folder of runs, oldest first; those of an experiment, if one is named."""
-    every = [path for path in layout.runs(root) if experiment in (None, path.parent.name)] if label else []
-    begun = {path: when for path in every if (when := _begun(path, label))}
-    # Names tell only the second, and one second can see several imports.
-    return sorted(begun, key=lambda path: (path.name.partition("-")[0], begun[path]))
+    """Return the runs under `root` that have the label, oldest first, optionally of one experiment only."""
+    folders = [path for path in layout.runs(root) if experiment in (None, path.parent.name)] if label else []
+    started = {path: when for path in folders if (when := _start_time_if_labelled(path, label))}
+    # Directory names have a resolution of one second, and several imports can happen within one.
+    return sorted(started, key=lambda path: (path.name.partition("-")[0], started[path]))

@@ -1,4 +1,4 @@
-"""What is where in a run directory: every folder, name and ending, once. data/README.md describes the files."""
+"""The layout of a run directory: every folder name, file name and suffix. data/README.md describes the files."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from typing import Literal, get_args
 Table = Literal[
     "ops", "timings", "scripts", "writes", "survivors", "ghosts", "positions", "sessions", "snapshots", "samples"
 ]
-"""The tables of a run. Each is a folder of parts, and a word, so that a type checker catches an unknown one."""
+"""The name of a table of a run. Each table is a folder of Parquet files, called parts."""
 OF_BLOCKS: tuple[Table, ...] = tuple(table for table in get_args(Table) if table != "samples")
 """The tables whose parts belong to one block each."""
 
 View = Literal["promoted", "other", "old"]
-"""Whose rows were read back: the new primary's, what the other replica had, the lost primary's own."""
+"""The node that rows were read back from: the new primary, the other replica, or the failed primary."""
 
 RECORD, EVENTS = "run.json", "events.jsonl"
 LOGS, LEDGERS, DERIVED = "logs", "ledger", "derived"
 NOTEBOOK, PAGE, SUMMARY = "notebook.ipynb", "report.html", "summary.json"
-RESERVE = ".reserve"  # space for the last run.json: a run that filled the disk can still be marked failed
-DRIVEN = ".driven"  # locked by the process that drives the run, as long as it does
+RESERVE = ".reserve"  # reserves space for run.json, so that a run that filled the disk can be marked failed
+DRIVEN = ".driven"  # locked by the process that executes the run
 LATEST = "latest"
 
 NOTEBOOK_SUFFIX, PAGE_SUFFIX = ".ipynb", ".html"
@@ -33,100 +33,100 @@ _BLOCK = "block-"
 
 
 def runs(root: Path) -> list[Path]:
-    """Every run directory below a folder of runs, oldest first."""
-    found = (record.parent for record in root.glob(f"*/*/{RECORD}") if not record.parent.is_symlink())
-    return sorted(found, key=lambda path: path.name)
+    """Return all run directories under `root`, oldest first."""
+    folders = (record.parent for record in root.glob(f"*/*/{RECORD}") if not record.parent.is_symlink())
+    return sorted(folders, key=lambda path: path.name)
 
 
 def of_block(block: int, view: View | None = None) -> str:
-    """How the names of a block's files begin; of what was read back, those of one view."""
+    """Return the file name prefix of a block, or of one view of its read-back rows."""
     return f"{_BLOCK}{block:05d}" + (f"-{view}" if view else "")
 
 
 def beginning(block: int | str | None, view: View | None = None) -> str:
-    """The prefix of a block's file names; empty without a block. A text is taken to be the prefix itself."""
+    """Return the file name prefix of a block; "" for None. A string is taken as the prefix itself."""
     return "" if block is None else block if isinstance(block, str) else of_block(block, view)
 
 
 def part(folder: Path, table: Table, name: str) -> Path:
-    """A part of a table."""
+    """Return the path of a table's part."""
     return folder / table / f"{name}{_PART}"
 
 
 def parts(folder: Path, table: Table, begins: str = "") -> list[Path]:
-    """The whole parts of a table, in order; those whose names have this prefix."""
+    """Return the finished parts of a table whose names start with `begins`, sorted."""
     with contextlib.suppress(FileNotFoundError):
-        # There may be thousands, and each block asks: a Path of each takes four times as long.
+        # Called for each block on thousands of files: building a Path for each would take four times as long.
         names = os.listdir(folder / table)  # noqa: PTH208
         return [folder / table / name for name in sorted(names) if name.startswith(begins) and name.endswith(_PART)]
     return []
 
 
 def tables(folder: Path) -> list[Table]:
-    """The tables of which a run has a part."""
+    """Return the tables that have at least one part."""
     return [table for table in get_args(Table) if parts(folder, table)]
 
 
 def partial(path: Path) -> Path:
-    """What a part is called until it is whole."""
+    """Return the temporary path of a part that is still being written."""
     return path.with_suffix(_PARTIAL)
 
 
 def shard(path: Path, number: int) -> Path:
-    """For a file that several load generators write: the file of the generator with this number."""
+    """Return the path of one load generator's file, where several generators write the same part."""
     return path.with_stem(f"{path.stem}-{number}")
 
 
 def is_shard(part: Path, of: Path) -> bool:
-    """Whether a part is one load generator's `shard` of the part `of`."""
+    """Return whether `part` is one load generator's shard of the part `of`."""
     of_load = of.parent.name in ("ops", "timings", "scripts")
     return part.parent == of.parent and of_load and part.stem.removeprefix(f"{of.stem}-").isdecimal()
 
 
 def ledger(folder: Path, block: int) -> Path:
-    """The writers' ledger of a block that is under way."""
+    """Return the path of the writers' ledger for a block in progress."""
     return folder / LEDGERS / f"{of_block(block)}{_LEDGER}"
 
 
 def ledgers(folder: Path, begins: str = "") -> list[Path]:
-    """Ledgers that were left, in order; those whose names have this prefix."""
+    """Return the remaining ledger files whose names start with `begins`, sorted."""
     return sorted((folder / LEDGERS).glob(f"{begins}*{_LEDGER}"))
 
 
 def route(folder: Path, block: int) -> Path:
-    """The file that names the node which the writers of a block are sent to."""
+    """Return the path of the file that tells a block's writers which node to use."""
     return folder / LEDGERS / f"{of_block(block)}{_ROUTE}"
 
 
 def block_of(path: Path) -> int | None:
-    """The block that a ledger or a part belongs to; None if it is named after none."""
+    """Return the block number in the name of a ledger or part; None if the name has none."""
     number = path.stem.removeprefix(_BLOCK).split("-")[0]
     return int(number) if number.isdecimal() and path.stem.startswith(_BLOCK) else None
 
 
 def blocks_in(folder: Path) -> list[Path]:
-    """Every file of any block, whole or not: of tables, and of what the writers noted."""
+    """Return the files of all blocks, finished or not: table parts, ledgers and route files."""
     return [file for name in (*OF_BLOCKS, LEDGERS) for file in sorted((folder / name).glob(f"{_BLOCK}*"))]
 
 
 def live(folder: Path, block: int) -> Path:
-    """Where the load generators of a block write figures while a notebook shows them."""
+    """Return the file to which a block's load generators write live statistics for a notebook."""
     return folder / f".live-{block:04d}.jsonl"
 
 
 def stop(folder: Path) -> Path:
-    """A path that does not exist: a load generator that watches it stops when it appears."""
+    """Return a new path whose creation tells a load generator to stop."""
     path = folder / f".stop-{time.monotonic_ns():x}"
     path.unlink(missing_ok=True)
     return path
 
 
 def log(folder: Path, server: str) -> Path:
-    """The log of a server, as far as it is kept."""
+    """Return the path of a server's saved log."""
     return folder / LOGS / f"{server}.log"
 
 
 def comparison(derived: Path, others: Sequence[str]) -> Path:
-    """A comparison with other runs, without an ending: a notebook and a page have this name."""
+    """Return the path, without a suffix, of the notebook and HTML page that compare this run with others."""
     more = f"-and-{len(others) - 1}-more" if len(others) > 1 else ""
     return derived / f"compared-with-{others[0]}{more}"

@@ -1,9 +1,9 @@
-"""The writers' ledger: what was about to be written, before it was sent, and how the server answered.
+"""The writers' ledger: a client-side log of each transaction before it is sent, and of its outcome.
 
-A file outside the database, appended to by the load generator: one fixed-size record before each transaction and one
-after it. Each record is handed to the operating system at once, so that killing the lab loses none that it had made;
-the file is forced to the disk once a second, so that a crash of the whole machine loses at most the last second.
-A transaction without a second record ended with the lab: its outcome is not known, and it is read as `unknown`.
+The load generator appends to a file outside the database: one fixed-size record before each transaction and one after.
+Each record is written unbuffered, so killing labkit loses none. The file is fsynced once a second, so a machine crash
+loses at most the last second. A transaction without a second record was in flight when labkit ended, and is read as
+`unknown`.
 """
 
 from __future__ import annotations
@@ -39,53 +39,53 @@ _MAGIC = b"labkit ledger 1\n"
 
 
 class Ledger:
-    """Appends to a ledger file; times are ns since the run's epoch. Closing it forces it to the disk.
+    """The writer of a ledger file. Times are stored as ns since the run's epoch. `close` fsyncs the file.
 
-    After `most_transactions`, if given, an empty file takes its place: only a `LedgerTail` sees all of such a ledger.
+    After `most_transactions`, if given, the file is replaced by an empty one, so only a `LedgerTail` sees all records.
     """
 
     def __init__(self, path: Path, nodes: Sequence[str], epoch_ns: int, most_transactions: int | None = None) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         self._path, self._header = path, _MAGIC + json.dumps(list(nodes)).encode() + b"\n"
-        self._file = self._begin(path)
-        self._most, self._transactions = most_transactions, 0
+        self._file = self._create_file(path)
+        self._max_transactions, self._transactions = most_transactions, 0
         self._epoch_ns = epoch_ns
         self._closing = threading.Event()
-        # In a thread: while fsync waits for the disk, the load goes on.
-        self._syncing = threading.Thread(target=self._sync, name="labkit-ledger", daemon=True)
-        self._syncing.start()
+        # fsync runs in a thread, so that it does not block the load.
+        self._sync_thread = threading.Thread(target=self._sync_periodically, name="labkit-ledger", daemon=True)
+        self._sync_thread.start()
 
     def intend(self, key: int, rows: int, node: int, now: int) -> None:
-        """Note that `rows` rows from `key` on are about to be sent to a node, in one transaction."""
-        if self._transactions == self._most:
-            self._begin_again()
+        """Record that a transaction with `rows` rows, starting at `key`, is about to be sent to a node."""
+        if self._transactions == self._max_transactions:
+            self._rotate()
         self._transactions += 1
         os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, b"", node, INTENT))
 
     def settle(self, key: int, rows: int, node: int, now: int, outcome: int, sqlstate: str = "") -> None:
-        """Note how that transaction ended."""
+        """Record the outcome of a transaction."""
         os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, sqlstate.encode(), node, outcome))
 
     def close(self) -> None:
         if not self._closing.is_set():
             self._closing.set()
-            self._syncing.join()
+            self._sync_thread.join()
             os.close(self._file)
 
-    def _begin(self, path: Path) -> int:
+    def _create_file(self, path: Path) -> int:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o644)
         os.write(file, self._header)
         return file
 
-    def _begin_again(self) -> None:
-        beside = self._path.with_name(f"{self._path.name}.next")
-        file = self._begin(beside)
-        beside.replace(self._path)
-        os.dup2(file, self._file, inheritable=False)  # the number stays valid for the thread that syncs
+    def _rotate(self) -> None:
+        next_path = self._path.with_name(f"{self._path.name}.next")
+        file = self._create_file(next_path)
+        next_path.replace(self._path)
+        os.dup2(file, self._file, inheritable=False)  # keeps the descriptor valid for the sync thread
         os.close(file)
         self._transactions = 0
 
-    def _sync(self) -> None:
+    def _sync_periodically(self) -> None:
         ending = False
         while not ending:
             ending = self._closing.wait(SYNC_EVERY_S)
@@ -93,7 +93,7 @@ class Ledger:
 
 
 class LedgerEntry(NamedTuple):
-    """One record of a ledger. `kind` is INTENT, or how the transaction ended."""
+    """One record of a ledger. `kind` is INTENT or the transaction's outcome."""
 
     key: int
     t_ns: int
@@ -103,7 +103,7 @@ class LedgerEntry(NamedTuple):
 
 
 class LedgerTail:
-    """Follows a ledger while it is written, by this process or another. The file need not be there yet."""
+    """A reader that follows a ledger while any process writes it, like `tail -F`. The file need not exist yet."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._unread = path, b""
@@ -111,19 +111,19 @@ class LedgerTail:
         self._nodes: list[str] | None = None
 
     def fresh(self) -> list[LedgerEntry]:
-        """The whole records since the last call, in their order. Raises RunUnreadable."""
+        """Return the complete records added since the last call, in order. Raises RunUnreadable."""
         try:
-            newest = self._path.stat().st_ino  # before reading: nothing is added to a file that was replaced
+            current_inode = self._path.stat().st_ino  # check before reading: a replaced file gets no more records
             if self._file is None:
                 self._file = os.open(self._path, os.O_RDONLY)
-                newest = os.fstat(self._file).st_ino
+                current_inode = os.fstat(self._file).st_ino
         except FileNotFoundError:
             return [] if self._file is None else self._read(self._file)
-        found = self._read(self._file)
-        if os.fstat(self._file).st_ino != newest:
+        entries = self._read(self._file)
+        if os.fstat(self._file).st_ino != current_inode:
             self.close()
-            found += self.fresh()
-        return found
+            entries += self.fresh()
+        return entries
 
     def close(self) -> None:
         if self._file is not None:
@@ -140,36 +140,36 @@ class LedgerTail:
             if not ended:
                 return []
             self._nodes, self._unread = json.loads(names), rest
-        whole = len(self._unread) - len(self._unread) % _RECORD.size
-        records, self._unread = _RECORD.iter_unpack(self._unread[:whole]), self._unread[whole:]
+        complete = len(self._unread) - len(self._unread) % _RECORD.size
+        records, self._unread = _RECORD.iter_unpack(self._unread[:complete]), self._unread[complete:]
         return [LedgerEntry(key, t_ns, rows, self._nodes[node], kind) for key, t_ns, rows, _, node, kind in records]
 
 
 def read(path: Path) -> tuple[dict[str, Any], int]:
-    """A ledger as the columns of `writes` without `block`, and how many transactions have no outcome.
+    """Return a ledger as the columns of `writes` (without `block`), and the number of transactions with no outcome.
 
-    An ending belongs to the first intent of its key that has none yet. One that has no intent is a row anyway,
-    as a defect for the audit to find. A record that was cut off in the middle is left out. Raises RunUnreadable.
+    An outcome is matched to the first unmatched intent with its key. An outcome without an intent still becomes a row,
+    so that the audit finds the defect. A partly written record is skipped. Raises RunUnreadable.
     """
-    records, nodes = _records(path)
+    records, nodes = _read_records(path)
     endings = records[records["kind"] != INTENT]
     by_key = np.argsort(endings["key"], kind="stable")
     endings = endings[by_key]
     intents = records[records["kind"] == INTENT]
-    surplus = endings[_occurrence(endings["key"]) >= _times(intents["key"], endings["key"])]
+    surplus = endings[_occurrence_index(endings["key"]) >= _count_occurrences(intents["key"], endings["key"])]
     intents = np.concatenate([intents, surplus])
-    place = np.searchsorted(endings["key"], intents["key"]) + _occurrence(intents["key"])
-    known = np.zeros(len(intents), dtype=bool)
-    inside = place < len(endings)
-    known[inside] = endings["key"][place[inside]] == intents["key"][inside]
+    index = np.searchsorted(endings["key"], intents["key"]) + _occurrence_index(intents["key"])
+    has_outcome = np.zeros(len(intents), dtype=bool)
+    inside = index < len(endings)
+    has_outcome[inside] = endings["key"][index[inside]] == intents["key"][inside]
     done = np.full(len(intents), -1, dtype=np.int64)
-    done[known] = endings["t_ns"][place[known]]
+    done[has_outcome] = endings["t_ns"][index[has_outcome]]
     outcome = np.full(len(intents), UNKNOWN, dtype=np.int32)
-    outcome[known] = endings["kind"][place[known]]
+    outcome[has_outcome] = endings["kind"][index[has_outcome]]
     sqlstate = np.full(len(intents), LAB_KILLED.encode(), dtype="S5")
-    sqlstate[known] = endings["sqlstate"][place[known]]
+    sqlstate[has_outcome] = endings["sqlstate"][index[has_outcome]]
     node = intents["node"].astype(np.int32)
-    node[known] = endings["node"][place[known]]  # behind a pooler only the answer says which server it was
+    node[has_outcome] = endings["node"][index[has_outcome]]  # behind a pooler, only the response identifies the server
     words, codes = np.unique(sqlstate, return_inverse=True)
     columns = {
         "key": intents["key"],
@@ -180,11 +180,11 @@ def read(path: Path) -> tuple[dict[str, Any], int]:
         "outcome": (outcome, WRITE_OUTCOMES),
         "sqlstate": (codes.astype(np.int32), [word.decode() for word in words]),
     }
-    return columns, int((~known).sum())
+    return columns, int((~has_outcome).sum())
 
 
-def _occurrence(keys: Keys) -> Keys:
-    """For each key, how many equal ones come before it."""
+def _occurrence_index(keys: Keys) -> Keys:
+    """Return, for each key, the number of equal keys before it."""
     order = np.argsort(keys, kind="stable")
     ordered = keys[order]
     before = np.empty(len(keys), dtype=np.int64)
@@ -192,48 +192,47 @@ def _occurrence(keys: Keys) -> Keys:
     return before
 
 
-def _times(keys: Keys, wanted: Keys) -> Keys:
-    """How often each wanted key is among some keys."""
+def _count_occurrences(keys: Keys, wanted: Keys) -> Keys:
+    """Return how often each of `wanted` occurs in `keys`."""
     ordered = np.sort(keys)
     times: Keys = np.searchsorted(ordered, wanted, side="right") - np.searchsorted(ordered, wanted)
     return times
 
 
 def noted(path: Path) -> int:
-    """How many records, intents and outcomes, the file holds so far; 0 if there is none yet."""
+    """Return the number of records (intents and outcomes) in the file; 0 if it does not exist yet."""
     try:
-        return len(_records(path)[0])
-    except (FileNotFoundError, RunUnreadable):  # its header comes a moment after the file
+        return len(_read_records(path)[0])
+    except (FileNotFoundError, RunUnreadable):  # the header is written just after the file is created
         return 0
 
 
 def acknowledged(path: Path, node: str | None, since: int = 0) -> int:
-    """How many transactions a node, or any if None, has acknowledged after the first `since` records of the file; 0
-    without a file."""
+    """Count the transactions acknowledged by `node` (None: any) after the first `since` records; 0 without a file."""
     try:
-        new, nodes = _records(path, since)
+        new, nodes = _read_records(path, since)
     except (FileNotFoundError, RunUnreadable):
         return 0
-    here = node is None or new["node"] == nodes.index(node)
-    return int(((new["kind"] == OK) & here).sum())
+    on_node = node is None or new["node"] == nodes.index(node)
+    return int(((new["kind"] == OK) & on_node).sum())
 
 
-def _records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], list[str]]:
-    """The whole records of a file after the first `since`, and the names of its nodes.
+def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], list[str]]:
+    """Return the complete records after the first `since`, and the node names.
 
     Raises RunUnreadable, FileNotFoundError.
     """
     with path.open("rb") as file:
         magic, names = file.readline(), file.readline()
         if magic != _MAGIC or not names.endswith(b"\n"):
-            raise RunUnreadable(f"{path} is not a ledger, or was cut off before its first record")
+            raise RunUnreadable(f"{path} is not a ledger, or is truncated before its first record")
         file.seek(since * _DTYPE.itemsize, os.SEEK_CUR)
         content = file.read()
     return np.frombuffer(content, dtype=_DTYPE, count=len(content) // _DTYPE.itemsize), json.loads(names)
 
 
 def settle_file(path: Path, run: Run, block: int) -> int:
-    """Move a finished ledger into the run's table `writes`; returns how many transactions have no outcome."""
+    """Move a finished ledger into the run's `writes` table. Return the number of transactions with no outcome."""
     columns, open_ended = read(path)
     with run.writer("writes", block) as writer:
         writer.write({"block": np.full(len(columns["key"]), block, np.int32), **columns})
@@ -242,16 +241,16 @@ def settle_file(path: Path, run: Run, block: int) -> int:
 
 
 def is_kept(run: Run) -> bool:
-    """Whether the run has a record of what was written, moved into its table or left behind."""
+    """Return whether the run has a record of its writes, in the `writes` table or in a leftover ledger."""
     return run.has("writes") or bool(layout.ledgers(run.path))
 
 
 def written(run: Run, block: int | None = None) -> pd.DataFrame:
-    """The table `writes`, or one block's part of it; where the lab was killed before it was made, what ledger is left.
+    """Return the `writes` table, or one block of it, including ledgers left behind when labkit was killed.
 
-    Raises RunUnreadable if there is neither.
+    Raises RunUnreadable if there is neither a table nor a ledger.
     """
-    import pandas as pd  # those who only write, such as load generators, start without it
+    import pandas as pd  # imported late: load generators do not need it
 
     frames = [run.table("writes", block=block)] if run.has("writes", block) else []
     for path in layout.ledgers(run.path, layout.beginning(block)):

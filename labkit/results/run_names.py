@@ -1,21 +1,28 @@
-"""What runs are called, and which directory a name stands for."""
+"""Resolution of a run's name to its directory, and the errors for unknown names."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from labkit._internal import paths
+from labkit._internal.remedies import Remedy, advice
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.results import labels, layout, unknown_run
+from labkit.results import labels, layout
+
+FIRST = "read-scaling"
+"""The experiment that error messages suggest when none is named."""
+_MAX_LISTED = 5
 
 
 def ids(root: Path, experiment: str | None = None) -> list[str]:
-    """The ids of all runs in a folder of runs, or of one experiment's, oldest first."""
+    """Return the ids of all runs under `root`, or of one experiment's runs, oldest first."""
     return [f"{p.parent.name}/{p.name}" for p in layout.runs(root) if experiment in (None, p.parent.name)]
 
 
 def find(root: Path, name: str | Path, experiment: str | None = None, *, parts: bool = True) -> Path | None:
-    """See `RunStore.find`. Without `parts` an id counts only whole, or by the end that lists show."""
+    """Implement `RunStore.find`. With `parts=False`, only a full id, its directory name or its short id matches."""
     text = str(name)
     for path in filter(paths.is_in_reach, (Path(text).expanduser(), root / text)):
         if (path / layout.RECORD).exists():
@@ -28,16 +35,56 @@ def find(root: Path, name: str | Path, experiment: str | None = None, *, parts: 
     if (from_project := paths.home() / text / layout.RECORD).exists():
         return from_project.parent
     if text == layout.LATEST or text.endswith(f"/{layout.LATEST}"):
-        known = ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
-        return root / known[-1] if known else None
-    near = [each for each in ids(root) if text and (text in each if parts else _is_called(each, text))]
-    of_it = [each for each in near if each.split("/")[0] == experiment]
-    if len(one := of_it or near) == 1:
-        return root / one[0]
-    if near:
-        raise RunNotFound(f"more than one run matches {text!r} in {root}; these do:{unknown_run.listed(near)}")
+        run_ids = ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
+        return root / run_ids[-1] if run_ids else None
+    matches = [run_id for run_id in ids(root) if text and (text in run_id if parts else _matches_exactly(run_id, text))]
+    in_experiment = [run_id for run_id in matches if run_id.split("/")[0] == experiment]
+    if len(candidates := in_experiment or matches) == 1:
+        return root / candidates[0]
+    if matches:
+        raise RunNotFound(f"more than one run matches {text!r} in {root}; these do:{listed(matches)}")
     return None
 
 
-def _is_called(run_id: str, text: str) -> bool:
+def _matches_exactly(run_id: str, text: str) -> bool:
     return text in (run_id, run_id.rpartition("/")[2], run_id.rpartition("-")[2])
+
+
+def meant(name: str, experiment: str | None = None) -> str | None:
+    """Return `experiment` if given, else the experiment that the run name starts with, else None."""
+    from labkit.results.schema import BLOCKS  # imported late: it loads pydantic, which `labkit runs` avoids
+
+    prefix = name.split("/")[0]
+    return experiment or (prefix if prefix in BLOCKS else None)
+
+
+def not_found(
+    name: str, root: Path, experiment: str | None, own: Sequence[str], samples: Sequence[str] = ()
+) -> RunNotFound:
+    """Build the error for an unknown run name, listing the candidates.
+
+    `own` and `samples` are the ids of the experiment's runs in `root` and among labkit's samples.
+    """
+    of = f" of {experiment}" if experiment else ""
+    if own:
+        message = f"there is no run {name!r} in {root}; the newest{of}:{listed(own[-_MAX_LISTED:])}"
+        return RunNotFound(
+            message + (f"\nand among the samples:{listed(samples)}" if samples else ""), remedy=as_text(name)
+        )
+    remedies = [*as_text(name), Remedy("run", "makes one", experiment=experiment or FIRST)]
+    if not samples:
+        return RunNotFound(f"there is no run {name!r} in {root}, nor any other{of}", remedy=remedies)
+    message = f"there is no run {name!r}; among the samples{of}:{listed(samples)}"
+    return RunNotFound(f"{message}\nand in {root} there is none{of}", remedy=remedies)
+
+
+def as_text(name: str) -> list[Remedy]:
+    """Return the remedy for a name that may be a run id converted to a number, as 230e76 is to 2.3e+78."""
+    if not re.fullmatch(r"\d+(?:\.\d+)?(?:e\+\d+)?|inf", name):
+        return []
+    return [advice("if the id was read as a number, pass it as text: `-r run_id ID` in papermill, in quotes in YAML")]
+
+
+def listed(ids: Sequence[str]) -> str:
+    """Format run ids as indented lines."""
+    return "".join(f"\n  {each}" for each in ids)

@@ -1,9 +1,7 @@
-"""The steps of a failover, and of a trial around one: what each is called, what it needs, what it notes.
+"""The table of the steps of a failover and of a failover trial: their names, prerequisites and events.
 
-One table for everyone who deals with steps. The lab takes them and records what they did; findings, figures and the
-command line read that. The two sides do not see each other, so the table is where they meet. A new step is one
-entry here, at its place in FAILOVER or TRIAL, and the method of that name that takes it, of FailoverSteps or of
-TrialSteps. Pure.
+The code that executes the steps and the code that analyses their events do not import each other, so both use this
+table. To add a step, add an entry to FAILOVER or TRIAL, and a method of the same name to FailoverSteps or TrialSteps.
 """
 
 from __future__ import annotations
@@ -17,13 +15,13 @@ from labkit.results.schema import trial_events as events
 
 @dataclass(frozen=True)
 class Step:
-    """One step. One of a failover records an event of its own name when it ends, and any step its `failed` if it fails.
+    """One step. A failover step records an event of its own name when it ends; any step records `failed` on failure.
 
     Attributes:
-        name: of the method that takes it, and of the drill's verb.
-        does: what it does, as a sentence that asks for it.
-        moments: what it notes, in order.
-        needs: the steps that a failover must have taken before it.
+        name: the name of the method that executes it, also on FailoverDrill.
+        does: its description, as an imperative sentence.
+        moments: the events that it records, in order.
+        needs: the steps that must be completed before it.
     """
 
     name: str
@@ -33,11 +31,11 @@ class Step:
 
     @property
     def failed(self) -> str:
-        """The kind of event that is recorded when it could not be taken."""
+        """The event kind that is recorded when the step fails."""
         return f"{self.name}_failed"
 
     def missing(self, taken: Container[str]) -> list[str]:
-        """The names of the steps that it needs and that are not among those `taken`."""
+        """Return the names of the prerequisite steps that are not in `taken`."""
         return [step.name for step in self.needs if step.name not in taken]
 
     def __str__(self) -> str:
@@ -45,7 +43,7 @@ class Step:
 
 
 def at_ns(event: Event) -> int:
-    """When it was, on the run's clock: when it was recorded, unless it says itself."""
+    """Return an event's time on the run's clock: the injection time for a fault, else the time of recording."""
     return event.at_ns if isinstance(event, events.Fault) else event.t_ns
 
 
@@ -54,35 +52,35 @@ def at_ns(event: Event) -> int:
 WRITE = Step("write", "Start the writers, and wait for `before_s`.", (events.Synchronous, events.Writing))
 LOSE_PRIMARY = Step(
     "lose_primary",
-    "Hold replicas back where the fault says so, inject it, and notice that the primary is gone.",
+    "Hold replicas back if the fault requires it, inject the fault, and detect the primary's loss.",
     (events.HeldBack, events.Fault, events.Detected),
 )
-SURVEY = Step("survey", "Ask every survivor for its LSNs, once nothing more can arrive there.", (events.Survey,))
-DECIDE = Step("decide", "Choose the candidate, or refuse where rows could be lost.", (events.Decide,), needs=(SURVEY,))
+SURVEY = Step("survey", "Query each surviving replica's LSNs, once it can receive no more WAL.", (events.Survey,))
+DECIDE = Step("decide", "Choose the candidate, or refuse if rows could be lost.", (events.Decide,), needs=(SURVEY,))
 PREFLIGHT = Step(
     "preflight",
-    "Look for what would make the promotion crash or be refused. Raises Refused if there is anything.",
+    "Check for problems that would make the promotion crash or fail. Raises Refused if there are any.",
     (events.Preflight,),
     needs=(SURVEY, DECIDE),
 )
 FENCE = Step(
     "fence",
-    "Make sure that the old primary cannot come back as a second one.",
+    "Make sure that the old primary cannot come back as a second primary.",
     (events.Fence,),
     needs=(SURVEY, DECIDE),
 )
 PROMOTE = Step(
     "promote",
-    "Make the candidate a primary.",
+    "Promote the candidate to primary.",
     (events.PromoteCalled, events.Promote),
     needs=(SURVEY, DECIDE, PREFLIGHT, FENCE),
 )
 REPAIR = Step(
-    "repair", "Undo what the new primary has inherited and would hang on.", (events.Repair,), needs=(PROMOTE,)
+    "repair", "Change inherited settings that would block the new primary.", (events.Repair,), needs=(PROMOTE,)
 )
 ROUTE = Step(
     "route",
-    "Send the writers to the new primary. With `hold_writes` it answers them after `repoint`.",
+    "Send the writers to the new primary. With `hold_writes` it serves them only after `repoint`.",
     (events.Route,),
     needs=(PROMOTE,),
 )
@@ -95,21 +93,21 @@ REPOINT = Step(
 STOP_WRITING = Step("stop_writing", "Wait for `after_s`, and stop the writers.", (events.Written,))
 READ_BACK = Step(
     "read_back",
-    "Read the rows of the new primary, and judge every row that was written.",
+    "Read the rows of the new primary, and audit every row that was written.",
     (events.ReadBack, events.Audited),
 )
 REJOIN = Step(
     "rejoin",
-    "Read what the old primary alone has, and make it a replica; nothing without the parameter `rejoin`.",
+    "Read the old primary's unreplicated rows, and make it a replica. Needs the parameter `rejoin`.",
     (events.GhostsFound, events.RewindFailed, events.Rejoined),
 )
 
 FAILOVER = (SURVEY, DECIDE, PREFLIGHT, FENCE, PROMOTE, REPAIR, ROUTE, REPOINT)
 """The steps of a failover, in their order."""
 TRIAL = (WRITE, LOSE_PRIMARY, *FAILOVER, STOP_WRITING, READ_BACK, REJOIN)
-"""The steps of a trial: a failover with what is done before and after it."""
+"""The steps of a trial: a failover, with the steps before and after it."""
 
 
 def moments() -> list[type[events.StepEvent]]:
-    """Everything that the steps of a trial note, in their order."""
+    """Return the event classes of all steps of a trial, in order."""
     return [moment for step in TRIAL for moment in step.moments]

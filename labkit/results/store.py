@@ -1,4 +1,4 @@
-"""Runs on disk. data/README.md describes each file.
+"""Runs on disk: `Run` and `RunStore`. data/README.md describes each file.
 
 A run directory has one file that changes, run.json (replaced atomically), and raw files that are written once:
 each table is a folder of Parquet parts, so that what was written before a crash stays readable.
@@ -13,6 +13,7 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
@@ -21,16 +22,14 @@ import numpy as np
 from labkit._internal import deprecation, files, paths
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, advice
+from labkit._internal.units import count
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
-from labkit.results import foreign, labels, layout, logged, reading, run_names, unknown_run
+from labkit.results import digests, foreign, labels, layout, reading, run_names
 from labkit.results.answered import RUN_MIME as RUN_MIME
 from labkit.results.answered import Answered
-from labkit.results.event_log import EventLog
 from labkit.results.layout import Table, View
 from labkit.results.parts import PartWriter, Tables
-from labkit.results.places import place
-from labkit.results.reading import P
-from labkit.results.record_file import RecordFile
+from labkit.results.reading import EventLog, P, RecordFile
 from labkit.results.schema import (
     BLOCKS,
     SCHEMA_VERSION,
@@ -56,7 +55,7 @@ E = TypeVar("E", bound=Event)
 
 
 class Run(Answered, deprecation.Members):
-    """One run of any experiment: ask it for `answer`, `passed`, `table()`, `requests()`, `per_second()` or `report()`.
+    """One run of any experiment. Start with `answer`, `passed`, `table()`, `requests()`, `per_second()`, `report()`.
 
     `record` is the content of run.json; `update`, `note_block` and `mark` change it, in the file too. `tables` reads
     the raw tables.
@@ -65,14 +64,14 @@ class Run(Answered, deprecation.Members):
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
         self.path, self.record, self.tables = path, record, Tables(path, record)
         self._file, self._log = RecordFile(path / layout.RECORD, record), EventLog(path / layout.EVENTS, record)
-        self._alone = threading.RLock()  # several threads may drive a run, each its own blocks
+        self._lock = threading.RLock()  # several threads may execute blocks of the same run
 
     def __reduce__(self) -> tuple[Any, ...]:
         return read_run, (self.path,)  # for pickle: another process opens it again
 
     @property
     def id(self) -> str:
-        """`<experiment>/<utc time>-<short id>`."""
+        """The run's id: `<experiment>/<utc time>-<short id>`."""
         return f"{self.path.parent.name}/{self.path.name}"
 
     @property
@@ -89,98 +88,98 @@ class Run(Answered, deprecation.Members):
 
     @property
     def parameters(self) -> dict[str, Scalar]:
-        """What was asked for, defaults included: scalars by the names of the experiment's parameters."""
+        """The experiment's parameters, including defaults, as scalars by name."""
         return dict(self.record.parameters)
 
     def parameter(self, name: str, kind: type[P]) -> P:
-        """One of the parameters. Raises RunUnreadable if it is missing, or not of the type `kind`."""
+        """Return one parameter. Raises RunUnreadable if it is missing, or not of the type `kind`."""
         return reading.parameter(self.path / layout.RECORD, self.record, name, kind)
 
     @property
     def blocks(self) -> tuple[Block, ...]:
-        """The parts that were driven to their end, in order."""
+        """The recorded blocks, in order. A block is one unit of measurement, such as a load or a trial."""
         return tuple(self.record.blocks)
 
     def blocks_of(self, kind: type[B]) -> list[B]:
-        """The blocks, which are of that type. Raises RunUnreadable if those of this experiment have another type."""
-        known = BLOCKS.get(self.experiment, Block)
-        if not issubclass(known, kind):
+        """Return the blocks, typed as `kind`. Raises RunUnreadable if this experiment's blocks have another type."""
+        block_type = BLOCKS.get(self.experiment, Block)
+        if not issubclass(block_type, kind):
             what = kind.__name__.removesuffix("Block").lower()
             raise RunUnreadable(f"{self.id} is a run of {self.experiment}, which has no {what} blocks")
         return list(self.record.blocks)
 
     @property
     def derived(self) -> Path:
-        """The folder for what can be rebuilt; made on first use."""
+        """The folder for files that can be regenerated, such as the report. It is created on first use."""
         foreign.check_entry(folder := self.path / layout.DERIVED)
         folder.mkdir(exist_ok=True)
         return folder
 
-    # --- while it is driven ---------------------------------------------------------------------------------------
+    # --- while the run is executing -------------------------------------------------------------------------------
 
     @property
     def epoch_ns(self) -> int:
-        """The run's epoch on the monotonic clock of the machine that drives it."""
+        """The run's start time on the monotonic clock of the machine that executes it."""
         return self.record.epoch.monotonic_ns
 
     def now_ns(self) -> int:
-        """Nanoseconds since the run's epoch, on this machine's monotonic clock. Only while driving."""
+        """Return the nanoseconds since the run's epoch, on the monotonic clock. Valid only while the run executes."""
         return time.monotonic_ns() - self.epoch_ns
 
     def update(self, **facts: Unpack[Facts]) -> None:
-        """Note facts in run.json, or entries of one's own. Raises TypeError for what is not noted in this way."""
-        if strange := (facts.keys() & RunRecord.model_fields.keys()) - Facts.__annotations__.keys():
-            raise TypeError(f"{', '.join(sorted(strange))}: no fact that is noted while a run is driven")
+        """Set fields of run.json, including custom ones. Raises TypeError for a field that may not be set this way."""
+        if forbidden := (facts.keys() & RunRecord.model_fields.keys()) - Facts.__annotations__.keys():
+            raise TypeError(f"{', '.join(sorted(forbidden))}: cannot be set with Run.update()")
         for name, value in facts.items():
-            setattr(self.record, name, value)  # checked by its type
+            setattr(self.record, name, value)  # pydantic validates the assignment
         self._write()
-        logged.facts(self.record, facts)
+        _log_update(self.record, facts)
 
     def note_block(self, *blocks: Block) -> None:
-        """Note one more block in run.json, or several, each in the place of the one with its number.
+        """Add blocks to run.json. Each replaces an existing block with the same number.
 
-        Raises TypeError if one is not a block of this experiment, or holds what its type does not document.
+        Raises TypeError if one is not a block of this experiment, or has a field that its type does not declare.
         """
         for block in blocks:
             if not isinstance(block, BLOCKS.get(self.experiment, Block)):
                 raise TypeError(f"{type(block).__name__} is not a block of {self.experiment}")
             if block.model_extra:
                 raise TypeError(f"{type(block).__name__} has no {', '.join(block.model_extra)}")
-            every = self.record.blocks
-            at = next((i for i, known in enumerate(every) if known.block == block.block), len(every))
-            if at == len(every):
-                logged.block(self.record, block)
-            every[at : at + 1] = [block]
-        self._seal()
+            recorded = self.record.blocks
+            index = next((i for i, other in enumerate(recorded) if other.block == block.block), len(recorded))
+            if index == len(recorded):
+                _log_block(self.record, block)
+            recorded[index : index + 1] = [block]
+        self._update_digests()
         self._write()
 
     def mark(self, status: Status, problem: str | None = None) -> None:
-        """Move to `status`; `problem` says why a run failed."""
+        """Set the run's status; `problem` says why a run failed."""
         if status not in STATUSES:
             raise ValueError(f"{status!r} is no status: {STATUSES}")
         if status in ("complete", "failed"):
             (self.path / layout.RESERVE).unlink(missing_ok=True)
-        self._seal()
-        self.record.status, self.record.problem = status, problem and place(problem)
+        self._update_digests()
+        self.record.status, self.record.problem = status, problem and foreign.place(problem)
         self._write()
-        logged.status(self.record)
+        _log_status(self.record)
 
-    def _seal(self) -> None:
-        """Take the digests of the files that are whole by now. That reads them, so it is done between two loads."""
-        with self._alone:
+    def _update_digests(self) -> None:
+        """Compute the digests of newly finished files. This reads them, so it is done only between loads."""
+        with self._lock:
             if self.record.digests is not None:
                 self.record.digests = self.tables.sealed()
                 self.record.events = self._log.sealed()
 
     def _write(self) -> None:
-        with self._alone:
+        with self._lock:
             self._file.write()
 
     @contextlib.contextmanager
     def driven(self) -> Iterator[None]:
-        """Hold the run for this process, which drives it, however that ends. Raises RunError if another one does."""
-        helps = advice("wait until it ends, or stop it")
-        busy = RunError(f"{self.id} is under way in another process", remedy=helps)
+        """Lock the run for this process, until the with-block or the process ends. Raises RunError if it is locked."""
+        remedy = advice("wait until it ends, or stop it")
+        busy = RunError(f"{self.id} is running in another process", remedy=remedy)
         with files.locked(self.path / layout.DRIVEN, lambda _: busy):
             try:
                 reading.mend(self.path / layout.EVENTS)
@@ -190,7 +189,7 @@ class Run(Answered, deprecation.Members):
 
     @property
     def state(self) -> State:
-        """What has become of it. A run that has not ended is running while a process drives it, else cut off."""
+        """The run's state. An unfinished run is `running` while a process holds its lock, and `cut off` otherwise."""
         if self.status == "complete" or self.status == "failed":
             return self.status
         return "running" if files.is_locked(self.path / layout.DRIVEN) else "cut off"
@@ -198,36 +197,36 @@ class Run(Answered, deprecation.Members):
     def note(self, event: Event) -> None:
         """Append an event to events.jsonl, stamped with the run's clock."""
         self._log.append(event, self.now_ns())
-        logged.event(self.record, event)
+        _log_event(self.record, event)
 
-    # --- what happened --------------------------------------------------------------------------------------------
+    # --- events and integrity -------------------------------------------------------------------------------------
 
     def events_of(self, kind: type[E]) -> list[E]:
-        """The events of a type, in order. Raises RunUnreadable."""
+        """Return the events of one type, in order. Raises RunUnreadable."""
         return [event for event in self._log.read() if isinstance(event, kind)]
 
     def events(self) -> pd.DataFrame:
-        """One row per event: t_ns, kind and what it carried. Empty with those two columns if none was recorded."""
+        """Return one row per event: t_ns, kind and its fields. Without events, the frame has only those two columns."""
         return self._log.frame()
 
     @property
     def events_are_torn(self) -> bool:
-        """Whether the last event was cut off while it was written: it is left out of all that is read."""
+        """Whether the last event was only partly written. Readers skip such an event."""
         return self._log.is_torn
 
     def damaged(self) -> list[RunDamaged]:
-        """What is not as it was recorded, one error each, not raised; empty if all is, or if it carries no digests."""
+        """Return an error for each file that differs from what was recorded; none if the run has no digests."""
         return [*self.tables.damaged(), *self._log.damaged()]
 
     # --- tables ---------------------------------------------------------------------------------------------------
 
     def writer(self, table: Table, part: int | str | None = None, view: View | None = None) -> PartWriter:
-        """A writer for one new part of `table`: of a block and a view, or of that name, or the next by number."""
+        """Return a writer for a new part of `table`, named after a block and view, a given name, or the next number."""
         return PartWriter(self.tables.new(table, part, view), table)
 
     @deprecation.arguments(prefix="block")
     def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
-        """Whether anything of a table is there, or should be; of one block's part of it, or of one view of that."""
+        """Return whether a table, or one block or view of it, has data on disk or listed in run.json."""
         return self.tables.has(table, block, view)
 
     @deprecation.arguments(prefix="block")
@@ -238,7 +237,7 @@ class Run(Answered, deprecation.Members):
         block: int | None = None,
         view: View | None = None,
     ) -> pd.DataFrame:
-        """The figures of its report, a row per workload and arm: requests_per_s, p99_ms and the experiment's own.
+        """Return the report's figures, a row per workload and arm: requests_per_s, p99_ms and the experiment's own.
 
         vus: float, the users of a read load; a sweep has a row for each number of users. passed: bool, whether that row
         passed. It warns if the run has no figures.
@@ -252,21 +251,21 @@ class Run(Answered, deprecation.Members):
 
     @deprecation.arguments(prefix="block")
     def batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
-        """A table, or one block's part of it, piece by piece as it was written: memory stays that of one row group."""
+        """Read a raw table, or one block of it, one row group at a time, to limit memory use."""
         return self.tables.batches(table, columns, block)
 
     def drop_unfinished(self, block: int | None = None) -> None:
-        """Remove what was written of blocks that run.json does not hold, or of one: they are done again from the start.
+        """Delete the files of all blocks that are not in run.json, or of one such block, so that they can be rerun.
 
-        Raises RunUnreadable if a block that it holds lacks its part of `writes`, RunDamaged if one is damaged.
+        Raises RunUnreadable if a recorded block has no `writes` data, and RunDamaged if a file is damaged.
         """
-        finished = {each.block for each in self.blocks}
+        finished = {recorded.block for recorded in self.blocks}
         written = {file: layout.block_of(file) for file in layout.blocks_in(self.path)}
-        unfinished = [file for file, of in written.items() if of not in finished and block in (None, of)]
-        with self._alone:
+        unfinished = [file for file, owner in written.items() if owner not in finished and block in (None, owner)]
+        with self._lock:
             if self.record.digests is not None:
                 self.record.digests = self.tables.sealed(without=unfinished)
-                self._write()  # first: a part that is gone and has a digest would be damage
+                self._write()  # before deleting: a missing part that still has a digest counts as damage
             for file in unfinished:
                 file.unlink()
         if damaged := self.damaged():
@@ -274,34 +273,34 @@ class Run(Answered, deprecation.Members):
         if any(not self.has("writes", number) for number in finished):
             raise RunUnreadable(f"{self.id} lacks the ledger of a finished trial; it cannot be resumed")
 
-    # --- files beside them ----------------------------------------------------------------------------------------
+    # --- logs and derived files -----------------------------------------------------------------------------------
 
     def keep_log(self, server: str, text: str) -> None:
-        """Keep a server's log."""
+        """Save a server's log in the run directory."""
         (file := layout.log(self.path, server)).parent.mkdir(exist_ok=True)
         file.write_text(text, encoding="utf-8")
 
     def keep_summary(self, summary: Summary) -> None:
-        """Keep what scripts want to know of the run, beside its report."""
+        """Save the machine-readable summary as summary.json, next to the report."""
         text = json.dumps(summary.as_json(), indent=1, ensure_ascii=False)
         files.replace(self.derived / layout.SUMMARY, text, durable=False)
 
     def summary(self) -> Summary | None:
-        """What `keep_summary` kept; None before a report was made. Raises RunUnreadable."""
+        """Return the saved summary; None if no report has been made yet. Raises RunUnreadable."""
         return reading.summary(self.path / layout.DERIVED / layout.SUMMARY)
 
     @property
     def notebook(self) -> Path:
-        """Where the executed notebook is, once there is one."""
+        """The path of the executed notebook, which may not exist yet."""
         return self.derived / layout.NOTEBOOK
 
     @property
     def page(self) -> Path:
-        """Where the report is, once there is one."""
+        """The path of the HTML report, which may not exist yet."""
         return self.derived / layout.PAGE
 
     def comparison(self, others: Sequence[Run]) -> tuple[Path, Path]:
-        """Where a comparison with other runs is, once there is one: its notebook and its page."""
+        """Return the paths of the notebook and HTML page that compare this run with others. They may not exist yet."""
         path = layout.comparison(self.derived, [other.path.name for other in others])
         return path.with_suffix(layout.NOTEBOOK_SUFFIX), path.with_suffix(layout.PAGE_SUFFIX)
 
@@ -313,12 +312,12 @@ class RunStore:
         self.root = Path(root)
 
     def create(self, experiment: str, parameters: Mapping[str, Any], **facts: Unpack[Facts]) -> Run:
-        """A new run directory with status `started`; `latest` links to it."""
+        """Create a run directory with status `started`, and point the `latest` symlink to it."""
         wall, folder = dt.datetime.now(dt.UTC), self.root / experiment
         # The leading letter keeps papermill and YAML from reading the short id as a number, as they do 230e76.
         path = folder / f"{wall:%Y%m%dT%H%M%SZ}-{secrets.choice('abcdef')}{secrets.token_hex(3)[1:]}"
         folder.mkdir(parents=True, exist_ok=True)
-        path.mkdir(mode=0o700)  # parameters, logs and rows are their owner's
+        path.mkdir(mode=0o700)  # parameters, logs and rows are private to the owner
         (path / layout.RESERVE).write_bytes(bytes(_RESERVE_BYTES))
         epoch = Epoch(utc=wall.isoformat(timespec="milliseconds"), monotonic_ns=time.monotonic_ns())
         record = record_of(experiment)(
@@ -334,68 +333,122 @@ class RunStore:
         run = Run(path, record)
         run.update(**(labels.facts() | facts))
         log.info("%s: started, and recorded in %s", experiment, path)
-        link, fresh = folder / layout.LATEST, folder / f".latest-{path.name}"
-        with contextlib.suppress(OSError):  # a file system without links has no `latest` and loses nothing else
-            fresh.symlink_to(path.name)
-            fresh.replace(link)
+        link, new_link = folder / layout.LATEST, folder / f".latest-{path.name}"
+        with contextlib.suppress(OSError):  # a file system without symlinks only lacks `latest`
+            new_link.symlink_to(path.name)
+            new_link.replace(link)
         return run
 
     def paths(self) -> Iterator[Path]:
-        """Every run directory, oldest first."""
+        """Iterate over the run directories, oldest first."""
         return iter(layout.runs(self.root))
 
     def latest(self, experiment: str | None = None) -> Run:
-        """The newest run, of one experiment or of any. Raises RunNotFound."""
-        found = [p for p in self.paths() if experiment in (None, p.parent.name)]
-        if not found:
+        """Open the newest run, optionally of one experiment. Raises RunNotFound."""
+        folders = [p for p in self.paths() if experiment in (None, p.parent.name)]
+        if not folders:
             what = f"run of {experiment}" if experiment else "run"
-            helps = Remedy("run", "makes one", experiment=experiment or unknown_run.FIRST)
-            raise RunNotFound(f"no {what} in {self.root}", remedy=helps)
-        return read_run(found[-1])
+            remedy = Remedy("run", "makes one", experiment=experiment or run_names.FIRST)
+            raise RunNotFound(f"no {what} in {self.root}", remedy=remedy)
+        return read_run(folders[-1])
 
     def ids(self, experiment: str | None = None) -> list[str]:
-        """The ids of all runs, or of one experiment's, oldest first."""
+        """Return the ids of all runs, or of one experiment's runs, oldest first."""
         return run_names.ids(self.root, experiment)
 
     def open(self, name: str | Path, experiment: str | None = None) -> Run:
-        """A run by id, by a unique part of its id, by directory, or `latest`; of an experiment, if one is named.
+        """Open a run by id, unique part of an id, directory, or `latest`, optionally within one experiment.
 
-        A directory may be given from the project's folder on, wherever this process runs. Raises RunNotFound,
+        A directory may be relative to the project folder, whatever the current folder is. Raises RunNotFound,
         RunUnreadable.
         """
         if (path := self.find(name, experiment)) is not None:
             return read_run(path)
-        kind = unknown_run.meant(str(name), experiment)
-        raise unknown_run.not_found(str(name), self.root, kind, self.ids(kind))
+        kind = run_names.meant(str(name), experiment)
+        raise run_names.not_found(str(name), self.root, kind, self.ids(kind))
 
     def find(self, name: str | Path, experiment: str | None = None) -> Path | None:
-        """The directory of the run that `open` opens; None if there is none.
+        """Return the directory of the run that `open` would open; None if there is none.
 
-        Raises RunNotFound if the name fits several, RunUnreadable if it is a directory of something else.
+        Raises RunNotFound if the name matches several runs, and RunUnreadable if it is a directory but not a run.
         """
         return run_names.find(self.root, name, experiment)
 
 
 def read_run(path: Path) -> Run:
-    """The run in a directory. Raises RunUnreadable if run.json is damaged or of a newer labkit, or for a link."""
+    """Open the run in a directory. Raises RunUnreadable for a damaged or too new run.json, or a symlink in the run."""
     foreign.check_folder(path)
     return Run(path, reading.record(path / layout.RECORD))
 
 
 def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
-    """A recorded run: by label, id, a unique part of it, its directory, `latest` or `<experiment>/latest`.
+    """Open a recorded run by label, id, unique part of an id, directory, `latest` or `<experiment>/latest`.
 
-    Looks among the runs first, then among the samples that come with labkit. With an `experiment`, `latest` is its
-    newest run, and the error for an unknown name lists its runs. Raises RunNotFound, RunUnreadable.
+    Searches the user's runs first, then the samples that ship with labkit. With `experiment`, `latest` is that
+    experiment's newest run, and the error for an unknown name lists its runs. Raises RunNotFound, RunUnreadable.
     """
     own, samples = RunStore(paths.runs()), RunStore(paths.sample_runs())
     for store in (own, samples):
         if (path := store.find(name, experiment)) is not None:
             return read_run(path)
-    kind = unknown_run.meant(str(name), experiment)
-    raise unknown_run.not_found(str(name), own.root, kind, own.ids(kind), samples.ids(kind))
+    kind = run_names.meant(str(name), experiment)
+    raise run_names.not_found(str(name), own.root, kind, own.ids(kind), samples.ids(kind))
 
 
 def runs() -> list[Path]:
-    """The directories of your own runs, oldest first. The samples that come with labkit are not among them."""
+    """Return the directories of your own runs, oldest first, without the samples that ship with labkit."""
     return list(RunStore(paths.runs()).paths())
+
+
+def keep_script(run: Run, name: str, text: str) -> None:
+    """Save a script among the run's logs, and its digest in run.json, before it is executed.
+
+    Raises RunError if the run already has a different script of that name.
+    """
+    run.update(scripts={**run.record.scripts, name: digests.of_text(text)})
+    run.keep_log(name, text)
+
+
+def script_text(run: Run, name: str) -> str:
+    """Return the text of a script as it was executed.
+
+    Raises RunDamaged if the saved text is missing or changed, and RunError if the run has no digest of it.
+    """
+    if name not in run.record.scripts:
+        remedy = Remedy("run", "makes a run that does", experiment=run.experiment)
+        raise RunError(f"{run.id} does not prove the text of {name}", remedy=remedy)
+    file = layout.log(run.path, name)
+    if digests.of_file(file) != run.record.scripts[name]:
+        raise digests.damaged(file, digests.OTHER)
+    return file.read_text(encoding="utf-8")
+
+
+def _log_update(record: RunRecord[Any], fields: Facts) -> None:
+    """Log that the servers are up or that the dataset is loaded, if the updated fields show it."""
+    if nodes := fields.get("nodes"):
+        log.info("%s: servers are up: %s", record.experiment, ", ".join(f"{n.name} ({n.role})" for n in nodes))
+    if "dataset" in fields and record.dataset is not None:
+        log.info("%s: the table users has %s", record.experiment, count(record.dataset.rows, "row"))
+
+
+def _log_event(record: RunRecord[Any], event: Event) -> None:
+    """Log an event's description, or its kind if it has none."""
+    log.info("%s: %s", record.experiment, _LazyEventText(event))
+
+
+@dataclass(frozen=True)
+class _LazyEventText:
+    """An event that is formatted only if the log record is emitted, because failover steps are timed."""
+
+    event: Event
+
+    def __str__(self) -> str:
+        return "; ".join(self.event.says().splitlines()) or self.event.kind.replace("_", " ")
+
+
+def _log_block(record: RunRecord[Any], block: Block) -> None:
+    log.info("%s: block %d has ended%s", record.experiment, block.block, block.cell and f": {block.cell}")
+
+
+def _log_status(record: RunRecord[Any]) -> None:
+    log.info("%s: %s%s", record.experiment, record.status, f": {record.problem}" if record.problem else "")

@@ -1,20 +1,20 @@
-"""Was anything lost? Set arithmetic on the keys that were written and those that were read back. Pure.
+"""The data-loss audit: set arithmetic on the keys that were written and the keys that were read back.
 
-Every row of the ledger falls into one class, by how its transaction ended for the writer and whether it is there:
+Each row in the ledger is classified by its transaction's outcome and by whether it is present afterwards:
 
-    acknowledged, there       kept
-    acknowledged, not there   LOST
-    unknown, there            recovered: the connection died before the answer, the commit had succeeded
-    unknown, not there        gone; it was not acknowledged
-    failed, there             CONTRADICTED: the server had refused it
-    failed, not there         refused
+    acknowledged, present     kept
+    acknowledged, absent      LOST
+    unknown, present          recovered: the commit succeeded, but the connection died before the response
+    unknown, absent           gone; it was not acknowledged
+    failed, present           CONTRADICTED: the server had reported a failure
+    failed, absent            refused
 
 An acknowledgement that came with the server's warning "canceling wait for synchronous replication" is unknown, not
-acknowledged. Besides: DUPLICATED rows are there more than once, UNEXPECTED ones were never attempted.
+acknowledged. In addition, DUPLICATED rows are present more than once, and UNEXPECTED rows were never sent.
 
 A verdict is `true` (the audit passed), `false` (it failed), or `unknown`: nothing was read back, the rows were read
-before the last of them was acknowledged, nothing was ever acknowledged, or the ledger itself is wrong: it holds a key
-twice, and writers never use one twice. Nothing read back is never "0 lost".
+before the last acknowledgement, nothing was ever acknowledged, or the ledger is corrupt (it has a key twice, and
+writers never reuse one). An audit that read nothing back never reports "0 lost".
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ WRONG = ("lost", "contradicted", "duplicated", "unexpected")
 
 @dataclass(frozen=True)
 class Audit:
-    """The classes, as sorted arrays of keys, and the verdict with its reason."""
+    """An audit's result: the verdict, its reason, and the sorted keys of each class of rows."""
 
     verdict: Verdict
     reason: str
@@ -54,19 +54,19 @@ class Audit:
     duplicated: Keys
     unexpected: Keys
     was_read: bool = True
-    """Without the rows read back, the class of a row is unknown: all classes are empty."""
+    """False if the rows were not read back. All classes are then empty."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "verdict", VerdictText(self.verdict))
 
     @property
     def counts(self) -> dict[str, int | None]:
-        """Class -> rows; None where nothing was read back."""
+        """The number of rows in each class; None if nothing was read back."""
         return {name: len(getattr(self, name)) if self.was_read else None for name in CLASSES}
 
     @property
     def acknowledged(self) -> int | None:
-        """A number of rows; None where nothing was read back, as for every class."""
+        """The number of acknowledged rows; None if nothing was read back."""
         return len(self.kept) + len(self.lost) if self.was_read else None
 
 
@@ -74,16 +74,16 @@ CLASSES = ("kept", "lost", "recovered", "gone", "contradicted", "refused", "dupl
 
 
 def judge(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None) -> Audit:
-    """Judge a ledger (key, rows, outcome, done_ns) against the keys that were read back, None if none could be.
+    """Audit a ledger (key, rows, outcome, done_ns) against `present`, the keys read back (None if unavailable).
 
-    `read_ns` is when they were read, on the ledger's clock; a row acknowledged later makes the verdict unknown.
+    `read_ns` is when they were read, on the ledger's clock. A row acknowledged later makes the verdict unknown.
     """
     ok = writes["outcome"] == "ok"
     acknowledged = keys_of(writes[ok])
     failed = keys_of(writes[writes["outcome"] == "fail"])
     unknown = keys_of(writes[~ok & (writes["outcome"] != "fail")])
-    attempted, entries = np.unique(_spread(writes), return_counts=True)
-    classes: dict[str, Any] = sort_out(acknowledged, failed, unknown, present if present is not None else _none())
+    attempted, entries = np.unique(_expand_keys(writes), return_counts=True)
+    classes: dict[str, Any] = sort_out(acknowledged, failed, unknown, present if present is not None else _no_keys())
     late = int((writes.loc[ok, "done_ns"] > read_ns).sum()) if read_ns is not None else 0
     if present is None:
         return unread(f"nothing was read back, of {count(int(writes.loc[ok, 'rows'].sum()), 'acknowledged row')}")
@@ -105,38 +105,38 @@ def judge(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None
 
 
 def sort_out(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys) -> dict[str, Keys]:
-    """Class -> its keys, from the keys of each outcome and those that were read back."""
-    there, copies = np.unique(present, return_counts=True)
-    found: dict[str, Keys] = {}
-    found["kept"], found["lost"] = _parted(acknowledged, there)
-    found["recovered"], found["gone"] = _parted(unknown, there)
-    found["contradicted"], found["refused"] = _parted(failed, there)
-    found["duplicated"] = there[copies > 1]
-    found["unexpected"] = _parted(there, _once(np.concatenate([acknowledged, failed, unknown])))[1]
-    return found
+    """Return the keys of each class, given the keys of each outcome and the keys that were read back."""
+    distinct, copies = np.unique(present, return_counts=True)
+    classes: dict[str, Keys] = {}
+    classes["kept"], classes["lost"] = _split_by_membership(acknowledged, distinct)
+    classes["recovered"], classes["gone"] = _split_by_membership(unknown, distinct)
+    classes["contradicted"], classes["refused"] = _split_by_membership(failed, distinct)
+    classes["duplicated"] = distinct[copies > 1]
+    classes["unexpected"] = _split_by_membership(distinct, _unique(np.concatenate([acknowledged, failed, unknown])))[1]
+    return classes
 
 
-def _parted(keys: Keys, distinct: Keys) -> tuple[Keys, Keys]:
-    """The keys that are among `distinct`, and the others; each once, ascending."""
-    keys = _once(keys)
+def _split_by_membership(keys: Keys, distinct: Keys) -> tuple[Keys, Keys]:
+    """Split keys into those in `distinct` and the rest, both sorted and without duplicates."""
+    keys = _unique(keys)
     among = np.isin(keys, distinct, assume_unique=True)
     return keys[among], keys[~among]
 
 
-def _once(keys: Keys) -> Keys:
-    return np.unique(keys, return_counts=True)[0]  # without counts numpy hashes, which takes longer than to sort
+def _unique(keys: Keys) -> Keys:
+    return np.unique(keys, return_counts=True)[0]  # without counts numpy hashes, which is slower than sorting
 
 
 def unread(reason: str) -> Audit:
-    """The audit of rows that were not looked up, and why."""
-    nothing: dict[str, Any] = dict.fromkeys(CLASSES, _none())
+    """Return an `unknown` audit for rows that were not read back."""
+    nothing: dict[str, Any] = dict.fromkeys(CLASSES, _no_keys())
     return Audit("unknown", reason, **nothing, was_read=False)
 
 
 def of_run(run: Run, block: int | None = None) -> Audit:
-    """Judge again what the new primary of a recorded run had, or of one block of it.
+    """Repeat the audit of a recorded run, or of one block, against the rows saved from the new primary.
 
-    Raises RunUnreadable if it holds no ledger, RunDamaged if that or what was read back is not what was recorded.
+    Raises RunUnreadable if the run has no ledger, and RunDamaged if the ledger or the saved rows were modified.
     """
     trials, writes = _trials(run, block), ledger.written(run, block)
     present = present_keys(run, "promoted", block)
@@ -150,30 +150,32 @@ def _trials(run: Run, block: int | None) -> list[TrialBlock | ManagedBlock]:
 
 
 def left_open(run: Run) -> int:
-    """Transactions whose outcome was not noted: the lab was killed while they were under way."""
+    """Count the transactions that have no outcome because labkit was killed while they were in flight."""
     writes = ledger.written(run)
     return int((writes["sqlstate"] == LAB_KILLED).sum())
 
 
 def present_keys(run: Run, view: View, block: int | None = None) -> Keys | None:
-    """The keys that were read back in a view; None if they were not read."""
+    """Return the keys that were read back in a view; None if they were not read."""
     if not run.has("survivors", block, view):
         return None
     survivors = run.table("survivors", ["view", "key"], block, view)
-    mine = survivors[survivors["view"] == view]
-    # An empty table that was read has no rows either: run.json says that it was read.
+    in_view = survivors[survivors["view"] == view]
+    # No rows could also mean an empty table: run.json tells whether the view was read.
     was_read = any(view in trial.views for trial in _trials(run, block))
-    return mine["key"].to_numpy(dtype=np.int64) if was_read or len(mine) else None
+    return in_view["key"].to_numpy(dtype=np.int64) if was_read or len(in_view) else None
 
 
 def lost_rows(run: Run, found: Audit, block: int | None = None) -> pd.DataFrame:
-    """One row per lost key: key, node, intent_ms and acknowledged_ms since the run began, and where the dead primary's
-    own rows were read: xid, commit_lsn, commit_utc."""
-    import pandas as pd  # the playground, which only sorts keys, starts without it
+    """Return one row per lost key: key, node, and intent_ms and acknowledged_ms since the start of the run.
+
+    If the failed primary's own rows were read, the frame also has xid, commit_lsn and commit_utc.
+    """
+    import pandas as pd  # imported late: the playground only classifies keys
 
     writes = ledger.written(run, block)
     writes = writes[writes["outcome"] == "ok"]
-    keys = _spread(writes)
+    keys = _expand_keys(writes)
     rows = pd.DataFrame(
         {
             "key": keys,
@@ -190,31 +192,34 @@ def lost_rows(run: Run, found: Audit, block: int | None = None) -> pd.DataFrame:
 
 
 def late(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> int:
-    """How many of the lost rows were acknowledged after that moment. If that is when the first process of a server was
-    killed, those that died last may have acknowledged them, which no crash at one moment would have let them do."""
+    """Count the lost rows that were acknowledged after `fault_ns`.
+
+    A server's processes are killed one by one, so the last of them may still acknowledge rows after the first signal.
+    An instantaneous crash would not have allowed that.
+    """
     return int(np.isin(lost, keys_of(writes[(writes["outcome"] == "ok") & (writes["done_ns"] > fault_ns)])).sum())
 
 
 def allowed(judged: Audit, replication: Replication) -> bool:
-    """Whether all that is wrong is lost rows, and the replication did not promise them: a finding, no failure."""
+    """Return whether the only defect is lost rows that the replication setting does not guarantee to keep."""
     wrong = [name for name in WRONG if len(getattr(judged, name))]
     return judged.verdict == "false" and wrong == ["lost"] and not replication.promises
 
 
 def keys_of(writes: pd.DataFrame) -> Keys:
-    """The keys of a ledger's transactions, ascending, each once."""
-    return np.unique(_spread(writes))
+    """Return the sorted, distinct keys of a ledger's transactions."""
+    return np.unique(_expand_keys(writes))
 
 
-def _spread(writes: pd.DataFrame) -> Keys:
-    """Every key of every transaction: the first key and those that follow it."""
+def _expand_keys(writes: pd.DataFrame) -> Keys:
+    """Expand each transaction's first key and row count into all of its keys."""
     first, rows = writes["key"].to_numpy(dtype=np.int64), writes["rows"].to_numpy(dtype=np.int64)
     if not len(first):
-        return _none()
+        return _no_keys()
     offsets = np.arange(int(rows.sum())) - np.repeat(np.cumsum(rows) - rows, rows)
     spread: Keys = np.repeat(first, rows) + offsets
     return spread
 
 
-def _none() -> Keys:
+def _no_keys() -> Keys:
     return np.empty(0, dtype=np.int64)

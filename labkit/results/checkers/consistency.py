@@ -1,15 +1,15 @@
-"""What did readers see that one copy of the data would never have shown, and what did reading cost? Pure.
+"""Detection of read anomalies that a single server would never show, and measurement of the cost of reads.
 
-Each anomaly has its definition where it is looked for: `session_guarantees` and `long_fork`.
+The anomalies are defined in `session_guarantees` and `long_fork`.
 
     stale-own-write         a session does not see what it wrote itself (read your writes)
     older-than-before       a session sees something older than before (monotonic reads)
-    reply-before-original   a session sees a reply, and then not what it answers (causal consistency)
+    reply-before-original   a session sees a reply, but afterwards not the original (causal consistency)
     long-fork               two snapshots show two commits in opposite orders
-    unseen-write            a read misses what was acknowledged longer ago than a bound that the run names
+    unseen-write            a read misses a write that was acknowledged longer ago than the run's staleness bound
 
-Nothing is found that a legal order of the operations explains: those that overlap in time may have come in any order,
-and a write whose outcome is unknown is never taken for acknowledged.
+No anomaly is reported if a legal order of the operations explains it: overlapping operations may have happened in
+any order, and a write with an unknown outcome never counts as acknowledged.
 """
 
 from __future__ import annotations
@@ -29,13 +29,15 @@ from labkit.results.schema import ConsistencyBlock, FirstReads, Found, Judged, M
 from labkit.results.store import Run
 
 PAUSE_NS = 250_000_000
-"""A node that serves nothing for longer begins a new span: a stall that people notice."""
-_SIZES = [round(step * 10.0**power, 9) for power in range(-2, 6) for step in (1, 1.25, 1.6, 2, 2.5, 3.15, 4, 5, 6.3, 8)]
-"""Upper bounds of milliseconds, ten per decade: Renard's series R10 (ISO 3)."""
+"""A longer gap in a node's responses starts a new span. Users notice a stall of this length."""
+_BUCKET_BOUNDS_MS = [
+    round(step * 10.0**power, 9) for power in range(-2, 6) for step in (1, 1.25, 1.6, 2, 2.5, 3.15, 4, 5, 6.3, 8)
+]
+"""Upper bounds of the histogram buckets, ten per decade: the Renard series R10 (ISO 3)."""
 
 
 def of_block(run: Run, block: ConsistencyBlock) -> Judged:
-    """Judge the rows of a recorded block again. Raises RunUnreadable if they are not kept."""
+    """Repeat the consistency check of a recorded block. Raises RunUnreadable if its rows were not kept."""
     since = {block.primary: 0} | ({block.promoted: block.promoted_ns} if block.promoted and block.promoted_ns else {})
     return judge(
         run,
@@ -56,10 +58,11 @@ def judge(
     primary_since: dict[str, int],
     levels: Sequence[Level] = (),
 ) -> Judged:
-    """Judge the rows of a block once they are all written; its rates and times are those of the measured part.
+    """Check a block once all its rows are written. Rates and latencies cover only the measured part.
 
-    `primary_since`: who was the primary, and since when, as ns of the run. Raises RunUnreadable without `sessions`;
-    `snapshots` may be missing: then nothing is known of long forks. `levels`: those that the sessions took in turn.
+    `primary_since` maps each primary to the time, in ns of the run, at which it took the role. `levels` are assigned to
+    the sessions round-robin. Raises RunUnreadable without the `sessions` table. Without `snapshots`, long forks are not
+    checked.
     """
     sessions = run.table("sessions", block=number)
     snapshots = run.table("snapshots", block=number) if run.has("snapshots", number) else None
@@ -77,59 +80,59 @@ def of_rows(
     primary_since: dict[str, int],
     levels: Sequence[Level] = (),
 ) -> Judged:
-    """As `judge`, from the rows of both tables."""
+    """Check the given rows of `sessions` and `snapshots`; see `check_block`."""
     ops, bound_ns = Operations(sessions), int(bound_ms * 1e6)
     node = sessions["node"].astype("category")
     late = session_guarantees.unseen_writes(ops, bound_ns)
     ever_missed = session_guarantees.unseen_writes(ops)
     own = session_guarantees.stale_own_writes(ops)
-    found = [
-        _found("stale-own-write", own, ops, node),
-        _found("older-than-before", session_guarantees.older_than_before(ops), ops, node),
-        _found("reply-before-original", session_guarantees.replies_before_originals(ops), ops, node),
-        # How stale reads are, whether the bound allows it or not.
-        _found("unseen-write", late, ops, node).changed(**_sizes(ever_missed)),
-        _forked(snapshots, ops, node),
+    anomalies = [
+        _summarize_anomaly("stale-own-write", own, ops, node),
+        _summarize_anomaly("older-than-before", session_guarantees.older_than_before(ops), ops, node),
+        _summarize_anomaly("reply-before-original", session_guarantees.replies_before_originals(ops), ops, node),
+        # The histograms cover all stale reads, including those within the bound.
+        _summarize_anomaly("unseen-write", late, ops, node).changed(**_staleness_fields(ever_missed)),
+        _summarize_long_forks(snapshots, ops, node),
     ]
     return Judged(
         snapshots=0 if snapshots is None else len(snapshots),
-        found=found,
+        found=anomalies,
         first_reads=_first_reads(ops, own, levels),
-        served=[*_spans(ops, node, ops.reads, "reads"), *_spans(ops, node, ops.writes, "commits")],
-        **_cost(ops, node, measured_ns, primary_since),
+        served=[*_serving_spans(ops, node, ops.reads, "reads"), *_serving_spans(ops, node, ops.writes, "commits")],
+        **_cost_fields(ops, node, measured_ns, primary_since),
     )
 
 
 def _first_reads(ops: Operations, own: Missed, levels: Sequence[Level]) -> list[FirstReads]:
-    """Of each level: the reads with which a session went on after a write of the same register."""
+    """Summarize, per commit level, the reads that directly follow the session's write of the same register."""
     order = np.lexsort((ops.start_ns, ops.session))
     writes, reads = order[:-1], order[1:]
     follows = np.isin(writes, ops.writes) & np.isin(reads, ops.reads) & (ops.own(writes) == ops.own(reads))
     writes, reads = writes[follows], reads[follows]
     pause_ms, missed = (ops.start_ns[reads] - ops.end_ns[writes]) / 1e6, np.isin(reads, own.reads)
-    both_ms, found = (ops.end_ns[reads] - ops.start_ns[writes]) / 1e6, []
+    both_ms, summaries = (ops.end_ns[reads] - ops.start_ns[writes]) / 1e6, []
     for level in dict.fromkeys(levels):
-        mine = np.asarray(levels)[ops.session[reads] % len(levels)] == level
-        if mine.any():
-            (pause,) = percentiles(pause_ms[mine], 50).tolist()
-            p50, p99 = percentiles(both_ms[mine], 50, 99).tolist()
-            found.append(
+        at_level = np.asarray(levels)[ops.session[reads] % len(levels)] == level
+        if at_level.any():
+            (pause,) = percentiles(pause_ms[at_level], 50).tolist()
+            p50, p99 = percentiles(both_ms[at_level], 50, 99).tolist()
+            summaries.append(
                 FirstReads(
                     level=level,
-                    reads=int(mine.sum()),
-                    missed=int(missed[mine].sum()),
+                    reads=int(at_level.sum()),
+                    missed=int(missed[at_level].sum()),
                     pause_p50_ms=pause,
                     both_p50_ms=p50,
                     both_p99_ms=p99,
                 )
             )
-    return found
+    return summaries
 
 
-def _cost(
+def _cost_fields(
     ops: Operations, node: pd.Series[Any], measured_ns: tuple[int, int], primary_since: dict[str, int]
 ) -> dict[str, Any]:
-    """The fields of `Judged` that say how much was served, how fast, and by whom."""
+    """Return the throughput, latency and primary-share fields of `ConsistencyResult`."""
     from_ns, to_ns = measured_ns
     inside = (ops.end_ns >= from_ns) & (ops.end_ns < to_ns)
     reads, commits = ops.reads[inside[ops.reads]], ops.writes[inside[ops.writes]]
@@ -145,53 +148,55 @@ def _cost(
     return cost | {"on_primary": float(on_primary.mean()) if len(reads) else None}
 
 
-def _spans(ops: Operations, node: pd.Series[Any], rows: Numbers, what: Literal["reads", "commits"]) -> Sequence[Served]:
-    """When each node served, without a longer pause."""
-    found = []
-    for name, places in node.iloc[rows].groupby(node.iloc[rows], observed=True).indices.items():
-        ended = np.sort(ops.end_ns[rows[places]])
+def _serving_spans(
+    ops: Operations, node: pd.Series[Any], rows: Numbers, what: Literal["reads", "commits"]
+) -> Sequence[Served]:
+    """Return the spans in which each node served operations without a long pause."""
+    spans = []
+    for name, indices in node.iloc[rows].groupby(node.iloc[rows], observed=True).indices.items():
+        ended = np.sort(ops.end_ns[rows[indices]])
         for span in np.split(ended, np.flatnonzero(np.diff(ended) > PAUSE_NS) + 1):
-            found.append(
+            spans.append(
                 Served(node=str(name), what=what, from_ns=int(span[0]), to_ns=int(span[-1]), operations=len(span))
             )
-    return found
+    return spans
 
 
-def _found(anomaly: names.Anomaly, missed: Missed, ops: Operations, node: pd.Series[Any]) -> Found:
-    """What was missed, with the read that missed it the longest as a witness."""
-    found = Found(anomaly=anomaly, chances=missed.chances, count=len(missed.reads), **_sizes(missed))
-    if not found.count:
-        return found
+def _summarize_anomaly(anomaly: names.Anomaly, missed: Missed, ops: Operations, node: pd.Series[Any]) -> Found:
+    """Summarize one anomaly, with the stalest read as its example."""
+    summary = Found(anomaly=anomaly, chances=missed.chances, count=len(missed.reads), **_staleness_fields(missed))
+    if not summary.count:
+        return summary
     worst = int(np.argmax(missed.for_ns))
     read, first = int(missed.reads[worst]), int(missed.first[worst])
     rows = {read, first}
     if anomaly == "reply-before-original":
         reply = ops.write_of(ops.key[first], ops.version[first])
         rows |= {*reply, *(row for each in reply for row in ops.write_of(ops.key[read], ops.reply_to[each]))}
-    return found.changed(witness=[moment.as_json() for moment in _moments(rows, ops, node)])
+    return summary.changed(witness=[moment.as_json() for moment in _witness_operations(rows, ops, node)])
 
 
-def _sizes(missed: Missed) -> dict[str, Any]:
-    """By how many versions, and for how long: the fields of `Found`."""
+def _staleness_fields(missed: Missed) -> dict[str, Any]:
+    """Return the staleness fields of `AnomalySummary`: histograms by versions and by time, and the maximum."""
     if not len(missed.reads):
         return {"versions": {}, "ms": {}, "worst_ms": None}
     ms = missed.for_ns / 1e6
-    whole = np.unique(np.ceil([size for size in _SIZES if size >= 1])).astype(np.int64)
+    version_bounds = np.unique(np.ceil([size for size in _BUCKET_BOUNDS_MS if size >= 1])).astype(np.int64)
     return {
-        "versions": {int(size): many for size, many in _up_to(missed.versions, whole)},
-        "ms": dict(_up_to(ms, np.asarray(_SIZES))),
+        "versions": {int(size): reads for size, reads in _histogram(missed.versions, version_bounds)},
+        "ms": dict(_histogram(ms, np.asarray(_BUCKET_BOUNDS_MS))),
         "worst_ms": float(ms.max()),
     }
 
 
-def _up_to(values: np.ndarray[Any, Any], bounds: np.ndarray[Any, Any]) -> list[tuple[float, int]]:
-    """How many values lie up to each bound and above the one before it; those above all count for the last."""
-    at, many = np.unique(np.minimum(np.searchsorted(bounds, values), len(bounds) - 1), return_counts=True)
-    return [(float(bounds[place]), int(count)) for place, count in zip(at, many, strict=True)]
+def _histogram(values: np.ndarray[Any, Any], bounds: np.ndarray[Any, Any]) -> list[tuple[float, int]]:
+    """Count the values in each bucket, by inclusive upper bound. Larger values go into the last bucket."""
+    buckets, counts = np.unique(np.minimum(np.searchsorted(bounds, values), len(bounds) - 1), return_counts=True)
+    return [(float(bounds[bucket]), int(count)) for bucket, count in zip(buckets, counts, strict=True)]
 
 
-def _moments(rows: set[int], ops: Operations, node: pd.Series[Any]) -> list[Moment]:
-    """Operations of sessions, in order of time."""
+def _witness_operations(rows: set[int], ops: Operations, node: pd.Series[Any]) -> list[Moment]:
+    """Convert rows of `sessions` to the operations of an example, in chronological order."""
     return [
         Moment(
             who=f"session {ops.session[row]}",
@@ -205,16 +210,16 @@ def _moments(rows: set[int], ops: Operations, node: pd.Series[Any]) -> list[Mome
     ]
 
 
-def _forked(snapshots: pd.DataFrame | None, ops: Operations, node: pd.Series[Any]) -> Found:
-    """Long forks, with the two snapshots that were taken closest to each other as a witness."""
+def _summarize_long_forks(snapshots: pd.DataFrame | None, ops: Operations, node: pd.Series[Any]) -> Found:
+    """Summarize long forks, with the two conflicting snapshots that are closest in time as the example."""
     if snapshots is None or len(snapshots) < 2:
         return Found(anomaly="long-fork", chances=0, count=0)
     versions = np.stack(snapshots["versions"].to_list()).astype(np.int32, copy=False)
     where = snapshots["node"].astype("category")
     forked = long_fork.contradicted(versions, np.asarray(where.cat.codes, np.int64))
-    found = Found(anomaly="long-fork", chances=len(snapshots), count=len(forked.snapshots))
-    if not found.count:
-        return found
+    summary = Found(anomaly="long-fork", chances=len(snapshots), count=len(forked.snapshots))
+    if not summary.count:
+        return summary
     start_ns, end_ns = (snapshots[column].to_numpy(np.int64) for column in ("start_ns", "end_ns"))
     closest = int(np.argmin(np.abs(start_ns[forked.snapshots] - start_ns[forked.by])))
     pair = [int(forked.snapshots[closest]), int(forked.by[closest])]
@@ -236,5 +241,5 @@ def _forked(snapshots: pd.DataFrame | None, ops: Operations, node: pd.Series[Any
         )
         for snapshot in pair
     ]
-    witness = [*_moments(commits, ops, node), *reads]
-    return found.changed(witness=[moment.as_json() for moment in witness])
+    witness = [*_witness_operations(commits, ops, node), *reads]
+    return summary.changed(witness=[moment.as_json() for moment in witness])

@@ -1,6 +1,6 @@
-"""The comments of a script that say what an answer must be like.
+"""The parser for `-- expect` comments, with which a SQL script states the result that it requires.
 
-`-- expect rows=1` and `-- expect column NAME is not null`, see docs/own_queries.md.
+The forms are `-- expect rows=1` and `-- expect column NAME is not null`; see docs/own_queries.md.
 """
 
 from __future__ import annotations
@@ -8,10 +8,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
-# Letters and _, digits too, and all beyond ASCII. Written as what they are not: re takes 20 ms to read so long a range.
+# Letters, _ and all non-ASCII characters; WORD adds digits. Negated, as the positive range takes 20 ms to compile.
 _LETTER, WORD = r"[^\x00-@\[-^`{-\x7f]", r"[^\x00-/:-@\[-^`{-\x7f]+"
 NAME = rf"{_LETTER}(?:{WORD})?"
-"""Of a column, or of a script's variable."""
+"""The pattern for the name of a column or script variable."""
 _FORM: Final = re.compile(
     rf"""expect(?:s|ed)?:?\s+(?:
         rows\s*(?P<comparison>=|<>|<=|>=|<|>)\s*(?P<number>\d+)
@@ -21,5 +21,5 @@ _FORM: Final = re.compile(
 
 
 def expected(comment: str) -> re.Match[str] | None:
-    """What a comment expects, without its dashes: `comparison` and `number` of rows, or a `column`; None if nothing."""
+    """Match a comment without its dashes. The groups are `comparison` and `number`, or `column`; None if no match."""
     return _FORM.fullmatch(comment.strip())

@@ -1,4 +1,4 @@
-"""Did two observers see two commits in opposite orders? From snapshots of all registers. Pure.
+"""Detection of long forks, in which two observers see two commits in opposite orders, from snapshots of all registers.
 
 Two snapshots contradict each other if each has a version that the other lacks: no order of the commits explains both.
 That is a long fork: Y. Sovran, M. K. Power, M. K. Aguilera, J. Li, "Transactional Storage for Geo-replicated Systems",
@@ -6,8 +6,8 @@ SOSP 2011. Snapshot isolation rules it out, as all snapshots are then prefixes o
 Consistency", MIT 1999, PL-SI); Jepsen looks for it with jepsen/tests/long_fork.clj. Here versions only grow, so the
 order of the writes of a register is known, and the comparison is exact.
 
-Snapshots that one server gives form a chain: each has all that the one before it had. A snapshot is compared with a
-chain by two searches for each register, so that all of them take n log n.
+One server's snapshots form a chain: each contains everything in the previous one. A snapshot is compared with a
+chain by two binary searches per register, so the whole check takes O(n log n).
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ Versions = np.ndarray[Any, np.dtype[np.int32]]
 
 @dataclass(frozen=True)
 class Contradicted:
-    """Snapshots that another one contradicts, by their places, and for each the first one that does."""
+    """The indices of the snapshots that conflict with another, and for each the first one that it conflicts with."""
 
     snapshots: Numbers
     by: Numbers
 
 
 def contradicted(versions: Versions, node: Numbers) -> Contradicted:
-    """Those of some snapshots: (snapshots, registers), and the number of the node that gave each."""
+    """Find conflicting snapshots. `versions` is (snapshots, registers); `node` is each snapshot's node number."""
     by = np.full(len(versions), -1, np.int64)
     for chain in chains(versions, node):
         columns = np.ascontiguousarray(versions[chain].T)
         has_all, has_none = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
         for column, seen in zip(columns, versions.T, strict=True):
-            # Up to here the chain is not newer than the snapshot; from there on it is not older.
+            # Before has_all, the chain is no newer than the snapshot; from has_none on, it is no older.
             has_all = np.minimum(has_all, np.searchsorted(column, seen, side="right"))
             has_none = np.maximum(has_none, np.searchsorted(column, seen, side="left"))
         found = np.flatnonzero((has_none > has_all) & (by < 0))
@@ -47,9 +47,9 @@ def contradicted(versions: Versions, node: Numbers) -> Contradicted:
 
 
 def chains(versions: Versions, node: Numbers) -> Iterator[Numbers]:
-    """The places of all snapshots as chains: each snapshot has all that those before it in its chain have.
+    """Yield the snapshots' indices as chains, in which each snapshot contains everything in the earlier ones.
 
-    One per node; more only where a node itself contradicts what it had shown, as after a failover that lost commits.
+    There is one chain per node, unless a node contradicts itself, as after a failover that lost commits.
     """
     for one in np.unique(node):
         left = np.flatnonzero(node == one)

@@ -1,14 +1,14 @@
-"""Which reads missed something that they had to show: what sessions are promised, and what becomes of writes. Pure.
+"""Detection of reads that violate session guarantees or miss acknowledged writes.
 
-A register holds a version that grows with every write. Something *due* is a version that was known at a moment: an
-acknowledged write, or what a session had seen. A read that began at or after that moment, and shows an older version,
-missed it. Operations that overlap in time owe each other nothing, as either may have come first; nor does a write
-whose outcome is unknown.
+A register holds a version that grows with every write. A version is *due* from the moment at which its write is
+acknowledged, or at which the session has read it. A read that starts at or after that moment and returns an older
+version has missed it. Overlapping operations impose nothing on each other, as either may have come first; nor does a
+write whose outcome is unknown.
 
 The guarantees are those of D. B. Terry, A. J. Demers, K. Petersen, M. J. Spreitzer, M. M. Theimer, B. B. Welch,
 "Session Guarantees for Weakly Consistent Replicated Data", PDIS 1994, as a client sees them: read your writes, and
-monotonic reads. That nobody sees a reply without what it answers is causal consistency: each server keeps that, and a
-client of several sees it broken if it meets the reply on one of them, and afterwards not the original on another.
+monotonic reads. Causal consistency means that nobody sees a reply without its original. Each server guarantees it,
+but a client of several servers may read the reply on one and afterwards miss the original on another.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ Mask = np.ndarray[Any, np.dtype[np.bool_]]
 
 @dataclass(frozen=True)
 class Events:
-    """Versions of registers at moments, one per place of the arrays; `row` is the operation that they come from."""
+    """Register versions with their times, as parallel arrays. `row` is the operation that each comes from."""
 
-    register: Numbers  # any numbers, alike for the same register of the same reader
+    register: Numbers  # an arbitrary id, equal for the same register and reader
     at_ns: Numbers
     version: Numbers
     row: Numbers
@@ -35,13 +35,13 @@ class Events:
 
 @dataclass(frozen=True)
 class Missed:
-    """Reads that missed something that was due."""
+    """The reads that missed a version that was due."""
 
-    chances: int  # reads for which something was due
-    reads: Numbers  # rows of those that missed it
-    first: Numbers  # for each the row of the first thing that it missed
-    versions: Numbers  # how many versions it was behind the newest one that was due
-    for_ns: Numbers  # how long the first thing had been due when the read began
+    chances: int  # the number of reads for which a version was due
+    reads: Numbers  # the rows of the reads that missed it
+    first: Numbers  # for each, the row of the earliest missed operation
+    versions: Numbers  # how many versions the read was behind the newest due one
+    for_ns: Numbers  # how long the earliest missed version had been due when the read began
 
 
 class Operations:
@@ -54,41 +54,41 @@ class Operations:
         )
         ok = (sessions["outcome"] == "ok").to_numpy(bool)
         self.is_write: Mask = (sessions["op"] == "write").to_numpy(bool)
-        self.reads: Numbers = np.flatnonzero(ok & ~self.is_write)  # rows of those that were answered
-        self.writes: Numbers = np.flatnonzero(ok & self.is_write)  # rows of those that were acknowledged
+        self.reads: Numbers = np.flatnonzero(ok & ~self.is_write)  # the rows of successful reads
+        self.writes: Numbers = np.flatnonzero(ok & self.is_write)  # the rows of acknowledged writes
 
     def own(self, rows: Numbers, key: Numbers | None = None) -> Numbers:
-        """A number for each session and register: those of the rows, or other registers of the same sessions."""
-        registers = int(self.key.max(initial=0)) + 2  # -1 is asked for too, by a reply to nothing
+        """Return an id for each row's (session, register) pair. `key` replaces the rows' own registers."""
+        registers = int(self.key.max(initial=0)) + 2  # leaves room for key -1, from a reply without an original
         own: Numbers = self.session[rows] * registers + (self.key[rows] if key is None else key)
         return own
 
     def shown(self, rows: Numbers) -> Events:
-        """What reads of a session's registers showed, from when they began."""
+        """Return the versions that these reads returned, with their start times."""
         return Events(self.own(rows), self.start_ns[rows], self.version[rows], rows)
 
     def write_of(self, key: int, version: int) -> list[int]:
-        """The row that wrote this version of a register; none if it was written before the rows began."""
+        """Return the row that wrote this version of a register, as a list; empty if it predates the recording."""
         return [int(row) for row in np.flatnonzero(self.is_write & (self.key == key) & (self.version == version))[:1]]
 
 
 def stale_own_writes(ops: Operations) -> Missed:
-    """Read your writes: a read that began after an acknowledged write of its session shows that, or something newer."""
+    """Check read-your-writes: a read must return its session's last acknowledged write, or a newer version."""
     due = Events(ops.own(ops.writes), ops.end_ns[ops.writes], ops.version[ops.writes], ops.writes)
     return missed(due, ops.shown(ops.reads))
 
 
 def older_than_before(ops: Operations) -> Missed:
-    """Monotonic reads: a read shows nothing older than a read of its session that had ended before it began."""
+    """Check monotonic reads: a read must return nothing older than its session's earlier, completed reads."""
     due = Events(ops.own(ops.reads), ops.end_ns[ops.reads], ops.version[ops.reads], ops.reads)
     return missed(due, ops.shown(ops.reads))
 
 
 def replies_before_originals(ops: Operations) -> Missed:
-    """Causal consistency: after a session has read a reply, it can read what that answers.
+    """Check causal consistency: once a session has read a reply, it must be able to read the original.
 
-    A write with `reply_to` answers that version of the register before its own. Whoever reads the reply has proof that
-    it was committed, whatever its writer was told.
+    A write with `reply_to` replies to that version of the preceding register. Reading the reply proves that it was
+    committed, whatever outcome its writer saw.
     """
     writes = np.flatnonzero(ops.is_write & (ops.version > 0))  # 0: its version is not known
     answers = pd.Series(ops.reply_to[writes]).groupby([ops.key[writes], ops.version[writes]]).min()
@@ -100,10 +100,10 @@ def replies_before_originals(ops: Operations) -> Missed:
 
 
 def unseen_writes(ops: Operations, bound_ns: int = 0) -> Missed:
-    """Reads by anybody that do not show what was acknowledged `bound_ns` before they began, or earlier.
+    """Find reads, by any session, that miss a write acknowledged at least `bound_ns` before they began.
 
     With a bound this is delta-atomicity: W. Golab, X. Li, M. A. Shah, "Analyzing Consistency Properties for Fun and
-    Profit", PODC 2011. Without, it is how stale reads are.
+    Profit", PODC 2011. Without one, it measures the staleness of reads.
     """
     due = Events(ops.key[ops.writes], ops.end_ns[ops.writes] + bound_ns, ops.version[ops.writes], ops.writes)
     reads = ops.reads
@@ -112,13 +112,13 @@ def unseen_writes(ops: Operations, bound_ns: int = 0) -> Missed:
 
 
 def missed(due: Events, shown: Events) -> Missed:
-    """The reads of `shown` that are older than what was due when they began. Sorts once: n log n."""
-    register = _dense(np.concatenate([due.register, shown.register]))
+    """Find the reads in `shown` that are older than the version due at their start, in O(n log n)."""
+    register = _dense_ranks(np.concatenate([due.register, shown.register]))
     versions, rank = np.unique(np.concatenate([due.version, shown.version]), return_inverse=True)
     rank, ranks = rank + 1, len(versions) + 1  # rank 0: nothing was due
     is_read = np.arange(len(register)) >= len(due.register)
     order = np.lexsort((is_read, np.concatenate([due.at_ns, shown.at_ns]), register))
-    # The newest version due so far; as the register is part of the number, the next one starts from nothing.
+    # Running maximum of the due version. The register is the high part of the number, so each register starts afresh.
     newest = np.maximum.accumulate(register[order] * ranks + np.where(is_read, 0, rank)[order])
     at = np.flatnonzero(is_read[order])
     needed, seen = newest[at] % ranks, rank[order[at]]
@@ -135,6 +135,6 @@ def missed(due: Events, shown: Events) -> Missed:
     )
 
 
-def _dense(numbers: Numbers) -> Numbers:
-    """The same numbers counted from 0 without gaps, so that products of them stay small."""
+def _dense_ranks(numbers: Numbers) -> Numbers:
+    """Renumber values from 0 without gaps, so that their products stay small."""
     return np.unique(numbers, return_inverse=True)[1]

@@ -1,4 +1,4 @@
-"""What all records of a run have in common, and the words that several of them use."""
+"""The base class of all stored records, and the types and constants that they share."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from labkit._internal.replication import Replication
 from labkit.errors import BadInput
 
 SCHEMA_VERSION = 1
-"""The format version of run.json and the files beside it. It rises when older labkits could not read new files."""
+"""The format version of a run's files. It is raised when older labkit versions could not read new files."""
 
 Status = Literal["started", "measured", "complete", "failed"]
 STATUSES: tuple[Status, ...] = ("started", "measured", "complete", "failed")
 
 State = Literal["running", "cut off", "complete", "failed"]
-"""What has become of a run: its status says how far it came, this also whether a process still drives it."""
+"""A run's state. Unlike the stored status, it also reflects whether a process is still executing the run."""
 
 
 class VerdictText(str):
-    """A verdict: it equals its word, and is true only if that is `true`, so that it can be asserted."""
+    """A verdict string that is truthy only if it equals `true`, so that it can be used in an `assert`."""
 
     def __bool__(self) -> bool:
         return self == "true"
@@ -33,16 +33,16 @@ VERDICT_WORDS: Mapping[Verdict, str] = {
     "false": "found lost or wrong rows",
     "unknown": "has no verdict",
 }
-"""What is said of an audit with that verdict. `false` is not a failure where commits waited for no replica."""
+"""The wording of each audit verdict. `false` is not a failure if commits waited for no replica."""
 
 OUTCOMES = ("ok", "fail", "unknown")
-"""How a request ended for its client. unknown: the connection died, or the deadline passed, before the answer."""
+"""A request's outcome for its client. unknown: the connection died or the deadline passed before the response."""
 WRITE_OUTCOMES = ("ok", "ok-with-warning", "fail", "unknown")
-"""How a transaction ended for its writer. ok-with-warning: the server warned that the commit may be local only."""
+"""A transaction's outcome for its writer. ok-with-warning: the server warned that the commit may be local only."""
 
 
-def _replication_mode(words: str) -> str:
-    """As `Replication` writes it. Raises ValueError."""
+def _validate_replication_mode(words: str) -> str:
+    """Raise ValueError unless the mode is in the canonical spelling of `Replication`."""
     try:
         written = str(Replication.parse(words))
     except BadInput as error:
@@ -52,27 +52,27 @@ def _replication_mode(words: str) -> str:
     return words
 
 
-ReplicationMode = Annotated[str, AfterValidator(_replication_mode)]
-"""Which replicas commits wait for: async, FIRST k or ANY k."""
+ReplicationMode = Annotated[str, AfterValidator(_validate_replication_mode)]
+"""The replicas that commits wait for: async, FIRST k or ANY k."""
 
-# SQLSTATEs of the load generator itself, in class LK, which readers tell apart from those of servers.
-DROPPED = "LK002"  # an open load's request that max_in_flight kept from being sent
+# The load generator's own SQLSTATEs use class LK, to distinguish them from those of servers.
+DROPPED = "LK002"  # an open-loop request that was not sent because of max_in_flight
 WRONG_ANSWER = "LK003"
-LAB_KILLED = "LK006"  # no outcome was recorded: the lab was killed first
-UNEXPLAINED = "LK007"  # a generator without records of its own, as k6, counts it as failed and does not say why
-CANNOT_CONNECT = "08001"  # libpq's, before there is a server that could say
+LAB_KILLED = "LK006"  # no outcome was recorded, because labkit was killed first
+UNEXPLAINED = "LK007"  # a generator without per-request records, such as k6, counted a failure without a reason
+CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 
 
 class Record(BaseModel, Mapping[str, Any]):
-    """Facts of a run. A record does not change, and keeps what a newer labkit has added to it.
+    """An immutable piece of a run's stored data. It keeps unknown fields that a newer labkit has added.
 
-    It is also what its part of a file is, a mapping: `block["arm"]`, `pandas.DataFrame(run.blocks)`.
+    It is also a mapping of its JSON form: `block["arm"]`, `pandas.DataFrame(run.blocks)`.
     """
 
     model_config = ConfigDict(frozen=True, extra="allow", ser_json_inf_nan="constants")
 
     def changed(self, **changes: Any) -> Self:
-        """A validated copy with other facts. Raises pydantic.ValidationError."""
+        """Return a validated copy with some fields replaced. Raises pydantic.ValidationError."""
         return self.__class__.model_validate(self.as_json() | changes)
 
     def __getitem__(self, name: str) -> Any:
@@ -95,5 +95,5 @@ class Record(BaseModel, Mapping[str, Any]):
         return {**other, **self}
 
     def as_json(self) -> dict[str, Any]:
-        """What a file holds of it: what was said when it was made, by the names that files use."""
+        """Return the stored form: the fields that were set explicitly, under their JSON names."""
         return self.model_dump(mode="json", by_alias=True, exclude_unset=True)

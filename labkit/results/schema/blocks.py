@@ -1,4 +1,4 @@
-"""Blocks: what run.json holds of each part of a run. Which type a run's blocks have follows from its experiment."""
+"""Blocks: the entries in run.json for each unit of measurement. The experiment determines their type."""
 
 from __future__ import annotations
 
@@ -11,123 +11,137 @@ from labkit._internal.replication import Level, Replication
 from labkit.results.layout import View
 from labkit.results.schema.base import Record, ReplicationMode, Verdict
 from labkit.results.schema.host_cpu import HostCpu
-from labkit.results.schema.reported import Reported
 
 
 class Block(Record):
-    """A part of a run that was driven as a whole. Its rows in the run's tables carry its number."""
+    """One unit of measurement in a run, such as a load or a trial. Its rows in the run's tables carry its number."""
 
     block: int  # counts from 0
-    host_cpu: HostCpu | None = None  # while its times and rates were measured; None: not accounted for
+    host_cpu: HostCpu | None = None  # CPU usage during the measured part; None: not measured
     disturbed: bool | None = None  # by other programs, see HostCpu; None: not known
 
     @property
     def measured_ns(self) -> tuple[int, int] | None:
-        """From when to when its times and rates were measured, since the run's epoch; None if there are none."""
+        """The start and end of the measured part, in ns since the run's epoch; None if there is none."""
         return None
 
     @property
     def measured_s(self) -> float:
-        """For how many seconds its times and rates were measured."""
+        """The duration of the measured part, in seconds."""
         from_ns, to_ns = self.measured_ns or (0, 0)
         return (to_ns - from_ns) / 1e9
 
     @property
     def cell(self) -> str:
-        """Which part of the plan it belongs to, as `planned` in run.json names it: its rounds or trials share one."""
+        """The key of `planned` in run.json that this block belongs to. Repeated rounds or trials share a cell."""
         return ""
 
     @property
     def waits(self) -> bool:
-        """Whether it measures seconds of waiting: other programs disturb that only if they leave no CPU."""
+        """Whether the block measures waiting time, which other programs disturb only if they saturate the CPU."""
         return False
 
     @property
     def is_whole(self) -> bool:
-        """Whether it was driven as it was meant to be, and counts."""
+        """Whether the block ran as planned and counts towards the results."""
         return True
 
     @property
     def has_figures(self) -> bool:
-        """Whether it is part of the run's figures, as one that was cut short is too once it has measured."""
+        """Whether the block contributes to the results. An interrupted load does if it measured anything."""
         return self.is_whole
 
 
 Intervention = Literal["nothing", "connections doubled", "users halved", "one load generator more", "CPU limit doubled"]
-"""The one thing that is changed in a short round; `nothing` in those that the others are compared with."""
+"""The one setting that is changed in a short diagnostic round; `nothing` in the control rounds."""
 
 
 class Cell(Record):
-    """Where a block is in the plan of its experiment: its workload, its arm, its round."""
+    """A block's position in the experiment's plan: its workload, arm and round."""
 
     workload: str
-    arm: str  # who is asked
+    arm: str  # the configuration under test, such as the nodes that serve reads
     round: int  # counts from 0; blocks of one round are compared with each other
-    budget: str = ""  # of cpu-budget: shared or limited
-    node_cpus: float | None = None  # of cpu-budget: CPUs that each node may use; None: no limit
+    budget: str = ""  # cpu-budget only: shared or limited
+    node_cpus: float | None = None  # cpu-budget only: CPUs that each node may use; None: no limit
     node_connections: int | None = None  # connections per node under a quota; None: all arms have the same total
     # max-throughput: doubling, bisection, confirmation; service: pool size, policy; routing: a condition; intervention
     phase: str = ""
-    intervention: Intervention | None = None  # of a short round: what was changed in it
-    pools: dict[str, int] = {}  # of a load on a service: its connections to each node; empty: the nodes were asked
-    policy: Policy | None = None  # how the service, or the load generator, picks the node that answers; None: in turn
+    intervention: Intervention | None = None  # the setting changed in a short diagnostic round
+    pools: dict[str, int] = {}  # the HTTP service's connections to each node; empty: nodes were queried directly
+    policy: Policy | None = None  # how the service or load generator picks a node; None: round-robin
 
     @property
     def name(self) -> str:
-        """What its rounds have in common."""
+        """The workload and arm, which all rounds of the cell share."""
         return f"{self.workload}, {self.arm}"
 
 
+class Reported(Record):
+    """The summary of a load generator that records no individual requests. Latencies are of successes, in ms."""
+
+    measured_s: float
+    requests: int  # completed requests, successful or not
+    errors: int  # requests that the generator counts as failed
+    mean_ms: float | None  # None: no request succeeded, or the mean was not reported
+    percentiles_ms: dict[str, float]  # percent -> latency; 0 is the minimum, 100 the maximum
+    turn_ms: float | None = None  # mean time from one request of a user to the next
+
+    @property
+    def right(self) -> int:
+        return self.requests - self.errors
+
+
 class LoadFigures(Record):
-    """What a load generator reports, or several of them together. The measured part is [warm_until_ns, to_ns)."""
+    """The statistics of one load generator, or of several combined. The measured part is [warm_until_ns, to_ns)."""
 
     from_ns: int  # since the run's epoch: the load began
     warm_until_ns: int
     to_ns: int  # the load ended
     requests: int  # all of them, warm-up and tail included
-    measured: int = 0  # those answered in the measured part
-    dropped: int = 0  # of an open load: requests that were never sent
-    generator_cpu_percent: float  # of one core, in the measured part; of several generators that of the busiest
-    pool_busy_fraction: float  # share of the connections' time in which a request was under way, in the measured part
-    late_ns: int = 0  # of an open load: the most that an arrival was noticed after it was due
+    measured: int = 0  # requests completed in the measured part
+    dropped: int = 0  # open loop only: requests that were never sent
+    generator_cpu_percent: float  # of one core, in the measured part; with several generators, the busiest
+    pool_busy_fraction: float  # share of connection time with a request in flight, in the measured part
+    late_ns: int = 0  # open loop only: the longest delay in handling a scheduled arrival
     interrupted: bool = False
     sqlstates: dict[str, int] = {}  # requests that did not succeed, by SQLSTATE
-    problems: dict[str, str] = {}  # the first message that came with each of these
-    host: str = ""  # of a generator on another machine: which
-    clock_offset_ns: int = 0  # by which that machine's clock is ahead; recorded times have been corrected by it
-    clock_bound_ns: int = 0  # how far the offset may be wrong
-    reported: Reported | None = None  # by a generator that keeps no record of each request, as k6; else they are in ops
+    problems: dict[str, str] = {}  # the first error message for each SQLSTATE
+    host: str = ""  # the generator's host, if it ran on another machine
+    clock_offset_ns: int = 0  # how far that machine's clock is ahead; recorded times are already corrected
+    clock_bound_ns: int = 0  # the error bound of the offset
+    reported: Reported | None = None  # the summary of a generator such as k6, whose requests are not in ops
 
     @property
     def measured_s(self) -> float:
-        """Seconds of the measured part."""
+        """The duration of the measured part, in seconds."""
         return (self.to_ns - self.warm_until_ns) / 1e9
 
     @property
     def cpu_percent(self) -> float:
-        """`generator_cpu_percent`, as earlier releases called it in the result of a load."""
+        """An alias of `generator_cpu_percent`, from earlier releases."""
         return self.generator_cpu_percent
 
 
 class Asked(Record):
-    """What was asked of the servers: users, or requests per second; means over the measured part, the other is None."""
+    """The offered load, averaged over the measured part: either users or requests per second; the other is None."""
 
     vus: float | None = None  # virtual users
-    think_s: float = 0.0  # that a user thinks before the next request
+    think_s: float = 0.0  # a user's think time between requests
     offered_per_s: float | None = None
-    arrival: str | None = None  # of requests per second: constant or poisson
+    arrival: str | None = None  # the arrival process of an open loop: constant or poisson
 
 
 class LoadBlock(Block, Cell, Asked, LoadFigures):
     """One load: a workload on one arm in one round."""
 
-    nodes: list[str]  # who served; of a service, those behind it
-    connections: dict[str, int]  # to each of them, or to the service, as they were opened
-    shards: list[LoadFigures] = []  # of a load in several processes: what each did
-    replaced: bool = False  # it was disturbed, or compared with one that was: no part of any figure
-    widened_by: float = Field(default=1.0, ge=1, le=20)  # ranges over pieces, or over rounds that may end early
-    holds: bool = True  # of max-throughput: whether the rate held
-    reasons: list[str] = []  # of max-throughput: why it did not
+    nodes: list[str]  # the nodes that served the load, directly or behind the service
+    connections: dict[str, int]  # connections opened to each node, or to the service
+    shards: list[LoadFigures] = []  # per process, if the load ran in several
+    replaced: bool = False  # disturbed, or paired with a disturbed block; excluded from all results
+    widened_by: float = Field(default=1.0, ge=1, le=20)  # CI factor for pieces of one recording, or for early stopping
+    holds: bool = True  # max-throughput only: whether the rate was sustained
+    reasons: list[str] = []  # max-throughput only: why it was not
 
     @property
     def measured_ns(self) -> tuple[int, int]:
@@ -135,12 +149,12 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
 
     @property
     def widening(self) -> float:
-        """By how many times a range over rounds like this one must be widened; see `intervals.widened`."""
+        """The factor by which a confidence interval over such rounds must be widened."""
         return self.widened_by
 
     @property
     def stands_for(self) -> float:
-        """How many requests each recorded one stands for."""
+        """The number of requests that each recorded request represents."""
         return 1.0
 
     @property
@@ -157,17 +171,17 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
         return ""
 
     def came(self, start_ns: Any, latency_ns: Any) -> Any:
-        """Which requests were answered in the measured part. Both arguments are arrays of ns."""
+        """Return a mask of the requests that completed in the measured part. Both arguments are arrays of ns."""
         done_ns = start_ns + latency_ns
         return (done_ns >= self.warm_until_ns) & (done_ns < self.to_ns)
 
     def shares(self, start_ns: Any, latency_ns: Any) -> Any:
-        """How much of each request belongs to the measured part, 0 to 1: together they are its throughput.
+        """Return each request's weight, 0 to 1, in the throughput of the measured part.
 
-        Users who wait begin together and so are answered in waves: whether two or three of them come in a short part
-        says nothing of the server. Each of their requests counts for the share of its time that lies in it. At a rate
-        there are no waves, and what waits longer and longer was not answered yet: there an answer counts where it came.
-        So it does in a block that was cut off, of which the last answers are not known.
+        Closed-loop users start together, so their responses come in waves, and whether two or three waves fall into a
+        short measurement is chance. Each request therefore counts for the fraction of its duration that is inside the
+        measured part. An open loop has no waves, and its queued requests have not been served, so a request counts when
+        it completes. The same applies to an interrupted block, whose last responses are unknown.
         """
         if self.vus is None or self.interrupted:
             return self.came(start_ns, latency_ns) * 1.0
@@ -175,17 +189,17 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
         return (end_ns - first_ns).clip(min=0) / latency_ns.clip(min=1)
 
     def asked_for(self, start_ns: Any, latency_ns: Any) -> Any:
-        """Those that were due in the measured part, whenever they ended: latencies and errors are of these.
+        """Return a mask of the requests that were due in the measured part. Latencies and errors are based on these.
 
-        Counting the requests that ended in it would leave out the slowest, whose answers come later. In a block that
-        was cut off, only those count that had ended by then: the others were given up.
+        Selecting by completion time would leave out the slowest requests. In an interrupted block, only requests that
+        completed in time count, because the others were abandoned.
         """
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
         return due & self.came(start_ns, latency_ns) if self.interrupted else due
 
     @property
     def counts(self) -> bool:
-        """Whether it is part of the run's figures."""
+        """Whether the block counts towards the run's results."""
         return not (self.intervention or self.replaced)
 
     @property
@@ -222,24 +236,24 @@ class LessonBlock(Block):
 
 
 class WriteFigures(Record):
-    """What writers saw of the node that served first, in quorum-commit without the warm-up, else before the fault."""
+    """The writers' statistics on the initial primary: after the warm-up in quorum-commit, else before the fault."""
 
-    transactions: dict[str, int]  # outcome -> how many; of the whole load
+    transactions: dict[str, int]  # outcome -> count, over the whole load
     rate_per_s: float  # acknowledged rows
     commit_p50_ms: float | None  # from sending a transaction to its acknowledgement; None if there was none
     commit_p99_ms: float | None
 
 
 class Outage(WriteFigures):
-    """How long no write was acknowledged, as the writers saw it. Times are ns since the run's epoch."""
+    """The time in which no write was acknowledged, as seen by the writers. Times are ns since the run's epoch."""
 
-    last_before_ns: int | None  # the last acknowledgement by the node that served first
-    first_after_ns: int | None  # the first one by any other
-    rto_ms: float | None  # their distance; None if there was none
+    last_before_ns: int | None  # the last acknowledgement by the initial primary
+    first_after_ns: int | None  # the first acknowledgement by any other node
+    rto_ms: float | None  # the time between the two; None if one is missing
 
 
 class Replicated(Record):
-    """What the commits of a block waited for."""
+    """The synchronous replication setting of a block."""
 
     mode: ReplicationMode
     level: Level  # synchronous_commit
@@ -253,9 +267,9 @@ class CostBlock(Block, Replicated, WriteFigures):
     """A quorum-commit block: writers under one mode and level."""
 
     round: int
-    sync_states: dict[str, str]  # replica -> sync_state, as the primary had it before the load
+    sync_states: dict[str, str]  # replica -> sync_state on the primary, before the load
     from_ns: int
-    warm_until_ns: int | None = None  # None in runs that did not note it
+    warm_until_ns: int | None = None  # None in runs that did not record it
     to_ns: int
 
     @property
@@ -268,7 +282,7 @@ class CostBlock(Block, Replicated, WriteFigures):
 
 
 class Survivor(Record):
-    """What a survivor had when it was surveyed. LSNs are integers, None where it has none."""
+    """The state of a surviving node at the survey step of a failover. LSNs are integers, or None if it has none."""
 
     name: str
     answers: bool
@@ -277,30 +291,30 @@ class Survivor(Record):
     timeline: int | None
     replay_paused: bool
     priority: int
-    role: str = "replica"  # as it was taken to be where it was not yet noted
-    on_disk: int | None = None  # where the WAL in its pg_wal ends, if the server did not say
+    role: str = "replica"  # the default is for older runs, which did not record it
+    on_disk: int | None = None  # the end of the WAL in its pg_wal, if the server reported no LSN
     delayed: bool = False  # it applies commits later than it receives them
-    lacks: dict[str, int] = {}  # settings that are lower than its primary's, and what they must be
-    stray: bool = False  # its WAL is of another history than the primary's
+    lacks: dict[str, int] = {}  # settings that are lower than on its primary -> the required value
+    stray: bool = False  # its WAL has diverged from the primary's history
 
 
 class Standing(Record):
-    """One survivor in the table that a failover decides by. LSNs are integers, None where it has none."""
+    """One row of the table from which a failover picks its candidate. LSNs are integers, or None if there is none."""
 
     node: str
     answers: bool
     received: int | None
     replayed: int | None
     behind_best_bytes: int | None
-    behind_primary_bytes: int | None  # behind the last answer of the lost primary
+    behind_primary_bytes: int | None  # behind the last LSN that the failed primary reported
     timeline: int | None
     replay_paused: bool
     priority: int
-    chosen_by: str  # the managers whose rule would promote it, with commas
+    chosen_by: str  # the managers whose rule would promote it, comma-separated
 
 
 class RowCounts(Record):
-    """Rows of every class, see labkit.results.checkers.audit."""
+    """The number of rows in each audit class; see labkit.results.checkers.audit."""
 
     kept: int
     lost: int
@@ -313,51 +327,51 @@ class RowCounts(Record):
 
     @property
     def wrong(self) -> int:
-        """Rows that are there and should not be, or more than once."""
+        """The number of rows that should not exist, or that exist more than once."""
         return self.contradicted + self.duplicated + self.unexpected
 
 
 class AuditedBlock(Block, Replicated, Outage):
-    """What every trial has: writers, a fault, and a verdict on their rows. Times are ns since the run's epoch."""
+    """The fields of every trial: writers, a fault, and the audit's verdict. Times are ns since the run's epoch."""
 
     fault: str
     seed: int
-    old: str  # primary when the fault came
+    old: str  # the primary at the time of the fault
     new: str | None  # primary at the end; None: there was none
     fault_ns: int
-    signalled_ms: float | None = None  # from the first signal to the server to the last; None: none, or not known
+    signalled_ms: float | None = None  # from the first signal sent to the server to the last; None: none, or unknown
     from_ns: int  # the writers began
     to_ns: int  # the writers ended
     cut_off: int = 0  # transactions without an outcome, because their generator was killed
     sqlstates: dict[str, int] = {}
     problems: dict[str, str] = {}
     read_ns: int  # when the rows were read back
-    views: list[View]  # which were read back
+    views: list[View]  # the nodes whose rows were read back
     verdict: Verdict
     reason: str
     counts: RowCounts | None  # None: not read back
     back_ns: int | None = None  # when the old primary had come back as a replica
-    took_s: float | None = None  # the whole trial, with the making of its cluster if it got a new one
+    took_s: float | None = None  # the whole trial, including the creation of a new cluster if there was one
 
     @property
     def measured_ns(self) -> tuple[int, int]:
-        """Until the fault: what killed processes had used cannot be known afterwards."""
+        """The span up to the fault. The CPU usage of killed processes cannot be read afterwards."""
         return self.from_ns, self.fault_ns
 
 
 class TrialBlock(AuditedBlock):
-    """One lost primary, of failover or durability-matrix."""
+    """One trial of failover or durability-matrix, in which the primary is lost."""
 
-    new: str  # the one that was promoted
+    new: str  # the promoted node
     counts: RowCounts
     decision: list[Standing]
-    choices: dict[str, str | None]  # manager -> whom its rule would promote, None if it would refuse
+    choices: dict[str, str | None]  # manager -> the node that its rule would promote; None if it would refuse
     overridden: list[str]  # reasons to refuse that accept_data_loss overrode
     times: dict[str, int]  # <step>_ns -> when it ended
     promoted_ns: int
-    lost_late: int | None = None  # of the lost rows, those acknowledged after the first signal of the fault
+    lost_late: int | None = None  # lost rows that were acknowledged after the fault's first signal
     other_lost: int | None = None  # rows lost had the other replica been promoted
-    ghosts: int | None = None  # rows that only the old primary had, if it was looked at
+    ghosts: int | None = None  # unreplicated rows on the old primary, if it was inspected
     rejoined: str | None = None  # how the old primary came back: pg_rewind, pg_basebackup or a copy
 
     @property
@@ -366,17 +380,17 @@ class TrialBlock(AuditedBlock):
 
 
 class Attempt(Record):
-    """What came of one pg_promote()."""
+    """The outcome of one pg_promote() call."""
 
-    preflight: list[str] = []  # what it warned of
+    preflight: list[str] = []  # the warnings of the preflight check
     promoted: bool = False
-    survived: bool = False  # the server ran afterwards
+    survived: bool = False  # the server was still running afterwards
     client: str = ""  # what psql shows
-    log: list[str] = []  # what the server wrote
+    log: list[str] = []  # the server's log lines
 
 
 Cause = Literal["deleted", "mounted", "immutable", "sticky", "unwritable", "foreign"]
-"""What was done to standby.signal, or to the folder that it is in."""
+"""The way in which standby.signal, or its folder, was tampered with."""
 
 
 class AttemptBlock(Block, Attempt):
@@ -388,7 +402,7 @@ class AttemptBlock(Block, Attempt):
     repaired: str | None = None  # the role after the repair, if it was not promoted at once
 
     @model_validator(mode="after")
-    def _whole(self) -> Self:
+    def _has_required_fields(self) -> Self:
         missing = Attempt.model_fields.keys() - self.model_fields_set
         if self.tried and missing:
             raise ValueError(f"it was tried, but {', '.join(sorted(missing))} is missing")

@@ -1,4 +1,4 @@
-"""Blocks of read-consistency: sessions under one read policy, what they cost, and which anomalies they saw."""
+"""Blocks of read-consistency: sessions under one read policy, their performance, and the anomalies that they saw."""
 
 from __future__ import annotations
 
@@ -11,44 +11,47 @@ from labkit.results.schema.blocks import Block
 
 
 class Moment(Record):
-    """One operation of a witness: who wrote or read which registers, when and where."""
+    """One operation in the example of an anomaly: a session's or observer's read or write, with its node and time."""
 
     who: str  # a session or an observer, as "session 12"
     did: Literal["wrote", "read"]
     node: str
-    versions: dict[int, int]  # register -> the version that was written or seen; 0: it was not there
+    versions: dict[int, int]  # register -> the version written or read; 0: the register did not exist
     start_ns: int  # since the run's epoch
     end_ns: int
 
 
 class Found(Record):
-    """What was found of one anomaly, see labkit.results.checkers.consistency. Keys of `versions` and `ms` are upper bounds."""
+    """The occurrences of one anomaly; see labkit.results.checkers.consistency.
+
+    `versions` and `ms` are histograms, keyed by each bucket's upper bound.
+    """
 
     anomaly: names.Anomaly
     chances: int  # operations that could have shown it
-    count: int  # of them that did
-    versions: dict[int, int] = {}  # up to so many versions too old -> how many operations
-    ms: dict[float, int] = {}  # what was missed had been there for up to so many ms -> how many operations
-    worst_ms: float | None = None  # the longest that something missed had been there; None: nothing was missed
+    count: int  # operations that did show it
+    versions: dict[int, int] = {}  # versions behind -> number of operations
+    ms: dict[float, int] = {}  # age of the missed version in ms -> number of operations
+    worst_ms: float | None = None  # the greatest age of a missed version; None: nothing was missed
     witness: list[Moment] = []  # one example, in order of time
 
 
 class FirstReads(Record):
-    """The reads that came right after an own write of the same register, of the sessions with one level of commits.
+    """The reads that directly follow the session's write of the same register, at one synchronous_commit level.
 
-    Unlike the share of all reads of own writes, theirs does not fall with the number of times that a session reloads.
+    Their miss rate, unlike that of all reads of own writes, does not fall when a session reloads more often.
     """
 
     level: Level
     reads: int
-    missed: int  # of them that did not show the write
-    pause_p50_ms: float  # from the answer to the commit until the read began
-    both_p50_ms: float | None = None  # from sending the write until that read was answered; None: not measured
+    missed: int  # reads that did not show the write
+    pause_p50_ms: float  # from the commit's acknowledgement until the read began
+    both_p50_ms: float | None = None  # from sending the write until the read returned; None: not measured
     both_p99_ms: float | None = None
 
 
 class Served(Record):
-    """A span in which a node answered reads or acknowledged commits, without a longer pause."""
+    """A time span in which a node served reads or acknowledged commits without a long pause."""
 
     node: str
     what: Literal["reads", "commits"]
@@ -58,25 +61,25 @@ class Served(Record):
 
 
 class Judged(Record):
-    """What labkit.results.checkers.consistency says of the rows of a block. Rates and times are of its measured part."""
+    """The result of labkit.results.checkers.consistency for a block. Rates and latencies cover the measured part."""
 
-    reads: int  # that were answered
-    commits: int  # that were acknowledged
+    reads: int  # successful reads
+    commits: int  # acknowledged commits
     snapshots: int  # of all shared registers, by observers
     reads_per_s: float
-    read_p50_ms: float | None  # None: there was no answer
+    read_p50_ms: float | None  # None: no read succeeded
     read_p99_ms: float | None
     commits_per_s: float
     commit_p50_ms: float | None
     commit_p99_ms: float | None
-    on_primary: float | None  # share of the reads that the primary answered; None: there was none
+    on_primary: float | None  # share of the reads that the primary served; None: there were no reads
     found: list[Found]
     first_reads: list[FirstReads] = []  # of the whole block; empty: there were none, or they were not counted
     served: list[Served]  # of the whole block
 
 
 class Disturbance(Record):
-    """What a scenario did to a node, and when it ended."""
+    """A disturbance that a scenario applied to a node, with its start and end."""
 
     cause: str  # a few words for a figure, as "replay held by a query"
     node: str
@@ -85,30 +88,32 @@ class Disturbance(Record):
 
 
 class ConsistencyBlock(Block, Judged):
-    """Sessions that write registers and read them back under one policy, in one scenario; observers read all shared
-    registers on every node that the policy may read from. Its rows are in the tables `sessions` and `snapshots`. Times
-    are ns since the run's epoch."""
+    """A read-consistency block: sessions write registers and read them back, under one policy and scenario.
+
+    Observers read all shared registers on every node that the policy may read from. The rows are in the tables
+    `sessions` and `snapshots`. Times are ns since the run's epoch.
+    """
 
     policy: names.ReadPolicy
     scenario: names.ReadScenario
-    workload: str = names.REGISTERS  # what a read asks for: nothing but registers, or scripts of one's own beside them
+    workload: str = names.REGISTERS  # reads query only the registers, or the user's scripts as well
     round: int  # counts from 0; blocks of one round are compared with each other
     mode: ReplicationMode
-    levels: list[Level]  # synchronous_commit of the writers, who take them in turn
-    nodes: list[str]  # all that took part, the primary first
+    levels: list[Level]  # synchronous_commit levels, assigned to the writers round-robin
+    nodes: list[str]  # all nodes involved, the primary first
     promoted: str | None = None  # the new primary after a failover
     promoted_ns: int | None = None  # when it had been promoted
     sessions: int
     observers: int
-    registers: int  # shared ones, which have the keys 0, 1, …; the sessions' own ones follow
-    bound_ms: float  # an acknowledged write that a read misses after so long is an anomaly
+    registers: int  # shared registers, with keys 0, 1, …; the sessions' private ones follow
+    bound_ms: float  # missing an acknowledged write that is older than this is an anomaly
     from_ns: int  # the load began
     warm_until_ns: int
     to_ns: int  # the load ended
     disturbances: list[Disturbance] = []
-    gone: list[str] = []  # servers that stopped answering or restarted in it, though its scenario does nothing to them
+    gone: list[str] = []  # servers that became unresponsive or restarted, though the scenario left them alone
     sqlstates: dict[str, int] = {}  # operations that did not succeed, by SQLSTATE
-    problems: dict[str, str] = {}  # the first message that came with each of these
+    problems: dict[str, str] = {}  # the first error message for each SQLSTATE
     generator_cpu_percent: float | None = None  # of the one core that all sessions share; None: not measured
     interrupted: bool = False
 
@@ -123,7 +128,7 @@ class ConsistencyBlock(Block, Judged):
 
     @property
     def write_read_p50_ms(self) -> float | None:
-        """A write and the read after it, together: whichever of them waits. None where levels are mixed."""
+        """The median time of a write plus the next read, either of which may wait. None if levels are mixed."""
         return self.first_reads[0].both_p50_ms if len(self.first_reads) == 1 else None
 
     @property

@@ -1,4 +1,4 @@
-"""Events: what happened once while a run was driven, a line of events.jsonl each."""
+"""Events: one-off occurrences during a run, each stored as a line of events.jsonl."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from labkit.results.schema.explained import Executions, UnderLoad
 
 
 class Event(Record):
-    """Something that happened. Its time is set when it is noted."""
+    """The base class of events. `t_ns` is set when the event is recorded."""
 
     kind: str
-    t_ns: int = 0  # since the run's epoch: when it was noted
-    text: ClassVar[str] = ""  # a format of its fields
+    t_ns: int = 0  # since the run's epoch: when it was recorded
+    text: ClassVar[str] = ""  # the description, as a format string over the fields
 
     def says(self) -> str:
-        """What happened, a line for each of several things; empty unless a step of a failover notes it."""
+        """Describe the event in one or more lines. Only the events of failover steps have a description."""
         return self.text.format_map(self.model_dump())
 
     @classmethod
     def named(cls) -> str:
-        """The kind of the events of this type."""
+        """Return the `kind` string of this event class."""
         return str(cls.model_fields["kind"].default)
 
 
@@ -31,7 +31,7 @@ class Event(Record):
 
 
 class ProbeFailed(Event):
-    """A probe could not read; it is tried again at every tick."""
+    """A metrics probe failed. It is retried at every tick."""
 
     kind: str = "probe_failed"
     node: str
@@ -40,7 +40,7 @@ class ProbeFailed(Event):
 
 
 class ProbeRecovered(Event):
-    """A probe that had failed reads again."""
+    """A metrics probe works again after a failure."""
 
     kind: str = "probe_recovered"
     node: str
@@ -66,7 +66,7 @@ class Operation(Event):
 
 
 class Inserting(Event):
-    """Where the workload insert writes its rows."""
+    """The table and cluster that the `insert` workload writes to."""
 
     kind: str = "inserting"
     table: str
@@ -77,17 +77,17 @@ class Inserting(Event):
 # --- a failover, and the trial around it --------------------------------------------------------------------------
 
 
-# What its steps note is in trial_events.py.
+# The events of its steps are in trial_events.py.
 
 
 class OfTrial(Event):
-    """An event of a failover. `block` is its trial, where it is one of a run."""
+    """An event of a failover. `block` is the number of its trial, if it is part of a run."""
 
     block: int | None = None
 
 
 class ClosingFailed(Event):
-    """What a drill held could not be taken down."""
+    """The cleanup of a failover drill failed."""
 
     kind: str = "closing_failed"
     reason: str
@@ -97,21 +97,21 @@ class ClosingFailed(Event):
 
 
 class Healed(OfTrial):
-    """The cause of the trouble is taken away; servers are their manager's business."""
+    """The injected fault was removed. Recovering the servers is left to their manager."""
 
     kind: str = "healed"
     node: str
 
 
 class Whole(OfTrial):
-    """One node is primary, all others follow it, and the manager says the same; or what the cluster lacks for that."""
+    """The cluster is healthy: one primary, all others follow it, and the manager agrees. If not, `lacks` says why."""
 
     kind: str = "whole"
     lacks: str = ""
 
 
 class TrialBroken(OfTrial):
-    """A trial that did not reach its fault: it is begun again on a new cluster."""
+    """A trial failed before its fault was injected. It is restarted on a new cluster."""
 
     kind: str = "trial_broken"
     reason: str
@@ -121,7 +121,7 @@ class TrialBroken(OfTrial):
 
 
 class Stall(Event):
-    """A server stood still."""
+    """A server was stalled for a span of time."""
 
     kind: str = "stall"
     node: str
@@ -133,12 +133,12 @@ class Stall(Event):
 
 
 class PickCost(Event):
-    """How long a policy takes to pick the node of a request, measured by itself."""
+    """A microbenchmark of how long a policy takes to pick a node for a request."""
 
     kind: str = "pick_cost"
     policy: Policy
-    nodes: int  # that it picks from
-    threads: int  # that pick at once
+    nodes: int  # the number of nodes to pick from
+    threads: int  # the number of threads that pick concurrently
     pick_ns: list[float]  # one pick, the mean of each batch
 
 
@@ -176,13 +176,13 @@ class SlotSeen(Event):
 
 
 class Position(Event):
-    """How far a replica is behind the end of the primary's WAL; None where the primary does not say."""
+    """A replica's lag behind the end of the primary's WAL. Values that the primary does not report are None."""
 
     kind: str = "position"
-    second: float  # since the watching began
+    second: float  # since sampling began
     node: str
     wal_bytes: int  # the end of the primary's WAL
-    loaded: bool  # while it is being written to
+    loaded: bool  # whether the write load was running
     sent_behind_bytes: int | None = None
     write_behind_bytes: int | None = None
     flush_behind_bytes: int | None = None
@@ -193,28 +193,28 @@ class Position(Event):
 
 
 class Commits(Event):
-    """The commits of one level, in order."""
+    """The latencies of the commits at one synchronous_commit level, in order."""
 
     kind: str = "commits"
     level: Level
     synchronous: str  # the replica that they may wait for
     latency_ms: list[float]
-    seconds: float  # all of them, with the pauses in between
+    seconds: float  # the total duration, including pauses between commits
 
 
 class Visibility(Event):
-    """When the rows of these commits were visible on a replica, in ms after each commit was known to its client."""
+    """The delays until commits became visible on a replica, in ms after each commit was acknowledged."""
 
     kind: str = "visibility"
     level: Level
     node: str
-    stale_ms: list[float]  # the first answer that had the row, its way included: it was there by then
-    missed_ms: list[float]  # when the last question was asked whose answer had not: it was not there yet
-    resolution_ms: float  # between two questions
+    stale_ms: list[float]  # upper bound: when the first response that had the row arrived
+    missed_ms: list[float]  # lower bound: when the last query that missed the row was sent
+    resolution_ms: float  # the polling interval
 
 
 class Conflict(Event):
-    """A read on a replica that replay cancelled, and the settings under which it was."""
+    """A query on a replica that a recovery conflict cancelled, and the settings at the time."""
 
     kind: str = "conflict"
     node: str
@@ -227,17 +227,17 @@ class Conflict(Event):
 
 
 class SlotStep(Event):
-    """The slot of a replica that is down, while WAL is written."""
+    """One sample of a stopped replica's replication slot while WAL is being written."""
 
     kind: str = "slot_step"
     node: str
     wal_status: str | None  # None: there is no such slot
-    safe_wal_bytes: int | None  # that may still be written before it is lost
+    safe_wal_bytes: int | None  # WAL that can still be written before the slot is lost
     retained_bytes: int | None
 
 
 class Broken(Event):
-    """What the replica whose slot was lost writes into its log."""
+    """The log line of a replica whose replication slot was lost."""
 
     kind: str = "broken"
     node: str
@@ -256,11 +256,11 @@ class Rebuilt(Event):
 # --- read-scaling whose rounds may end early ------------------------------------------------------------------------
 
 WhyEnded = Literal["within_percent", "time_limit_s", "rounds"]
-"""The parameter that ended them."""
+"""The parameter that stopped the rounds."""
 
 
 class RoundsEnded(Event):
-    """No further round was begun."""
+    """The run stopped starting new rounds."""
 
     kind: str = "rounds_ended"
     why: WhyEnded
@@ -271,27 +271,27 @@ class RoundsEnded(Event):
 
 
 class Explained(Event):
-    """A statement of a script, run with EXPLAIN on the primary and on a replica, in turns."""
+    """A script's statement, run with EXPLAIN alternately on the primary and on a replica."""
 
     kind: str = "explained"
-    statement: str  # its script, with its line if that has several
+    statement: str  # the script's name, with the line number if it has several statements
     primary: Executions
     replica: Executions
 
 
 class NotExplained(Event):
-    """EXPLAIN gave no times of a statement, or was not run."""
+    """EXPLAIN gave no timings for a statement, or was not run."""
 
     kind: str = "not_explained"
-    statement: str = ""  # empty: of none
+    statement: str = ""  # empty: applies to all statements
     why: str
-    is_conflict: bool = False  # replay was in the way of every execution on the replica
+    is_conflict: bool = False  # a recovery conflict cancelled every execution on the replica
 
 
 class ServersCompared(Event):
-    """The primary and the replica that was explained: their caches under the load, and their CPU after it."""
+    """A comparison of the primary with the explained replica: cache use under the load, and CPU speed after it."""
 
     kind: str = "servers_compared"
     primary: UnderLoad
     replica: UnderLoad
-    sessions: int = 0  # that ran the control at once
+    sessions: int = 0  # sessions that ran the control statement concurrently

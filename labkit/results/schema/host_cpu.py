@@ -1,43 +1,43 @@
-"""Who used the CPU of the machine while something was measured."""
+"""The breakdown of the host's CPU usage during a measurement."""
 
 from __future__ import annotations
 
 from labkit.results.schema.base import Record
 
 SHARE_THAT_MATTERS = 0.1
-"""A share of the cores: other programs that use more disturb a measurement; a machine with less left is full."""
+"""A share of all cores. Other programs that use more disturb a measurement; a host with less idle is saturated."""
 
 
 class HostCpu(Record):
-    """Who used the CPU of the machine that drove a run, in cores; together they are all its cores. None: not known."""
+    """The CPU usage of the machine that executed a run, in cores. The parts add up to `cores`; None means unknown."""
 
     cores: int
-    servers: dict[str, float] | None  # those on this machine, by node; None: there are some that were not measured
+    servers: dict[str, float] | None  # servers on this machine, by node; None: some were not measured
     generator: float
-    lab: float | None  # the process that drove, and its children; None: they are among the others
-    others: float | None  # other programs, and interrupts that the kernel charges to none
+    lab: float | None  # the labkit process and its children; None: included in `others`
+    others: float | None  # other programs, and interrupts that are charged to no process
     idle: float
-    stolen: float | None  # what a virtual machine was not given; None: it is among the others
-    kernel: float | None = None  # its own threads, of disks and network; None: they are among the others
-    service: float | None = None  # the HTTP service between generator and servers; None: there was none here
-    speed: float | None = None  # of a processor: pieces of a fixed work per second of CPU; None: not known
+    stolen: float | None  # steal time of a virtual machine; None: included in `others`
+    kernel: float | None = None  # kernel threads for disks and network; None: included in `others`
+    service: float | None = None  # the HTTP service; None: it did not run on this machine
+    speed: float | None = None  # CPU speed, in fixed units of work per CPU second; None: not known
 
     @property
     def disturbed(self) -> bool | None:
-        """Whether others and the hypervisor took more than 10 % of the cores; None: not known."""
+        """Whether other programs and the hypervisor took more than 10 % of the cores; None if unknown."""
         return None if self.others is None else self.taken > SHARE_THAT_MATTERS * self.cores
 
     @property
     def crowded(self) -> bool | None:
-        """Whether they took that much while less than 10 % of the cores were left; None: not known."""
+        """Whether the host was disturbed and also had less than 10 % of its cores idle; None if unknown."""
         return None if self.disturbed is None else self.disturbed and self.used_up
 
     @property
     def taken(self) -> float:
-        """Cores that others used or the hypervisor took, as far as it is known."""
+        """The cores known to have been used by other programs or taken by the hypervisor."""
         return (self.others or 0.0) + (self.stolen or 0.0)
 
     @property
     def used_up(self) -> bool:
-        """Whether less than 10 % of the cores were left."""
+        """Whether less than 10 % of the cores were idle."""
         return self.idle < SHARE_THAT_MATTERS * self.cores

@@ -11,7 +11,7 @@ from pydantic import Field
 from labkit.results.schema.blocks import LoadBlock
 
 IMPORTED = "imported"
-"""What such runs have in the place of an experiment's name."""
+"""The experiment name recorded for imported runs."""
 
 
 class ImportedBlock(LoadBlock):
@@ -21,14 +21,14 @@ class ImportedBlock(LoadBlock):
     pool_busy_fraction: float = math.nan
     nodes: list[str] = []
     connections: dict[str, int] = {}
-    files: list[str] = []  # the names of those that it was read from
+    files: list[str] = []  # the names of the source files
     cut: bool = False  # it is a piece of a longer recording
-    one_in: float = Field(1.0, ge=1)  # of a sampled log: one in so many requests was recorded
+    one_in: float = Field(1.0, ge=1)  # sampling ratio of the log: one in this many requests was recorded
     paced: bool = False  # the log shows that requests were sent at a rate
     waits_recorded: bool = False  # if not, wait_ns is -1
-    errors_recorded: bool = True  # if not, nobody said which requests failed
+    errors_recorded: bool = True  # if not, the source does not say which requests failed
     undecided: dict[str, str] = {}  # errors, latency or requests/s -> why the log cannot prove a threshold on it
-    doubts: list[str] = []  # what the log shows that speaks against its figures
+    doubts: list[str] = []  # warnings about the reliability of the log's figures
     remarks: list[str] = []  # how it was read, and what was left out
 
     @property
@@ -50,5 +50,5 @@ class ImportedBlock(LoadBlock):
         return self.came(start_ns, latency_ns) * self.one_in
 
     def asked_for(self, start_ns: Any, latency_ns: Any) -> Any:
-        """All: a request that began in one piece and ended in the next belongs to the next."""
+        """Select all requests: one that began in one piece and ended in the next belongs to the next."""
         return np.ones_like(start_ns + latency_ns, dtype=bool)

@@ -15,12 +15,12 @@ _Positive = Annotated[float, Field(ge=1e-9, allow_inf_nan=False)]
 class ArmTurns(Record):
     """One arm's turns, summed into consecutive batches. The batches of all arms cover the same spans of time."""
 
-    nodes: list[str]  # that served
-    connections: int  # to all of them together
-    responses: list[_Count] = Field(min_length=1)  # correct ones, in each batch
+    nodes: list[str]  # the nodes that served the arm
+    connections: int  # the total over all nodes
+    responses: list[_Count] = Field(min_length=1)  # correct responses in each batch
     seconds: list[_Positive]  # the measured time of the arm's turns, in each batch
     sqlstates: dict[str, _Count] = {}  # requests that failed, by SQLSTATE
-    problems: dict[str, str] = {}  # the first message that came with each of these
+    problems: dict[str, str] = {}  # the first error message for each SQLSTATE
 
     @model_validator(mode="after")
     def _has_a_time_for_each_count(self) -> Self:

@@ -1,4 +1,4 @@
-"""Blocks of managed-failover: what was done to a managed cluster, and what its manager and its writers made of it."""
+"""Blocks of managed-failover: the fault injected into a managed cluster, and how its manager and writers reacted."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from labkit.results.schema.blocks import AuditedBlock
 
 
 class PhaseReached(Record):
-    """When a phase of a failover was over, by the manager's log. Times are ns since the run's epoch."""
+    """The end of a failover phase, according to the manager's log. Times are ns since the run's epoch."""
 
     phase: names.Phase
     at_ns: int
@@ -17,49 +17,50 @@ class PhaseReached(Record):
 
 
 class Watched(Record):
-    """A manager and preset that a run was to try, with what the manager declares about itself.
+    """A manager and preset planned for a run, with the timings that the manager documents.
 
-    `promises`: fault -> the shortest and the longest outage in seconds that `source` gives for these timings;
-    `phases`: fault -> phase -> the same for the time from the fault to the end of that phase. Empty where nobody says.
+    `promises` maps a fault to the shortest and longest outage, in seconds, that `source` gives for these timings.
+    `phases` maps a fault and a phase to the same bounds for the time from the fault to the end of the phase. Both are
+    empty if nothing is documented.
     """
 
     manager: names.Manager
     preset: str
-    title: str  # as people write it
-    store: str  # what holds its knowledge
+    title: str  # the display name
+    store: str  # where it keeps the cluster state (its DCS)
     version: str | None = None  # None: not known
-    timings: dict[str, int] = {}  # by its own names
+    timings: dict[str, int] = {}  # under the manager's own setting names
     promises: dict[str, tuple[float, float]] = {}
     phases: dict[str, dict[names.Phase, tuple[float, float]]] = {}
     source: str = ""
 
 
 class FaultKind(Record):
-    """What was to be done to clusters under the name of a fault."""
+    """The description of a fault planned for a run."""
 
     fault: str
     does: str  # a sentence without its full stop
-    serves: bool  # the old primary could go on serving clients: a failover is then a false one
+    serves: bool  # the old primary can keep serving clients, so a failover would be a false one
 
 
 class LeftOut(Record):
-    """Something that was asked for and could not be tried."""
+    """A requested part of the experiment that could not be run."""
 
     what: str  # a manager, a preset, a fault or a mode, or several of them
     reason: str
 
 
 class Claim(Record):
-    """A span in which a node reported itself as primary: it answered, and was not in recovery."""
+    """A time span in which a node reported itself as primary: it responded, and was not in recovery."""
 
     node: str
     from_ns: int
     to_ns: int
-    committed_ns: int | None = None  # it acknowledged a client that tried it alone; None: it did not, or none tried
+    committed_ns: int | None = None  # when it acknowledged a direct test write; None: it did not, or none was sent
 
 
 class Acknowledged(Record):
-    """A span in which a node acknowledged rows, without a longer pause. See labkit.results.checkers.acknowledged."""
+    """A time span in which a node acknowledged rows without a long pause; see labkit.results.checkers.acknowledged."""
 
     node: str
     from_ns: int
@@ -69,7 +70,7 @@ class Acknowledged(Record):
 
 
 class SplitBrain(Record):
-    """Rows that were acknowledged while two nodes acknowledged rows. See labkit.results.checkers.acknowledged."""
+    """The rows acknowledged while two nodes acted as primary; see labkit.results.checkers.acknowledged."""
 
     from_ns: int
     to_ns: int
@@ -86,19 +87,19 @@ class ManagedBlock(AuditedBlock):
 
     manager: names.Manager
     preset: str
-    timings: dict[str, int]  # of the manager, by its own names
+    timings: dict[str, int]  # under the manager's own setting names
     postgresql: str  # version
-    healed_ns: int | None = None  # the cause was taken away: a paused agent resumed, a link whole again
+    healed_ns: int | None = None  # when the fault was removed: a paused agent resumed, or a link restored
     phases: list[PhaseReached] = []
     claims: list[Claim] = []
     acknowledged: list[Acknowledged] = []
-    split_brain: SplitBrain | None = None  # None: never did two nodes acknowledge rows at the same time
+    split_brain: SplitBrain | None = None  # None: two nodes never acknowledged rows at the same time
     false_failover: bool | None = None  # another node became primary although the old one could serve; None: not known
-    by_itself: bool | None = None  # the old primary came back as a replica without the lab's help; None: not waited for
+    by_itself: bool | None = None  # the old primary rejoined as a replica without labkit's help; None: not awaited
 
     @property
     def waits(self) -> bool:
-        """An outage ends when a lease or a health check does."""
+        """Always true: an outage lasts until a lease expires or a health check fires."""
         return True
 
     @property

@@ -1,4 +1,4 @@
-"""The record of run.json: what was asked, on what it ran, what was found."""
+"""The model of run.json: a run's parameters, environment and results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from labkit._internal.names import LOAD_TEST
 from labkit.results.schema.answer import Answer
 from labkit.results.schema.base import Record, ReplicationMode, Status
 from labkit.results.schema.blocks import AttemptBlock, Block, CostBlock, LessonBlock, LoadBlock, TrialBlock
-from labkit.results.schema.configured import Configured
 from labkit.results.schema.consistency import ConsistencyBlock
 from labkit.results.schema.imported import IMPORTED, ImportedBlock
 from labkit.results.schema.interleaved import Interleaved
@@ -29,50 +28,66 @@ class Epoch(Record):
     """Time 0 of a run."""
 
     utc: str  # ISO 8601
-    monotonic_ns: int  # the same moment on the monotonic clock of the machine that drives the run
+    monotonic_ns: int  # the same moment on the monotonic clock of the machine that executes the run
 
     @field_validator("utc")
     @classmethod
-    def _is_a_time(cls, utc: str) -> str:
+    def _has_time_zone(cls, utc: str) -> str:
         if dt.datetime.fromisoformat(utc).tzinfo is None:
             raise ValueError(f"{utc!r} has no time zone")
         return utc
 
 
 class Git(Record):
-    """The checkout that drove a run."""
+    """The Git checkout that a run was executed from."""
 
     commit: str
-    dirty: bool  # changed since that commit
+    dirty: bool  # it had uncommitted changes
 
 
 class Host(Record):
-    """The machine that drove a run; nothing that identifies it."""
+    """The machine that executed a run, without identifying details."""
 
     cores: int
-    cores_given: float | None = None  # where the user may use fewer than there are
+    cores_given: float | None = None  # set if the user may use fewer cores than the machine has
     memory_bytes: int
     cpu: str
     os: str
 
 
 class Postgresql(Record):
-    """What the servers run."""
+    """The PostgreSQL version and binaries of the servers."""
 
     version: str
     binaries: str | None = None
 
 
 class Server(Record):
-    """One server when the run began."""
+    """A server's role and settings at the start of the run."""
 
     name: str
     role: str | None  # primary or replica; None if it was not known
-    settings: dict[str, str]  # those that matter here, as PostgreSQL shows them
+    settings: dict[str, str]  # the relevant settings, as PostgreSQL shows them
+
+
+class Tuned(Record):
+    """A setting whose value differs from PostgreSQL's built-in default."""
+
+    value: str
+    default: str
+
+
+class Configured(Record):
+    """A server's configuration at the start of a read load: the things that a user may change between runs."""
+
+    version: str
+    tls: bool  # whether labkit's connections are encrypted
+    settings: dict[str, Tuned]  # numeric, boolean and enum settings, and a few strings that hold no secret
+    indexes: dict[str, str] | None = None  # schema.name -> table and columns; None: a replica, or too many
 
 
 class RecordedDataset(Record):
-    """Which rows the users table has."""
+    """The parameters that determine the rows of the users table."""
 
     users: int
     locale: str
@@ -80,7 +95,7 @@ class RecordedDataset(Record):
 
 
 class Seeding(Record):
-    """The users table, and how long making it took; the parts are zero if the rows were there already."""
+    """The size of the users table and the time taken to load it. The times are zero if it was already loaded."""
 
     spec: RecordedDataset
     already_there: bool
@@ -102,7 +117,7 @@ class Seeding(Record):
 
 
 class Follower(Record):
-    """A row of pg_stat_replication. What the lab's role may not see is None."""
+    """A row of pg_stat_replication. Columns that labkit's role may not see are None."""
 
     application_name: str
     user: str | None = None
@@ -124,7 +139,7 @@ class Follower(Record):
 
 
 class Sampling(Record):
-    """What taking the samples cost."""
+    """The overhead of metrics sampling."""
 
     interval_s: float
     ticks: int
@@ -135,35 +150,35 @@ class Sampling(Record):
 
 
 class Demonstration(Record):
-    """In quorum-commit: one commit while replicas are stopped."""
+    """A quorum-commit demonstration: one commit while some replicas are stopped."""
 
     mode: ReplicationMode
     stopped: list[str]
-    states: dict[str, str]  # replica -> sync_state, as the primary has it then
+    states: dict[str, str]  # replica -> sync_state on the primary at that time
     commit_ms: float | None  # None: it waited beyond the deadline
     key: int
-    later_on_replicas: list[str] = []  # which have the row when all run again
-    cancelled: str | None = None  # what the server said when the wait was cancelled, where it was
-    on_primary: bool | None = None  # whether the row was there then
+    later_on_replicas: list[str] = []  # the replicas that have the row once all are running again
+    cancelled: str | None = None  # the server's message, if the wait was cancelled
+    on_primary: bool | None = None  # whether the primary had the row at that point
 
 
 class Difference(Record):
-    """One thing that two arms that are compared do not have in common: `connections: 32 → 64`."""
+    """A setting that differs between two compared arms: `connections: 32 → 64`."""
 
     thing: str
-    before: str  # of the arm that is compared with
-    after: str  # of the other one
+    before: str  # the baseline's value
+    after: str  # the candidate's value
 
     @model_validator(mode="before")
     @classmethod
-    def _from_text(cls, noted: Any) -> Any:
-        """As labkit noted it at first: the three in one text."""
-        if not isinstance(noted, str):
-            return noted
-        thing, colon, sides = noted.partition(": ")
+    def _from_text(cls, stored: Any) -> Any:
+        """Accept the format of older runs, which stored the three fields as one string."""
+        if not isinstance(stored, str):
+            return stored
+        thing, colon, sides = stored.partition(": ")
         before, arrow, after = sides.partition(" → ")
         if not (colon and arrow):
-            raise ValueError(f"{noted!r} is not written `thing: before → after`")
+            raise ValueError(f"{stored!r} is not written `thing: before → after`")
         return {"thing": thing, "before": before, "after": after}
 
     def __str__(self) -> str:
@@ -179,19 +194,19 @@ class Comparison(Record):
 
     @property
     def in_words(self) -> str:
-        """All that differs, in one line; empty if nothing does."""
+        """The differences as one line of text; empty if there are none."""
         return "; ".join(map(str, self.differs))
 
 
 class Lines(Record):
-    """The whole lines of a file that only grows, as far as it had grown when they were noted."""
+    """The length and digest of the complete lines of an append-only file, at the time of recording."""
 
     bytes: int
     digest: str
 
 
 class RunRecord(Record, Generic[B]):
-    """All of run.json. What is None or empty was not noted, or not yet."""
+    """The content of run.json. A field that is None or empty has not been recorded."""
 
     model_config = ConfigDict(frozen=False, validate_assignment=True)
 
@@ -201,38 +216,38 @@ class RunRecord(Record, Generic[B]):
     problem: str | None = None  # why it failed
     epoch: Epoch
     parameters: dict[str, Scalar]  # all of them, defaults included
-    label: str = ""  # what people call it; runs that repeat one measurement share it
-    note: str = ""  # what they want to remember of it
+    label: str = ""  # the user's name for the run; repeats of one measurement share it
+    note: str = ""  # the user's free-text note
     blocks: list[B] = []
-    planned: dict[str, int] | None = None  # cell -> blocks; None where the run decides as it goes, or did not note it
-    digests: dict[str, str] | None = None  # part of a table -> its digest; None: recorded before there were any
-    events: Lines | None = None  # of events.jsonl; None as well
-    scripts: dict[str, str] = {}  # of the load, their texts are kept as logs: name -> digest of the text
-    seal: str | None = None  # the digest of all else in run.json; None as well
-    versions: dict[str, str] = {}  # of what took part: package or library -> version
+    planned: dict[str, int] | None = None  # cell -> number of blocks; None for an adaptive run, or if not recorded
+    digests: dict[str, str] | None = None  # part of a table -> its digest; None: the run predates digests
+    events: Lines | None = None  # the digest of events.jsonl; None: the run predates digests
+    scripts: dict[str, str] = {}  # script name -> digest of its text, which is saved among the logs
+    seal: str | None = None  # the digest of the rest of run.json; None: the run predates digests
+    versions: dict[str, str] = {}  # package or library -> version
     git: Git | None = None  # None outside a checkout
     host: Host | None = None
     provider: str | None = None
     cluster: str | None = None
     postgresql: Postgresql | None = None
     nodes: list[Server] = []
-    configured: dict[str, Configured] = {}  # of a read load: node -> how it was set up
+    configured: dict[str, Configured] = {}  # read loads only: node -> its configuration
     dataset: Seeding | None = None
-    comparisons: list[Comparison] = []  # which arms are compared; a run without derives them from its blocks
-    interleaved: list[Interleaved] = []  # comparisons in short turns, from which changes of throughput are taken
+    comparisons: list[Comparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
+    interleaved: list[Interleaved] = []  # interleaved comparisons, from which throughput changes are computed
     replication: list[Follower] = []  # before the load
     replication_after: list[Follower] = []
     not_measured: dict[str, dict[str, str]] = {}  # node -> metric -> why there are no samples of it
     sampler: Sampling | None = None
-    found_per_s: float | None = None  # of max-throughput: the highest rate that held; None if not even the lowest did
-    demonstrations: list[Demonstration] = []  # of quorum-commit
-    managers: list[Watched] = []  # of managed-failover: those that were to be tried
-    faults: list[FaultKind] = []  # of managed-failover
-    left_out: list[LeftOut] = []  # of managed-failover: what could not be tried
+    found_per_s: float | None = None  # max-throughput only: the highest sustained rate; None if there was none
+    demonstrations: list[Demonstration] = []  # quorum-commit only
+    managers: list[Watched] = []  # managed-failover only: the planned managers
+    faults: list[FaultKind] = []  # managed-failover only
+    left_out: list[LeftOut] = []  # managed-failover only: the parts that could not be run
 
     @field_validator("digests", "scripts")
     @classmethod
-    def _inside_the_run(cls, named: dict[str, str] | None) -> dict[str, str] | None:
+    def _check_paths_are_inside_run(cls, named: dict[str, str] | None) -> dict[str, str] | None:
         for name in named or ():
             if {"", ".", ".."} & set(name.split("/")):
                 raise ValueError(f"{name!r:.60} is not the name of a file inside the run")
@@ -240,7 +255,7 @@ class RunRecord(Record, Generic[B]):
 
     @field_validator("blocks")
     @classmethod
-    def _one_of_each_number(cls, blocks: list[B]) -> list[B]:
+    def _check_unique_block_numbers(cls, blocks: list[B]) -> list[B]:
         twice = [str(number) for number, count in Counter(block.block for block in blocks).items() if count > 1]
         if twice:
             raise ValueError(f"there is more than one block {', '.join(twice)}")
@@ -248,7 +263,7 @@ class RunRecord(Record, Generic[B]):
 
 
 class Facts(TypedDict, total=False):
-    """What may be noted in run.json while a run is driven, by the names and with the types of RunRecord."""
+    """The fields of RunRecord that `Run.update` may set while a run is executing."""
 
     label: str
     note: str
@@ -278,18 +293,18 @@ class Facts(TypedDict, total=False):
 
 
 class Summary(Record):
-    """What a script wants to know of a run. `labkit report` writes it, and rewrites it."""
+    """The machine-readable summary of a run, summary.json. `labkit report` writes it anew each time."""
 
     id: str
     path: str
     status: Status
     valid: bool
-    problems: list[str]  # why it is not
+    problems: list[str]  # why the run is not valid
     disturbed: bool | None = None  # other programs took CPU while it was measured; None: not known
-    headline: list[dict[str, Any]]  # rows of the experiment's headline; None for what is unknown
-    differences: list[dict[str, Any]]  # rows of its differences
+    headline: list[dict[str, Any]]  # rows of the experiment's headline table; unknown values are None
+    differences: list[dict[str, Any]]  # rows of its table of differences
     verdicts: list[str]  # the sentences of the answer
-    answer: Answer | None = None  # None where nothing is known, and in summaries of earlier releases
+    answer: Answer | None = None  # None if the result is unknown, and in summaries of earlier releases
 
 
 BLOCKS: dict[str, type[Block]] = {
@@ -312,10 +327,10 @@ BLOCKS: dict[str, type[Block]] = {
     IMPORTED: ImportedBlock,
     LOAD_TEST: LoadBlock,
 }
-"""Experiment -> the type of its blocks. Blocks of any other have a number, and keep what else they hold."""
+"""Experiment -> its block class. Other experiments use Block, which has a number and keeps any other fields."""
 
 
 @functools.cache
 def record_of(experiment: str) -> type[RunRecord[Any]]:
-    """The type of run.json for an experiment: its blocks are of that experiment's type."""
+    """Return the RunRecord class for an experiment, parameterized with that experiment's block class."""
     return cast(type[RunRecord[Any]], RunRecord[BLOCKS.get(experiment, Block)])  # type: ignore[misc]

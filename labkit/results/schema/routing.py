@@ -1,4 +1,4 @@
-"""Blocks of routing: a load on one way to the replicas, in normal operation or through a failure."""
+"""Blocks of the routing experiment: a load on one route to the replicas, in normal operation or during a fault."""
 
 from __future__ import annotations
 
@@ -11,46 +11,45 @@ WRITES = "-writes"
 
 
 class Through(Record):
-    """What a failure meant for the requests of one route; see labkit.results.checkers.trouble. Times are seconds."""
+    """The impact of a fault on one route's requests; see labkit.results.checkers.trouble. Times are seconds."""
 
-    requests: int  # asked for from the failure until the end
-    errors: int  # of them
-    hanging: int  # requests that took longer than a second, answered or not
-    bad_s: float  # tenths of a second in which a request was asked for that failed or took longer than that, added up
+    requests: int  # due between the fault and the end
+    errors: int  # those that failed
+    hanging: int  # requests that took longer than a second, whether or not they succeeded
+    bad_s: float  # total length of the 0.1 s bins in which a failed or hanging request was due
     longest_s: float
     misled: float | None
-    """Share of the answers that came from the node when it should give none; None: it always may. Of writes: the share
-    that reached a node which could not take them."""
-    even_s: (
-        float | None
-    )  # from the node's return until it has its share of the reads again; None: it had not by the end
+    """The share of responses from the faulted node while it should have served none; None if it always may serve. For
+    writes: the share that reached a node that could not accept them.
+    """
+    even_s: float | None  # from the node's return until it has its share of reads again; None: not by the end
 
 
 class RouteBlock(LoadBlock):
-    """One load on one route. In a trial all routes have theirs at the same time, and go through one failure together.
+    """One load on one route. In a trial, all routes are loaded at the same time and experience the same fault.
 
     Times are ns since the run's epoch.
     """
 
-    trouble: names.Trouble | None = None  # of a trial; None: it was measured in normal operation
-    node: str | None = None  # of a trial: whom it befell
-    trouble_ns: int | None = None  # of a trial: just before it began
-    back_ns: int | None = None  # of a trial: the node serves again
-    through: Through | None = None  # of a trial
+    trouble: names.Trouble | None = None  # the trial's fault; None: measured in normal operation
+    node: str | None = None  # trials only: the faulted node
+    trouble_ns: int | None = None  # trials only: just before the fault
+    back_ns: int | None = None  # trials only: when the node served again
+    through: Through | None = None  # trials only
 
     @property
     def kind(self) -> str:
-        """What happened, and to whose requests: failover, failover-writes. Empty in normal operation."""
+        """The fault's name, with a suffix for writes: failover, failover-writes. Empty in normal operation."""
         return (self.trouble or "") + WRITES * (self.workload == names.APPEND_ROWS)
 
     @property
     def counts(self) -> bool:
-        """What was measured in normal operation makes the figures of loads."""
+        """Whether the block counts towards the load results, which cover only normal operation."""
         return self.trouble is None and super().counts
 
     @property
     def waits(self) -> bool:
-        """A failure lasts until it is noticed: other programs disturb that only if they leave no CPU."""
+        """True in a trial: a fault lasts until it is detected, which only a saturated CPU would delay."""
         return self.trouble is not None
 
     @property

@@ -1,4 +1,4 @@
-"""What the steps of a failover, and of a trial around one, note. Each event says its own text, label and mark."""
+"""The events recorded by the steps of a failover and of a trial. Each defines its own text, label and chart mark."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from labkit.results.schema.events import OfTrial
 
 
 class StepEvent(OfTrial):
-    """One thing that a step notes. labkit.results.steps says which step notes what."""
+    """An event recorded by a step. labkit.results.steps lists the events of each step."""
 
     caption: ClassVar[str] = ""
-    mark: ClassVar[str] = ""  # its name in the figure of the outage, if it is marked there
-    fact: ClassVar[str] = ""  # the entry of the trial's facts that says when it was, if it is not recorded
+    mark: ClassVar[str] = ""  # its label in the outage chart, if it is marked there
+    fact: ClassVar[str] = ""  # for an event that is never recorded: the trial's field that holds its time
 
     def label(self) -> str:
-        """How it is shown among the times of a failover; empty where it is not."""
+        """Return the event's label in the failover's timeline; "" if it is not shown there."""
         return self.caption
 
 
 class Synchronous(StepEvent):
-    """Commits wait for replicas as the trial asks."""
+    """Synchronous replication has been set up for the trial."""
 
     kind: str = "synchronous"
-    mode: ReplicationMode | None = None  # where it is not noted, as the run's parameters have it
+    mode: ReplicationMode | None = None  # None: not recorded, see the run's parameters
     level: Level | None = None  # synchronous_commit
     states: dict[str, str]  # replica -> sync_state
 
@@ -51,13 +51,13 @@ class Writing(StepEvent):
 
 
 class HeldBack(StepEvent):
-    """Replicas receive nothing any more, before the fault."""
+    """Replicas were stopped from receiving WAL, before the fault."""
 
     kind: str = "held_back"
     nodes: list[str]
 
     def says(self) -> str:
-        return f"{', '.join(self.nodes)} held back: nothing more is received there"
+        return f"{', '.join(self.nodes)} held back: no more WAL is received there"
 
 
 class Fault(StepEvent):
@@ -66,7 +66,7 @@ class Fault(StepEvent):
     kind: str = "fault"
     fault: str
     node: str
-    at_ns: int  # since the run's epoch: just before
+    at_ns: int  # since the run's epoch: just before the fault
     signalled_ms: float | None = None  # from the first process's signal to the last one's
     text = "{node} is lost: {fault}"
     caption = "the primary is lost"
@@ -74,7 +74,7 @@ class Fault(StepEvent):
 
 
 class Detected(StepEvent):
-    """The loss is noticed."""
+    """The loss of the primary was detected."""
 
     kind: str = "detected"
     node: str
@@ -83,7 +83,7 @@ class Detected(StepEvent):
     mark = "noticed"
 
     def says(self) -> str:
-        """The reason is how the open connection ended, then why a new one failed, in libpq's words and lines."""
+        """Describe how the open connection ended and why a new one failed, using libpq's messages."""
         first, _, second = self.reason.partition("; ")
         new = second.splitlines()[0] if second else "not tried"
         known = ["the open connection: " + first.splitlines()[0], f"a new one: {new}"]
@@ -97,10 +97,10 @@ class StepTaken(StepEvent):
 
 
 class Survey(StepTaken):
-    """What every survivor has."""
+    """The WAL positions of the surviving nodes were read."""
 
     kind: str = "survey"
-    primary_lsn: int | None = None  # the last that is known of the lost primary
+    primary_lsn: int | None = None  # the last known LSN of the failed primary
     survivors: list[Survivor]
     replication: str  # what commits waited for: <mode>/<level>
     caption = "LSNs of the survivors read, their WAL receivers stopped"
@@ -113,20 +113,20 @@ class Survey(StepTaken):
             + (", applies it with a delay" if s.delayed else "")
             + (", its replay is paused" if s.replay_paused else "")
             if s.answers
-            else f"{s.name} does not answer"
+            else f"{s.name} does not respond"
             for s in self.survivors
         )
 
 
 class Decide(StepTaken):
-    """`chosen` says so where a failover before had promoted it already; there is no table then."""
+    """The candidate was chosen. `table` is empty if an earlier failover attempt had already promoted it."""
 
     kind: str = "decide"
     chosen: str
     table: list[Standing] = []
-    choices: dict[str, str | None] = {}  # manager -> whom its rule would promote
-    refusals: list[str] = []  # that accept_data_loss overrode
-    loss: str = ""  # what only the old primary has, in words; empty where nothing is lost, or it is not known
+    choices: dict[str, str | None] = {}  # manager -> the node that its rule would promote
+    refusals: list[str] = []  # reasons to refuse that accept_data_loss overrode
+    loss: str = ""  # describes the data that only the old primary has; empty if none, or unknown
     caption = "candidate chosen"
 
     def says(self) -> str:
@@ -140,11 +140,11 @@ class Decide(StepTaken):
 
 
 class Preflight(StepTaken):
-    """What would make the promotion crash or be refused."""
+    """The candidate was checked for problems that would make the promotion crash or be refused."""
 
     kind: str = "preflight"
     problems: list[str] = []
-    primary: str = ""  # the candidate, where it is a primary already: there is nothing to look for
+    primary: str = ""  # the candidate, if it is already a primary and needs no check
 
     def says(self) -> str:
         if self.primary:
@@ -156,12 +156,12 @@ class Preflight(StepTaken):
 
 
 class Fence(StepTaken):
-    """The old primary cannot come back as a second one."""
+    """The old primary was fenced, so that it cannot return as a second primary."""
 
     kind: str = "fence"
-    unfenced: list[str] = []  # why a node is not, where that was overridden
-    replica: str = ""  # the old primary, where it runs as a replica already
-    loss: str = ""  # counted again, as the old primary ran until now
+    unfenced: list[str] = []  # why a node could not be fenced, if that was overridden
+    replica: str = ""  # the old primary, if it already runs as a replica
+    loss: str = ""  # recomputed, because the old primary was running until now
     caption = "old primary fenced"
 
     def says(self) -> str:
@@ -171,11 +171,11 @@ class Fence(StepTaken):
 
 
 class PromoteCalled(StepEvent):
-    """The candidate is asked to end its recovery."""
+    """pg_promote() is called on the candidate."""
 
     kind: str = "promote_called"
     node: str
-    text = "{node} is asked to end its recovery"
+    text = "SELECT pg_promote() on {node}"
     caption = "promotion asked for"
 
 
@@ -191,15 +191,15 @@ class Promote(StepTaken):
 
 
 class Repair(StepTaken):
-    """What the new primary had inherited is undone."""
+    """Inherited settings that would block the new primary were corrected."""
 
     kind: str = "repair"
-    settings: dict[str, str | None]  # those that were changed; None: reset
-    found: dict[str, str] = {}  # what the server was set to before; empty in older runs, which did not note it
+    settings: dict[str, str | None]  # the changed settings; None: reset
+    found: dict[str, str] = {}  # the previous values; empty in older runs, which did not record them
 
     def says(self) -> str:
         changed = ", ".join(f"{name} = '{value}'" for name, value in self.settings.items())
-        return changed or f"nothing to repair{_waiting(self.found)}"
+        return changed or f"nothing to repair{_describe_sync_setting(self.found)}"
 
     def label(self) -> str:
         return "inherited settings repaired" if self.settings else "inherited settings checked: nothing to repair"
@@ -223,7 +223,7 @@ class FirstWrite(StepEvent):
 
 
 class Repoint(StepTaken):
-    """The others follow the new primary."""
+    """The other replicas now follow the new primary."""
 
     kind: str = "repoint"
     followers: list[str]
@@ -243,7 +243,7 @@ class Repoint(StepTaken):
 
 
 class StepFailed(StepEvent):
-    """A step of a failover was refused or failed; with what was known by then, as the step's own event has it."""
+    """A failover step was refused or failed. It also carries the fields of the step's own event known by then."""
 
     problem: str
     table: list[Standing] = []
@@ -282,7 +282,7 @@ class ReadBack(StepEvent):
 
 
 class Audited(StepEvent):
-    """The verdict, and the rows of every class; None where nothing was read back."""
+    """The audit's verdict and the row count of each class. The counts are None if nothing was read back."""
 
     kind: str = "audit"
     verdict: Verdict
@@ -301,7 +301,7 @@ class Audited(StepEvent):
 
 
 class GhostsFound(StepEvent):
-    """What the old primary alone has."""
+    """Unreplicated rows were found on the old primary."""
 
     kind: str = "ghosts"
     node: str
@@ -309,7 +309,7 @@ class GhostsFound(StepEvent):
     transactions: int
 
     def says(self) -> str:
-        return f"{self.node} alone has {count(self.rows, 'row')}, of {count(self.transactions, 'transaction')}"
+        return f"only {self.node} has {count(self.rows, 'row')}, of {count(self.transactions, 'transaction')}"
 
 
 class RewindFailed(StepEvent):
@@ -317,7 +317,7 @@ class RewindFailed(StepEvent):
 
     kind: str = "rewind_failed"
     reason: str
-    text = "pg_rewind could not: {reason}"
+    text = "pg_rewind failed: {reason}"
 
 
 class Rejoined(StepEvent):
@@ -330,8 +330,8 @@ class Rejoined(StepEvent):
     caption = "old primary back as a replica"
 
 
-def _waiting(settings: Mapping[str, str]) -> str:
-    """What commits wait for by these settings; nothing where they are not known."""
+def _describe_sync_setting(settings: Mapping[str, str]) -> str:
+    """Describe what commits wait for under these settings; "" if the settings are unknown."""
     if not settings:
         return ""
     names, level = settings["synchronous_standby_names"], settings["synchronous_commit"]
