@@ -63,8 +63,13 @@ def _ok(body: bytes) -> bytes:
 
 def answer(data: dataset.DatasetSpec) -> bytes:
     """The first user of a dataset, as a service answers."""
-    first, second = dataset.names(data).of(0)
-    user = {"id": str(uuid.UUID(bytes=dataset.ids(data)[:16])), "first_name": first, "second_name": second, **_REST}
+    first, second = dataset.generate_names(data).of(0)
+    user = {
+        "id": str(uuid.UUID(bytes=dataset.generate_ids(data)[:16])),
+        "first_name": first,
+        "second_name": second,
+        **_REST,
+    }
     return _ok(json.dumps(user, separators=(",", ":")).encode())
 
 

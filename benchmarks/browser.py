@@ -25,7 +25,10 @@ class Browser:
     """One tab. What pages ask for, and what they complain of, is collected."""
 
     def __init__(self, address: str) -> None:
-        self._socket = websocket.create_connection(address, timeout=_ANSWER_S, suppress_origin=True)
+        # The library would validate UTF-8 byte by byte in Python, which takes seconds for a notebook's messages.
+        self._socket = websocket.create_connection(
+            address, timeout=_ANSWER_S, suppress_origin=True, skip_utf8_validation=True
+        )
         self._numbers = count(1)
         self.requests: list[str] = []
         self.complaints: list[str] = []
@@ -116,7 +119,7 @@ class Browser:
 @contextlib.contextmanager
 def chromium(profile: Path) -> Iterator[Browser]:
     """A browser that keeps its files in this folder."""
-    program = pdf.browser()
+    program = pdf.find_browser()
     options = [
         "--headless",
         "--no-sandbox",

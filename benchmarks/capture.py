@@ -108,5 +108,5 @@ def main(programs: tuple[Path, ...], hundreds: int, log_mib: int) -> None:
 
 
 if __name__ == "__main__":
-    with interrupts.sigterm():  # the server is stopped then too
+    with interrupts.raise_on_sigterm():  # the server is stopped then too
         main()

@@ -76,7 +76,7 @@ class Meter:
 def labkit(job: Job) -> dict[str, float]:
     """labkit's event loop, recording everything that a run records."""
     from labkit.loadgen.dataset import DatasetSpec
-    from labkit.loadgen.generator.arrivals import Closed
+    from labkit.loadgen.generator.arrivals import ClosedLoop
     from labkit.loadgen.generator.engine import run_load
     from labkit.loadgen.generator.spec import LoadSpec, Target
     from labkit.loadgen.workloads.get_user import GetUserByNumber
@@ -86,7 +86,7 @@ def labkit(job: Job) -> dict[str, float]:
             LoadSpec(
                 workload=GetUserByNumber(DatasetSpec(job.rows, seed=job.seed)),
                 targets=(Target("pg1", job.conninfo, job.connections),),
-                arrivals=Closed(job.users),
+                arrivals=ClosedLoop(job.users),
                 duration_s=job.seconds,
                 warmup_s=WARMUP_S,
                 timeout_s=30,
@@ -112,22 +112,24 @@ def labkit(job: Job) -> dict[str, float]:
 def labkit_script(job: Job) -> dict[str, float]:
     """labkit on a script, with the percentiles of what it recorded, and how many requests it sent in all."""
     from labkit.clusters.providers.attach.node import AttachedNode
-    from labkit.loadgen.generator.arrivals import Closed, Open
+    from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
     from labkit.loadgen.generator.engine import run_load
     from labkit.loadgen.generator.spec import LoadSpec, Target
-    from labkit.loadgen.workloads.script import asking
-    from labkit.loadgen.workloads.script.reading import read
-    from labkit.loadgen.workloads.script.workload import Scripted
-    from labkit.results.parts import Tables
+    from labkit.loadgen.workloads.script import validation
+    from labkit.loadgen.workloads.script.parser import parse_script
+    from labkit.loadgen.workloads.script.workload import ScriptWorkload
+    from labkit.results.parquet import Tables
 
     variables = {"scale": job.rows, "random_seed": 1, "default_seed": 1}
-    asked = asking.ask([read(job.statement, "script")], [AttachedNode("pg1", job.conninfo)], variables, 30.0)
+    asked = validation.validate_scripts(
+        [parse_script(job.statement, "script")], [AttachedNode("pg1", job.conninfo)], variables, 30.0
+    )
     with tempfile.TemporaryDirectory() as folder:
         result = run_load(
             LoadSpec(
-                workload=Scripted("script", asked.scripts, (1,), tuple(variables.items()), writing=asked.writes),
+                workload=ScriptWorkload("script", asked.scripts, (1,), tuple(variables.items()), writing=asked.writes),
                 targets=(Target("pg1", job.conninfo, job.connections),),
-                arrivals=Open(job.rate) if job.rate else Closed(job.users),
+                arrivals=OpenLoop(job.rate) if job.rate else ClosedLoop(job.users),
                 duration_s=job.seconds,
                 warmup_s=WARMUP_S,
                 timeout_s=30,

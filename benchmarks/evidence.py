@@ -155,7 +155,7 @@ class Notes:
 
     def note(self, step: Step, run: str) -> None:
         self.done[step.name] = {"run": run, "at": datetime.now(UTC).isoformat(timespec="seconds")}
-        files.replace(self._file, json.dumps(self.done, indent=1))
+        files.write_atomically(self._file, json.dumps(self.done, indent=1))
 
 
 def do(step: Step, notes: Notes) -> None:
@@ -182,9 +182,9 @@ def do(step: Step, notes: Notes) -> None:
         left_out = "; ".join(f"{each.what} ({each.reason})" for each in run.record.left_out)
         raise click.ClickException(f"{step.name} did not try {left_out}")
     notes.note(step, run.id)
-    for table in export.tables(run):
+    for table in export.table_formats(run):
         try:
-            export.export(run, table, notes.folder / f"{step.name}-{table}.csv")
+            export.export_run(run, table, notes.folder / f"{step.name}-{table}.csv")
         except (LabkitError, OSError) as error:
             click.echo(f"{error}; `labkit export {run.id} --format {table}` writes its table", err=True)
 

@@ -13,9 +13,9 @@ import click
 
 import labkit
 from labkit._internal import paths
-from labkit.analysis.frames.searches import labelled
-from labkit.analysis.plots.style import Sheet, drawing
-from labkit.analysis.report.pdf import browser
+from labkit.analysis.frames.search_hit_ratio import with_workload_labels
+from labkit.analysis.plots.style import Sheet, style_context
+from labkit.analysis.report.pdf import find_browser
 from labkit.analysis.statistics import compare
 from labkit.experiments.durability_matrix import figures as matrix
 from labkit.experiments.durability_matrix import findings as losses
@@ -31,7 +31,8 @@ _DPI = 200  # twice what a page needs, for sharp screens
 FIGURES: dict[str, dict[str, Callable[[Run], Sheet]]] = {
     "read-scaling": {
         "differences": lambda run: labkit.plots.differences(
-            labelled(run, compare.arms(run)), labelled(run, labkit.tables.original_differences(run))
+            with_workload_labels(run, compare.arms(run)),
+            with_workload_labels(run, labkit.tables.original_differences(run)),
         )
     },
     "service": {"service": service.cpu},
@@ -58,7 +59,7 @@ def first_screen(run: Run, picture: Path) -> None:
         if os.geteuid() == 0:
             options.append("--no-sandbox")  # it refuses to run as root otherwise
         places = [f"--user-data-dir={folder}/profile", f"--screenshot={picture}", page.as_uri()]
-        subprocess.run([browser(), *options, *places], check=True, capture_output=True, timeout=120)
+        subprocess.run([find_browser(), *options, *places], check=True, capture_output=True, timeout=120)
 
 
 @click.command()
@@ -75,7 +76,7 @@ def main(run_name: str) -> None:
         raise click.BadParameter(f"docs/ has no figure of {run.experiment}")
     for name, draw in FIGURES[run.experiment].items():
         path = paths.home() / "docs" / f"{name}.png"
-        with drawing():
+        with style_context():
             draw(run).savefig(path, dpi=_DPI)
         click.echo(path)
 

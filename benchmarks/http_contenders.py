@@ -28,11 +28,11 @@ from benchmarks.rounds import Found
 from labkit._internal.percentiles import percentiles
 from labkit.loadgen import dataset
 from labkit.loadgen.generator import k6 as k6_load
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.workloads.get_user import GetUser
-from labkit.results.parts import Tables
+from labkit.results.parquet import Tables
 from labkit.results.schema import LoadFigures
 
 PERCENTS = (50, 90, 99)
@@ -49,14 +49,14 @@ class HttpJob:
 
     @property
     def path(self) -> str:
-        return f"/user/get/{uuid.UUID(bytes=dataset.ids(dataset.DatasetSpec(1, seed=self.seed))[:16])}"
+        return f"/user/get/{uuid.UUID(bytes=dataset.generate_ids(dataset.DatasetSpec(1, seed=self.seed))[:16])}"
 
     def load(self, folder: Path) -> LoadSpec:
         """The same as a load of labkit's: in a dataset of one user every choice is the first."""
         return LoadSpec(
             workload=GetUser(dataset.DatasetSpec(1, seed=self.seed)),
             targets=(Target("service", self.url, self.users),),
-            arrivals=Closed(self.users),
+            arrivals=ClosedLoop(self.users),
             duration_s=self.seconds,
             warmup_s=WARMUP_S,
             timeout_s=30,

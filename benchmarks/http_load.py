@@ -20,9 +20,9 @@ from benchmarks.http_contenders import PERCENTS, HttpJob
 from benchmarks.rounds import LABKIT, Found, Panel, Round, Spread, shown, spread
 from labkit._internal import paths
 from labkit.clusters import providers
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.loadgen import dataset
-from labkit.loadgen.service import ServedNode, ServiceSpec, running
+from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
 
 LABELS = {"labkit": "labkit", "wrk": "wrk -t1", "hey": "hey", "k6": "k6", "locust": "Locust, FastHttpUser"}
 ROWS = 1000
@@ -32,11 +32,11 @@ DELAY_MS = 50.0
 
 @contextlib.contextmanager
 def _service(seed: int) -> Iterator[str]:
-    provider = providers.provider("embedded")
+    provider = providers.get_provider("embedded")
     cluster = provider.up(ClusterSpec(name="bench", replicas=0))
     try:
         dataset.seed(cluster, dataset.DatasetSpec(ROWS, seed=seed))
-        with running(ServiceSpec((ServedNode("pg1", cluster.primary().conninfo("app"), POOL),))) as service:
+        with run_service(ServiceSpec((ServedNode("pg1", cluster.primary().conninfo("app"), POOL),))) as service:
             yield service.url
     finally:
         provider.down("bench")

@@ -20,16 +20,16 @@ import click
 
 import labkit
 from labkit.analysis.statistics import intervals
-from labkit.clusters.powers import Measurable
-from labkit.clusters.providers.declared import ProviderName
-from labkit.experiments.paired import in_round
+from labkit.clusters.capabilities import Measurable
+from labkit.clusters.providers.declarations import ProviderName
+from labkit.experiments.paired_rounds import order_in_round
 from labkit.loadgen import dataset
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleaved
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.routing import Serving
-from labkit.loadgen.workloads import workload
+from labkit.loadgen.routing import ServingNodes
+from labkit.loadgen.workloads import create_workload
 
 DATA = dataset.DatasetSpec(100_000)
 _CLUSTER = "bench-interleaving"
@@ -42,17 +42,19 @@ def seeded(provider: ProviderName) -> Iterator[labkit.Cluster]:
     cluster = labkit.up(_CLUSTER, replicas=2, provider=provider)
     try:
         dataset.seed(cluster, DATA)
-        dataset.read_once(cluster.nodes, is_own=True)
+        dataset.warm_caches(cluster.nodes, is_own=True)
         yield cluster
     finally:
         labkit.down(_CLUSTER, provider=provider, purge=True)
 
 
-def _load(serving: Serving) -> LoadSpec:
-    return LoadSpec(workload("get-user", DATA), serving.targets, Closed(1000), 1.5, 0.5, 30, 1, Path("unused"))
+def _load(serving: ServingNodes) -> LoadSpec:
+    return LoadSpec(
+        create_workload("get-user", DATA), serving.targets, ClosedLoop(1000), 1.5, 0.5, 30, 1, Path("unused")
+    )
 
 
-def in_turns(arms: Mapping[str, Serving], seconds: float, cpus: float | None = None) -> Rates:
+def in_turns(arms: Mapping[str, ServingNodes], seconds: float, cpus: float | None = None) -> Rates:
     loads = {name: _load(serving) for name, serving in arms.items()}
     result = run_interleaved(InterleavedSpec("get-user", loads, seconds, time.monotonic_ns(), None, cpus))
     if result.skipped or any(arm.errors for arm in result.arms.values()):
@@ -60,9 +62,9 @@ def in_turns(arms: Mapping[str, Serving], seconds: float, cpus: float | None = N
     return [result.arms[name].rates for name in arms]
 
 
-def in_rounds(arms: Mapping[str, Serving], rounds: int) -> Rates:
+def in_rounds(arms: Mapping[str, ServingNodes], rounds: int) -> Rates:
     rates: dict[str, list[float]] = {name: [] for name in arms}
-    for name in itertools.chain.from_iterable(in_round(number, arms) for number in range(rounds)):
+    for name in itertools.chain.from_iterable(order_in_round(number, arms) for number in range(rounds)):
         with tempfile.TemporaryDirectory() as folder:
             figures = run_load(replace(_load(arms[name]), part=Path(folder) / "ops.parquet"))
         rates[name].append(figures.measured / figures.measured_s)
@@ -73,13 +75,13 @@ def _cpu_us(node: labkit.Node) -> float:
     assert isinstance(node.control, Measurable)
     before = node.control.usage().cpu_s or 0.0
     with tempfile.TemporaryDirectory() as folder:
-        figures = run_load(replace(_load(Serving([node], 4)), duration_s=10, part=Path(folder) / "ops.parquet"))
+        figures = run_load(replace(_load(ServingNodes([node], 4)), duration_s=10, part=Path(folder) / "ops.parquet"))
     time.sleep(1.5)  # until docker stats has a newer reading
     return 1e6 * ((node.control.usage().cpu_s or 0.0) - before) / figures.requests
 
 
 def _ratio(rates: Rates) -> str:
-    middle, low, high = intervals.ratio_of_pairs(*rates)
+    middle, low, high = intervals.paired_ratio(*rates)
     baseline, candidate = map(statistics.fmean, rates)
     return f"{middle:.3f} (95 % CI {low:.3f} … {high:.3f}); {baseline:,.0f} and {candidate:,.0f} requests/s"
 
@@ -95,10 +97,10 @@ def main() -> None:
 def control(times: int, seconds: float) -> None:
     """Compare the primary with itself."""
     with seeded("embedded") as cluster:
-        primary, found = Serving([cluster.primary()], 32), []
+        primary, found = ServingNodes([cluster.primary()], 32), []
         for _ in range(times):
             rates = in_turns({"A": primary, "A again": primary}, seconds)
-            found.append(intervals.ratio_of_pairs(*rates))
+            found.append(intervals.paired_ratio(*rates))
             print(_ratio(rates), flush=True)
     covered = sum(bool(low <= 1 <= high) for _, low, high in found)
     half_width = statistics.median(50 * float(high - low) for _, low, high in found)
@@ -110,7 +112,7 @@ def control(times: int, seconds: float) -> None:
 def known(rounds: int) -> None:
     """Measure one difference by both methods. Half of the rounds come before the turns, and half after them."""
     with seeded("embedded") as cluster:
-        arms = {str(connections): Serving([cluster.primary()], connections) for connections in (32, 128)}
+        arms = {str(connections): ServingNodes([cluster.primary()], connections) for connections in (32, 128)}
         first, turns, last = in_rounds(arms, rounds // 2), in_turns(arms, 14), in_rounds(arms, rounds // 2)
     print("short turns:", _ratio(turns))
     print("long rounds:", _ratio([[*before, *after] for before, after in zip(first, last, strict=True)]))
@@ -127,8 +129,8 @@ def quota(cpus: float, seconds: float) -> None:
             print(f"server CPU per request without a quota, {cluster.provider}: {_cpu_us(cluster.primary()):.0f} µs")
             for node in cluster.nodes:
                 node.limit_cpu(cpus)
-            arms[f"{cluster.provider} primary"] = Serving([cluster.primary()], 4)
-            arms[f"{cluster.provider} replicas"] = Serving(cluster.replicas(), 8)
+            arms[f"{cluster.provider} primary"] = ServingNodes([cluster.primary()], 4)
+            arms[f"{cluster.provider} replicas"] = ServingNodes(cluster.replicas(), 8)
         own_primary, own_replicas, docker_primary, docker_replicas = in_turns(arms, seconds, cpus)
     print("replicas ÷ primary, embedded:", _ratio([own_primary, own_replicas]))
     print("replicas ÷ primary, Docker:  ", _ratio([docker_primary, docker_replicas]))

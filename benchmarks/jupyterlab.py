@@ -73,7 +73,7 @@ class JupyterLab:
         """Show a notebook of the folder `notebooks`, with a kernel that is ready. Earlier kernels are ended."""
         self.end_kernels()
         workspace = f"lab/workspaces/{secrets.token_hex(4)}"
-        page = f"{self._address}/{workspace}/tree/{paths.OWN_NOTEBOOKS}/{notebook}?token={self._token}"
+        page = f"{self._address}/{workspace}/tree/{paths.USER_NOTEBOOKS}/{notebook}?token={self._token}"
         self.browser.call("Emulation.setFocusEmulationEnabled", enabled=True)
         self.browser.open(page, WIDTH)
         self.until(
@@ -212,7 +212,7 @@ def jupyterlab(browser: Browser, place: Path) -> Iterator[JupyterLab]:
         file.write_text(json.dumps(settings))
     folders = {"JUPYTERLAB_SETTINGS": "settings", "JUPYTERLAB_WORKSPACES": "workspaces", "JUPYTER_CONFIG": "config"}
     folders |= {"JUPYTER_RUNTIME": "runtime"}
-    token, (port,) = secrets.token_hex(16), local_ports.free_ports(1, 0, ["JupyterLab"])
+    token, (port,) = secrets.token_hex(16), local_ports.find_free_ports(1, 0, ["JupyterLab"])
     environment = os.environ | {f"{name}_DIR": str(own / folder) for name, folder in folders.items()}
     options = [f"--port={port}", "--ServerApp.port_retries=0", "--expose-app-in-browser"]
     options += ["--LabApp.extension_manager=readonly", "--ServerApp.jpserver_extensions=jupyter_lsp=False"]
@@ -231,7 +231,7 @@ def jupyterlab(browser: Browser, place: Path) -> Iterator[JupyterLab]:
 
     try:
         wait_until(answers, _START_S, "JupyterLab to listen", interval_s=_LOOK_S)
-        yield JupyterLab(browser, address, token, place / paths.OWN_NOTEBOOKS)
+        yield JupyterLab(browser, address, token, place / paths.USER_NOTEBOOKS)
     finally:
         server.terminate()  # it ends its kernels first
         try:

@@ -13,8 +13,8 @@ import click
 import psutil
 
 import labkit
-from labkit.analysis.frames import lost_primaries
-from labkit.clusters.system import one_moment
+from labkit.analysis.frames import failover_trials
+from labkit.clusters.system import processes as one_moment
 
 ORDERS = ("WAL senders first", "WAL senders last")
 
@@ -26,16 +26,16 @@ def main(kills: int) -> None:
     turns, taken = itertools.cycle(ORDERS), []
 
     def in_turns(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
-        if not any(map(one_moment.sends_wal, processes)):  # a replica, ended after its trial
+        if not any(map(one_moment.is_wal_sender, processes)):  # a replica, ended after its trial
             return list(processes)
         taken.append(next(turns))
-        return sorted(processes, key=one_moment.sends_wal, reverse=taken[-1] == ORDERS[0])
+        return sorted(processes, key=one_moment.is_wal_sender, reverse=taken[-1] == ORDERS[0])
 
     asked = {"modes": "async", "levels": "on", "faults": "kill", "kills": 2 * kills, "before_s": 0.3, "after_s": 0.2}
-    with mock.patch.object(one_moment, "balanced", in_turns):
+    with mock.patch.object(one_moment, "balanced_signal_order", in_turns):
         run = labkit.durability_matrix(labkit.DurabilityMatrix.build(asked))
     click.echo(f"run {run.id}; `labkit export {run.id} --format trials` writes its trials")
-    for order, trials in lost_primaries.trials(run).assign(order=taken).groupby("order"):
+    for order, trials in failover_trials.trials(run).assign(order=taken).groupby("order"):
         lost = trials["lost"]
         click.echo(f"{order}: {(lost > 0).sum()} of {len(trials)} kills lost rows, {lost.max()} at most")
 

@@ -12,12 +12,12 @@ import click
 
 import labkit
 from labkit.analysis.statistics import intervals
-from labkit.experiments.paired import in_round
-from labkit.loadgen.generator.arrivals import Closed
-from labkit.loadgen.generator.shards import Generators
+from labkit.experiments.paired_rounds import order_in_round
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.routing import Serving
-from labkit.loadgen.workloads import workload
+from labkit.loadgen.routing import ServingNodes
+from labkit.loadgen.workloads import create_workload
 from labkit.metrics import Sampler
 from labkit.results.schema import LoadBlock
 from labkit.results.store import RunStore
@@ -38,9 +38,12 @@ def timed(cluster: labkit.Cluster, name: str, seconds: float) -> tuple[float, fl
 
 def bare_rate(cluster: labkit.Cluster, users: int, seconds: float) -> float:
     """Return the requests per second of get-user from the generator alone, without a run or a sampler."""
-    load, targets = workload("get-user", labkit.DatasetSpec(users)), Serving([cluster.primary()], CONNECTIONS).targets
-    with tempfile.TemporaryDirectory() as folder, Generators() as generators:
-        spec = LoadSpec(load, targets, Closed(VUS), seconds, 0.5, 30, 1, Path(folder) / "ops" / "part.parquet")
+    load, targets = (
+        create_workload("get-user", labkit.DatasetSpec(users)),
+        ServingNodes([cluster.primary()], CONNECTIONS).targets,
+    )
+    with tempfile.TemporaryDirectory() as folder, GeneratorPool() as generators:
+        spec = LoadSpec(load, targets, ClosedLoop(VUS), seconds, 0.5, 30, 1, Path(folder) / "ops" / "part.parquet")
         (figures,) = generators.load(spec)
     return figures.measured / figures.measured_s
 
@@ -72,10 +75,10 @@ def main(provider: str, users: int, repeats: int, pairs: int) -> None:
             click.echo(f"{name}: starts after {spans[0]}, returns after {spans[1]}")
         click.echo(f"sampler: {100 * sampler_cost(cluster, 20):.1f} % of a core")
         rates: dict[str, list[float]] = {"bare": [], "kit": []}
-        for side in (side for pair in range(pairs) for side in in_round(pair, rates)):
+        for side in (side for pair in range(pairs) for side in order_in_round(pair, rates)):
             rates[side].append(timed(cluster, "get-user", 1)[2] if side == "kit" else bare_rate(cluster, users, 1))
         if pairs:
-            ratio, low, high = map(float, intervals.ratio_of_pairs(rates["bare"], rates["kit"]))
+            ratio, low, high = map(float, intervals.paired_ratio(rates["bare"], rates["kit"]))
             click.echo(f"throughput: {ratio:.2f} times the bare generator's (95 % CI {low:.2f} to {high:.2f})")
     finally:
         labkit.down(_CLUSTER, provider=provider, purge=True)

@@ -123,10 +123,10 @@ def main(
     failed, total_s = 0, 0.0
     try:
         place.chmod(0o711)  # root's servers run as another user
-        for made in (place / paths.OWN_NOTEBOOKS, place / "browser", *([screenshots] if screenshots else [])):
+        for made in (place / paths.USER_NOTEBOOKS, place / "browser", *([screenshots] if screenshots else [])):
             made.mkdir(parents=True, exist_ok=True)
         for notebook in notebooks:
-            _copy(notebook, place / paths.OWN_NOTEBOOKS, asked)
+            _copy(notebook, place / paths.USER_NOTEBOOKS, asked)
         click.echo(f"{'lesson':<32}{'parameters':>11}{'words':>7}{'first picture':>15}{'in all':>9}")
         with chromium(place / "browser") as browser, jupyterlab(browser, place) as lab:
             for notebook in notebooks:

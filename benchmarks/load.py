@@ -30,7 +30,7 @@ from labkit._internal import paths
 from labkit.analysis.statistics import intervals
 from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.loadgen import dataset
 from labkit.loadgen.workloads.get_user import GetUserByNumber
 
@@ -144,7 +144,7 @@ def batch_of_turns(names: Sequence[str], job: Job, cluster: Cluster, before: str
 
 def _ratio(batches: Sequence[Round], name: str, of: Callable[[Found], float]) -> str:
     """Return labkit's figure as a multiple of a contender's, with its 95 % confidence interval."""
-    middle, low, high = intervals.ratio_of_pairs(*([of(batch[side]) for batch in batches] for side in (name, "labkit")))
+    middle, low, high = intervals.paired_ratio(*([of(batch[side]) for batch in batches] for side in (name, "labkit")))
     return "" if name == "labkit" else f"{middle:.2f} × (CI {low:.2f} – {high:.2f})"
 
 
@@ -190,7 +190,7 @@ def main(
     names = ["labkit", *(["before"] if before else []), *(name for name in _OTHERS if not only or name in only)]
     out = out or paths.data() / "bench"
     out.mkdir(parents=True, exist_ok=True)
-    provider = providers.provider("embedded")
+    provider = providers.get_provider("embedded")
     cluster = provider.up(ClusterSpec(name="bench", replicas=0))
     try:
         spec = dataset.DatasetSpec(rows)

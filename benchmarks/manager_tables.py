@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 import pandas as pd
 
 from labkit._internal import paths
-from labkit.analysis.statistics.intervals import share_at_most
+from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.experiments.managed_failover.findings import outcomes
 
 _FASTEST = {
@@ -105,7 +105,7 @@ def _lost(rows: pd.DataFrame) -> str:
 
 
 def _bound(rows: pd.DataFrame) -> str:
-    return f"{100 * share_at_most(int((rows['lost'] > 0).sum()), len(rows)):.0f} %"
+    return f"{100 * proportion_upper_bound(int((rows['lost'] > 0).sum()), len(rows)):.0f} %"
 
 
 if __name__ == "__main__":

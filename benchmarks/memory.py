@@ -82,25 +82,25 @@ def record(folder: Path, requests: int) -> dict[str, Any]:
         )
     run.update(blocks=blocks)
     run.mark("complete")
-    size = sum(part.stat().st_size for part in layout.parts(run.path, "ops"))
+    size = sum(part.stat().st_size for part in layout.list_parts(run.path, "ops"))
     return {"run": str(run.path), "bytes_per_request": size / (each * len(order)), "requests": each * len(order)}
 
 
 def read(folder: Path, _: int) -> dict[str, Any]:
     """Execute the cells of that run's report, and time each."""
-    from labkit.analysis.report import executed
-    from labkit.analysis.report.cells import Cells
+    from labkit.analysis.report import notebook_json
+    from labkit.analysis.report.template import CellExecutor
     from labkit.experiments import catalogue
     from labkit.results.store import read_run
 
     spent: dict[str, float] = {}
 
-    class TimedCells(Cells):
+    class TimedCells(CellExecutor):
         def execute(self, cell: dict[str, Any]) -> None:
             began = time.process_time()
             super().execute(cell)
             if cell["cell_type"] == "code":
-                last = executed.text(cell["source"]).splitlines()[-1][:60]
+                last = notebook_json.join_lines(cell["source"]).splitlines()[-1][:60]
                 spent[f"{self.number}: {last}"] = round(time.process_time() - began, 2)
 
     run = read_run(next(folder.glob("*/2*")))

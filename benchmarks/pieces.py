@@ -18,8 +18,8 @@ import pandas as pd
 import scipy
 
 from labkit.analysis.statistics import intervals
-from labkit.experiments.imported import cutting
-from labkit.experiments.imported.recording import SECOND_NS, Recording, requests
+from labkit.experiments.imported import segmentation
+from labkit.experiments.imported.recording import SECOND_NS, Recording, request_rows
 
 Vector = npt.NDArray[np.float64]
 Noise = Callable[[np.random.Generator], Vector]
@@ -53,7 +53,7 @@ def _pieces(rng: np.random.Generator, noise: Noise) -> tuple[Vector, float]:
     step = np.repeat(np.arange(STEPS), rng.poisson(PER_S * SECONDS / STEPS / slowness))
     end_ns = (step + rng.random(len(step))) * SECONDS / STEPS * SECOND_NS
     latency_ns = 5e6 * slowness[step] * rng.lognormal(0, 0.5, len(step))
-    cut = cutting.stretches({"": {0: Recording(requests(end_ns, latency_ns))}})
+    cut = segmentation.split_into_segments({"": {0: Recording(request_rows(end_ns, latency_ns))}})
     figures = [
         [len(each.rows) * SECOND_NS / (each.to_ns - each.from_ns), *np.percentile(each.rows["latency_ns"], [50, 99])]
         for each in cut
@@ -66,10 +66,10 @@ def held(noise: Noise, recordings: int, seed: int = 0) -> dict[str, float]:
     rng = np.random.default_rng(seed)
     figures, factors = map(np.array, zip(*(_pieces(rng, noise) for _ in range(recordings)), strict=True))
     other = (np.arange(recordings) + np.arange(1, 6)[:, None]) % recordings
-    ratios, both = intervals.ratio_of_pairs(figures, figures[other]), np.maximum(factors, factors[other])
+    ratios, both = intervals.paired_ratio(figures, figures[other]), np.maximum(factors, factors[other])
     rate, truth = intervals.mean(figures[:, 0]), PER_S * np.exp(WANDERS**2 / 2)
 
-    def percent(limits: intervals.Limits, by: Vector, true: float) -> Vector:
+    def percent(limits: intervals.Interval, by: Vector, true: float) -> Vector:
         middle, low, high = limits
         return np.asarray(100.0 * ((middle * (low / middle) ** by <= true) & (true <= middle * (high / middle) ** by)))
 

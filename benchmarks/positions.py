@@ -20,7 +20,7 @@ import psutil
 import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.metrics.positions import PositionRecorder
+from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.store import Run, RunStore
 
 BUDGET = 0.03
@@ -46,7 +46,7 @@ def measure(cluster: Cluster, run: Run, duration_s: float) -> RecordingCost:
                 found += [psutil.Process(pid) for (pid,) in connection.execute(_ASKED)]
         return found if len(found) == len(cluster.nodes) else []
 
-    with PositionRecorder(cluster.nodes, run, 0) as recorder, cluster.primary().session() as writer:
+    with WalPositionRecorder(cluster.nodes, run, 0) as recorder, cluster.primary().session() as writer:
         writer.execute("CREATE TABLE written (at timestamptz)")
         backends = wait_until(answering, 30, "every server to be asked")
 
@@ -69,9 +69,9 @@ def _cpu_s(process: psutil.Process) -> float:
 
 def outages_ms(kills: int) -> tuple[list[float], list[float]]:
     """Of failovers that are recorded, and of as many that are not."""
-    turns, start = itertools.cycle((True, False)), PositionRecorder.start
+    turns, start = itertools.cycle((True, False)), WalPositionRecorder.start
     asked = {"modes": "async", "levels": "on", "faults": "kill", "kills": 2 * kills, "before_s": 0.5, "after_s": 0.2}
-    with mock.patch.object(PositionRecorder, "start", lambda recorder: start(recorder) if next(turns) else None):
+    with mock.patch.object(WalPositionRecorder, "start", lambda recorder: start(recorder) if next(turns) else None):
         run = labkit.durability_matrix(labkit.DurabilityMatrix.build(asked))
     timed = [(run.has("positions", trial.block), trial.rto_ms) for trial in run.trials if trial.rto_ms is not None]
     return [ms for recorded, ms in timed if recorded], [ms for recorded, ms in timed if not recorded]

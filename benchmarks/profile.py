@@ -17,9 +17,9 @@ from types import FrameType
 import click
 
 from labkit.clusters import host_info, providers
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.loadgen import dataset
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.workloads.get_user import GetUserByNumber
@@ -79,7 +79,7 @@ class Sampler:
 @click.option("--lines", default=0, show_default=True, help="show the most expensive lines too")
 def main(seconds: float, users: int, connections: int, rows: int, lines: int) -> None:
     """Profile the load generator against one embedded server."""
-    provider = providers.provider("embedded")
+    provider = providers.get_provider("embedded")
     cluster = provider.up(ClusterSpec(name="bench", replicas=0))
     sampler = Sampler()
     try:
@@ -89,7 +89,7 @@ def main(seconds: float, users: int, connections: int, rows: int, lines: int) ->
             spec = LoadSpec(
                 workload=GetUserByNumber(data),
                 targets=(Target("pg1", cluster.primary().conninfo("app"), connections),),
-                arrivals=Closed(users),
+                arrivals=ClosedLoop(users),
                 duration_s=seconds,
                 warmup_s=1.0,
                 timeout_s=30,
@@ -107,7 +107,7 @@ def main(seconds: float, users: int, connections: int, rows: int, lines: int) ->
     rate = result.measured / seconds
     cost_us = 1e6 * result.generator_cpu_percent / 100 / rate
     total = sum(sampler.lines.values())
-    print(f"{rate:,.0f} requests/s, {cost_us:.1f} µs of CPU each; {total} samples; {host_info.host().cpu}\n")
+    print(f"{rate:,.0f} requests/s, {cost_us:.1f} µs of CPU each; {total} samples; {host_info.describe_host().cpu}\n")
     print("| what | share | µs per request |\n|---|---:|---:|")
     for kind, count in sampler.kinds().most_common():
         print(f"| {kind} | {count / total:.0%} | {cost_us * count / total:.1f} |")

@@ -11,10 +11,17 @@ import click
 import pandas as pd
 
 from labkit._internal import paths
-from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS, direct, several
-from labkit.analysis.frames.rows import matching
+from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS, direct_arm, multiprocess_arm
+from labkit.analysis.formatting import (
+    format_integer,
+    format_interval,
+    format_small_percent,
+    number,
+    percent,
+    percent_interval,
+)
+from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals
-from labkit.analysis.words import interval, number, percent, rate, span, whole
 from labkit.experiments.read_consistency import waiting
 
 _OWN_WRITES = [f"own-writes-{name}" for name in ("on", "remote-write", "async", "off", "on-later", "off-later")]
@@ -32,36 +39,40 @@ _MISSES, _HITS = f"{SEARCH_USERS}, no hits", f"{SEARCH_USERS}, all hits"
 def rounds(step: str, **where: str) -> pd.DataFrame:
     """The blocks of a step that have these values."""
     (name,) = (name for name, steps in KEPT.items() if step in steps)
-    return matching(pd.read_csv(paths.reference() / name), step=step, **where)
+    return filter_rows(pd.read_csv(paths.reference() / name), step=step, **where)
 
 
 def ratio(blocks: pd.DataFrame, arm: str, against: str) -> list[float]:
     """How many times as many requests an arm answered as another in the same rounds, and the limits of that."""
     per_s = blocks.pivot_table(index="round", columns="arm", values="requests_per_s")
-    return [float(each) for each in intervals.ratio_of_pairs(per_s[against], per_s[arm])]
+    return [float(each) for each in intervals.paired_ratio(per_s[against], per_s[arm])]
 
 
 def _times(blocks: pd.DataFrame, arm: str) -> str:
     middle, low, high = ratio(blocks, arm, PRIMARY_ONLY)
-    return f"{number(middle)} × ({span(low, high)})"
+    return f"{number(middle)} × ({format_interval(low, high)})"
 
 
 def _change(blocks: pd.DataFrame, arm: str = REPLICAS, against: str = PRIMARY_ONLY) -> str:
     middle, low, high = (each - 1 for each in ratio(blocks, arm, against))
-    return f"{percent(middle)} ({interval(low, high)})"
+    return f"{percent(middle)} ({percent_interval(low, high)})"
 
 
 def _alone(blocks: pd.DataFrame) -> str:
-    return whole(matching(blocks, arm=PRIMARY_ONLY)["requests_per_s"].mean())
+    return format_integer(filter_rows(blocks, arm=PRIMARY_ONLY)["requests_per_s"].mean())
 
 
 def _share(blocks: pd.DataFrame, what: str, of: str = "") -> str:
     found, chances = blocks[what].tolist(), blocks[of or f"{what}_chances"].tolist()
     if not any(found):
         return f"0 of {sum(chances):,}"
-    value, (low, high) = sum(found) / sum(chances), intervals.share_of_rounds(found, chances)
+    value, (low, high) = sum(found) / sum(chances), intervals.clustered_proportion_interval(found, chances)
     low = 0.0 if low < value / 100 else low  # next to nothing
-    return rate(value) if pd.isna(low) else f"{rate(value)} ({rate(low).removesuffix(' %')} … {rate(high)})"
+    return (
+        format_small_percent(value)
+        if pd.isna(low)
+        else f"{format_small_percent(value)} ({format_small_percent(low).removesuffix(' %')} … {format_small_percent(high)})"
+    )
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -81,13 +92,13 @@ def processes() -> str:
         _MISSES: rounds("service-processes", workload=SEARCH_USERS),
         _HITS: rounds("service-hits"),
     }
-    every, wider = loads.values(), several(PRIMARY_ONLY)
+    every, wider = loads.values(), multiprocess_arm(PRIMARY_ONLY)
     rows = (
         ("one process, primary alone, requests/s", *map(_alone, every)),
         ("two processes", *(_times(blocks, wider) for blocks in every)),
-        ("no service", *(_times(blocks, direct(PRIMARY_ONLY)) for blocks in every)),
+        ("no service", *(_times(blocks, direct_arm(PRIMARY_ONLY)) for blocks in every)),
         ("what replicas change behind one process", *map(_change, every)),
-        ("what replicas change behind two", *(_change(blocks, several(REPLICAS), wider) for blocks in every)),
+        ("what replicas change behind two", *(_change(blocks, multiprocess_arm(REPLICAS), wider) for blocks in every)),
     )
     return _table(("", *loads), rows)
 
@@ -106,9 +117,9 @@ def own_writes() -> str:
 def policies() -> str:
     rows = []
     for policy, blocks in rounds("what-users-see").groupby("policy", sort=False):
-        steady, held = (matching(blocks, scenario=name) for name in ("steady", "replay-held"))
+        steady, held = (filter_rows(blocks, scenario=name) for name in ("steady", "replay-held"))
         shares = _share(steady, "stale_own_write"), _share(held, "stale_own_write"), _share(steady, "long_fork")
-        rows.append((f"`{policy}`", rate(steady["on_primary"].mean()), *shares))
+        rows.append((f"`{policy}`", format_small_percent(steady["on_primary"].mean()), *shares))
     missed = ("own write missed", "the same, with a query that holds up replay")
     return _table(("read policy", "reads on the primary", *missed, "opposite orders"), rows)
 
@@ -123,17 +134,19 @@ _STATES = {0: "keeps up", 0.01: "10 ms behind", 0.2: "200 ms behind"}
 
 
 def _limits(middle: float, low: float, high: float) -> str:
-    shown = whole if middle >= 100 else number
+    shown = format_integer if middle >= 100 else number
     return shown(middle) if pd.isna(low) else f"{shown(middle)} ({shown(low)} … {shown(high)})"
 
 
 def _waits(sessions: int, measures: dict[str, str], *, on_primary: bool = False) -> str:
     rows = []
     for delay_s, state in _STATES.items():
-        blocks = waiting.rounds(sessions, delay_s)
+        blocks = waiting.load_recorded_blocks(sessions, delay_s)
         for i, (policy, its) in enumerate(blocks.groupby("policy", sort=False)):
-            figures = [_limits(*waiting.figure(blocks, str(policy), measure)) for measure in measures.values()]
-            figures += [rate(its["on_primary"].mean())] * on_primary
+            figures = [
+                _limits(*waiting.estimate_with_interval(blocks, str(policy), measure)) for measure in measures.values()
+            ]
+            figures += [format_small_percent(its["on_primary"].mean())] * on_primary
             rows.append(("" if i else state, f"`{policy}`", *figures, _share(its, "first_missed", "first_reads")))
     head = ("replica", "policy", *measures, *["reads on the primary"] * on_primary, "first read missed the write")
     return _table(head, rows)
@@ -141,12 +154,12 @@ def _waits(sessions: int, measures: dict[str, str], *, on_primary: bool = False)
 
 def waits_of_few() -> str:
     measures = {"commit p50, ms": "commit_p50_ms", "write and read back p50, ms": "write_read_p50_ms"}
-    return _waits(waiting.FEW, measures | {"its p99, ms": "write_read_p99_ms"})
+    return _waits(waiting.FEW_SESSIONS, measures | {"its p99, ms": "write_read_p99_ms"})
 
 
 def waits_of_many() -> str:
     measures = {"reads/s": "reads_per_s", "read p50, ms": "read_p50_ms", "read p99, ms": "read_p99_ms"}
-    return _waits(waiting.MANY, measures | {"commit p50, ms": "commit_p50_ms"}, on_primary=True)
+    return _waits(waiting.MANY_SESSIONS, measures | {"commit p50, ms": "commit_p50_ms"}, on_primary=True)
 
 
 def waits_in_pairs() -> str:
@@ -158,15 +171,19 @@ def waits_in_pairs() -> str:
         "which of them waits": ("wait-for-lsn", "remote-apply"),
     }
     columns = [
-        (f"{name}, {_STATES[delay_s]}", waiting.rounds(sessions, delay_s), measure)
+        (f"{name}, {_STATES[delay_s]}", waiting.load_recorded_blocks(sessions, delay_s), measure)
         for name, sessions, measure in (
-            ("write and read back", waiting.FEW, "write_read_p50_ms"),
-            ("reads/s", waiting.MANY, "reads_per_s"),
+            ("write and read back", waiting.FEW_SESSIONS, "write_read_p50_ms"),
+            ("reads/s", waiting.MANY_SESSIONS, "reads_per_s"),
         )
         for delay_s in (0, 0.01)
     ]
     rows = (
-        (what, "`{}` ÷ `{}`".format(*pair), *(_limits(*waiting.times(blocks, *pair, of)) for _, blocks, of in columns))
+        (
+            what,
+            "`{}` ÷ `{}`".format(*pair),
+            *(_limits(*waiting.ratio_with_interval(blocks, *pair, of)) for _, blocks, of in columns),
+        )
         for what, pair in pairs.items()
     )
     return _table(("what differs", "", *(name for name, *_ in columns)), rows)

@@ -124,9 +124,9 @@ def shown(found: Spread, decimals: int = 0, unit: str = "") -> str:
 
 def facts() -> dict[str, Any]:
     """With what and where it was measured."""
-    commit = host_info.commit()
-    known = {"versions": host_info.versions(), "git": commit and commit.as_json()}
-    return known | {"host": host_info.host().as_json()}
+    commit = host_info.git_commit()
+    known = {"versions": host_info.software_versions(), "git": commit and commit.as_json()}
+    return known | {"host": host_info.describe_host().as_json()}
 
 
 @dataclass(frozen=True)

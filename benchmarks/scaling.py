@@ -20,10 +20,10 @@ import psutil
 from psycopg import pq
 
 from labkit.clusters import providers
-from labkit.clusters.providers.provisioning import ClusterSpec
-from labkit.loadgen.generator.arrivals import Closed
-from labkit.loadgen.generator.shards import Generators
-from labkit.loadgen.generator.spec import LoadSpec, Target, merge
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.spec import LoadSpec, Target, merge_shard_results
 
 INT4_OID = 23
 
@@ -53,13 +53,13 @@ class Echo:
 @click.option("--connections", default=16, show_default=True)
 def main(rounds: int, seconds: float, most: int, connections: int) -> None:
     """Measure 1 … MOST generator processes in turn against one embedded server."""
-    provider = providers.provider("embedded")
+    provider = providers.get_provider("embedded")
     cluster = provider.up(ClusterSpec(name="bench", replicas=0))
     counts = list(range(1, most + 1))
     rates: dict[int, list[float]] = {n: [] for n in counts}
     busy: dict[int, list[float]] = {n: [] for n in counts}
     hosts: dict[int, list[float]] = {n: [] for n in counts}
-    generators = {n: Generators(n) for n in counts}
+    generators = {n: GeneratorPool(n) for n in counts}
     try:
         for r in range(rounds):
             for n in counts if r % 2 == 0 else counts[::-1]:
@@ -67,7 +67,7 @@ def main(rounds: int, seconds: float, most: int, connections: int) -> None:
                     spec = LoadSpec(
                         workload=Echo(),
                         targets=(Target("pg1", cluster.primary().conninfo("app"), connections),),
-                        arrivals=Closed(connections),
+                        arrivals=ClosedLoop(connections),
                         duration_s=seconds,
                         warmup_s=0.5,
                         timeout_s=30,
@@ -75,7 +75,7 @@ def main(rounds: int, seconds: float, most: int, connections: int) -> None:
                         part=Path(folder) / "ops.parquet",
                     )
                     psutil.cpu_percent()
-                    result = merge(generators[n].load(spec))
+                    result = merge_shard_results(generators[n].load(spec))
                     hosts[n].append(psutil.cpu_percent())
                 rates[n].append(result.measured / ((result.to_ns - result.warm_until_ns) / 1e9))
                 busy[n].append(result.generator_cpu_percent)

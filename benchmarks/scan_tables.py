@@ -16,8 +16,8 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import paths
-from labkit.analysis.frames.rows import matching
-from labkit.analysis.plots.style import BLACK, BLUE, GREEN, VERMILLION, Sheet, drawing, new_sheet
+from labkit.analysis.frames.row_helpers import filter_rows
+from labkit.analysis.plots.style import BLACK, BLUE, GREEN, VERMILLION, Sheet, new_sheet, style_context
 from labkit.analysis.statistics import intervals
 
 SEQUENTIAL = "Seq Scan"
@@ -58,13 +58,13 @@ def cases(file: Path | None = None) -> pd.DataFrame:
     for sides in found[["primary_ms", "other_ms"]].to_numpy():
         first, second = (np.array(side.split(), dtype=float) for side in sides)
         typical = (intervals.geometric_mean(side)[0] for side in (first, second))
-        figures.append([float(each) for each in (*typical, *intervals.ratio_of_pairs(first, second))])
+        figures.append([float(each) for each in (*typical, *intervals.paired_ratio(first, second))])
     return found.assign(**dict(zip(_FIGURES, np.array(figures).T, strict=True)))
 
 
 def case(every: pd.DataFrame, differences: Differences) -> pd.DataFrame:
     """Its row of each version."""
-    return matching(every, **{**_USUAL, **differences})
+    return filter_rows(every, **{**_USUAL, **differences})
 
 
 def _table(every: pd.DataFrame, head: str, rows: Mapping[str, Differences], *, times: bool = False) -> str:
@@ -123,7 +123,7 @@ def main(keep: bool) -> None:
     if keep:
         shutil.copyfile(recorded(), paths.reference() / _FILE)
     every = cases()
-    with drawing():
+    with style_context():
         picture(every).savefig(paths.docs() / f"{PICTURE}.png", dpi=200)
     click.echo("\n\n".join(tables(every)))
 

@@ -25,9 +25,9 @@ from labkit._internal import paths
 from labkit.clusters import providers
 from labkit.clusters.node import Node
 from labkit.clusters.providers.attach.node import AttachedNode
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.loadgen.dataset import pgbench as tables
-from labkit.loadgen.workloads.script.builtins import BUILTINS
+from labkit.loadgen.workloads.script.builtin_scripts import BUILTINS
 
 SCRIPTS = {
     **BUILTINS,
@@ -88,10 +88,10 @@ def _line(script: str, title: str, measured: list[Round], of: Callable[[Found], 
 @contextlib.contextmanager
 def _embedded(scale: int) -> Iterator[tuple[Node, str]]:
     """A server with pgbench's tables, and the folder of its programs."""
-    provider, settings = providers.provider("embedded"), {"shared_preload_libraries": "pg_stat_statements"}
+    provider, settings = providers.get_provider("embedded"), {"shared_preload_libraries": "pg_stat_statements"}
     cluster = provider.up(ClusterSpec(name="bench-scripts", replicas=0, settings=settings))
     try:
-        tables.make(cluster.primary(), scale)
+        tables.create_tables(cluster.primary(), scale)
         with cluster.primary().session() as connection:
             connection.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
         yield cluster.primary(), cluster.binaries
@@ -129,7 +129,7 @@ def main(
     table, kept = [f"| script | | {' | '.join(columns)} |", "|---|---|" + "---:|" * len(columns)], {}
     given = contextlib.nullcontext((AttachedNode("pg1", server), programs)) if server else _embedded(scale)
     with given as (node, binaries), versions("labkit_script", before) as own:
-        if not (scale := tables.scale(node) or 0):
+        if not (scale := tables.read_scale(node) or 0):
             raise click.ClickException("the server has no tables of pgbench; make them with pgbench -i")
         with node.session() as connection:
             version, tls = connection.info.parameter_status("server_version"), connection.pgconn.ssl_in_use

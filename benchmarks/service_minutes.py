@@ -14,13 +14,13 @@ import psutil
 
 from labkit._internal.units import MIB
 from labkit.clusters import providers
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.loadgen import dataset
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.targets import Target, share
-from labkit.loadgen.service import ServedNode, ServiceSpec, running
+from labkit.loadgen.generator.targets import Target, even_share
+from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
 from labkit.loadgen.workloads.get_user import GetUser
 
 USERS, CONNECTIONS = 1000, 16
@@ -32,7 +32,7 @@ USERS, CONNECTIONS = 1000, 16
 @click.option("--rows", default=1_000_000, show_default=True)
 def main(seconds: float, services: int, rows: int) -> None:
     """Print requests per second, errors, CPU per request and memory."""
-    provider, data = providers.provider("embedded"), dataset.DatasetSpec(rows)
+    provider, data = providers.get_provider("embedded"), dataset.DatasetSpec(rows)
     cluster = provider.up(ClusterSpec(name="service-minutes", replicas=0))
     try:
         dataset.seed(cluster, data)
@@ -41,11 +41,15 @@ def main(seconds: float, services: int, rows: int) -> None:
             folder = Path(ends.enter_context(tempfile.TemporaryDirectory()))
             targets, processes = [], []
             for i in range(services):
-                pool = ServedNode(node.name, node.conninfo("app"), share(CONNECTIONS, i, services))
-                service = ends.enter_context(running(ServiceSpec((pool,), acquire_timeout_s=30), folder / f"{i}.log"))
-                targets.append(Target(f"service-{i}", service.url, share(USERS, i, services)))
+                pool = ServedNode(node.name, node.conninfo("app"), even_share(CONNECTIONS, i, services))
+                service = ends.enter_context(
+                    run_service(ServiceSpec((pool,), acquire_timeout_s=30), folder / f"{i}.log")
+                )
+                targets.append(Target(f"service-{i}", service.url, even_share(USERS, i, services)))
                 processes.append(psutil.Process(service.pid))
-            load = LoadSpec(GetUser(data), tuple(targets), Closed(USERS), seconds, 2.0, 30.0, 1, folder / "ops.parquet")
+            load = LoadSpec(
+                GetUser(data), tuple(targets), ClosedLoop(USERS), seconds, 2.0, 30.0, 1, folder / "ops.parquet"
+            )
             before_s = sum(sum(process.cpu_times()[:2]) for process in processes)
             done = run_load(load)
             used_s = sum(sum(process.cpu_times()[:2]) for process in processes) - before_s

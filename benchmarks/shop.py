@@ -187,7 +187,7 @@ class Shop:
     @contextlib.contextmanager
     def pooled(self) -> Iterator[int]:
         """The port of a PgBouncer that gives a server's connection for one transaction."""
-        (port,) = local_ports.free_ports(1, 0, ["pgbouncer"])
+        (port,) = local_ports.find_free_ports(1, 0, ["pgbouncer"])
         (self.folder / "users").write_text('"app" ""\n"watcher" ""\n', encoding="utf-8")
         (self.folder / "pgbouncer.ini").write_text(
             f"[databases]\n* = host=127.0.0.1 port={self.port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"
@@ -195,7 +195,7 @@ class Shop:
             encoding="utf-8",
         )
         words = [shutil.which("pgbouncer") or "/usr/sbin/pgbouncer", "-q", "pgbouncer.ini"]
-        options = account.choose().process_options
+        options = account.choose_server_account().process_options
         with subprocess.Popen(words, cwd=self.folder, stdin=subprocess.DEVNULL, **options) as pooler:
             try:
                 ping = self.uri("app", port=port).encode()
@@ -208,13 +208,13 @@ class Shop:
 @contextlib.contextmanager
 def open_shop(programs: Path | None = None) -> Iterator[Shop]:
     """With the PostgreSQL in that folder, or with labkit's own."""
-    owner = account.choose()
-    programs = programs or account.reachable(binaries.find(), owner).folder
+    owner = account.choose_server_account()
+    programs = programs or account.accessible_binaries(binaries.find(), owner).folder
     version = binaries.version(programs)
     formats = "stderr,csvlog" + ",jsonlog" * (int(version.split(".")[0]) >= 15)
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as made, owner.named() as variables:
-        folder, (port,) = Path(made), local_ports.free_ports(1, 0, ["shop"])
-        owner.give(folder)
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as made, owner.user_name_environment() as variables:
+        folder, (port,) = Path(made), local_ports.find_free_ports(1, 0, ["shop"])
+        owner.chown(folder)
 
         def run(program: str, *words: str) -> None:
             command = [str(programs / program), "-D", "data", *words]

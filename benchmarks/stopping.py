@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit.analysis.statistics import intervals, stopping
+from labkit.analysis.statistics import intervals
 
 Vector = npt.NDArray[np.float64]
 Noise = Callable[[np.random.Generator, tuple[int, ...]], Vector]
@@ -31,10 +31,10 @@ NOISES: dict[str, Noise] = {
 def ended(before: Vector, after: Vector, most: int = MOST) -> tuple[Vector, Vector, Vector]:
     """Of each run, a row of rounds: the range at which it ends, and after how many rounds."""
     low, high, rounds = np.zeros((3, len(before)))
-    for done in range(intervals.FEWEST, most + 1):
+    for done in range(intervals.MIN_ROUNDS, most + 1):
         so_far = before[:, :done], after[:, :done]
-        ends = (rounds == 0) & (stopping.is_known(*so_far, WITHIN) | (done == most))
-        _, low[ends], high[ends] = stopping.change(*(side[ends] for side in so_far))
+        ends = (rounds == 0) & (intervals.can_stop_early(*so_far, WITHIN) | (done == most))
+        _, low[ends], high[ends] = intervals.early_stopping_ratio(*(side[ends] for side in so_far))
         rounds[ends] = done
     return low, high, rounds
 
@@ -44,8 +44,8 @@ def held(noise: Noise, scatter: float, runs: int, most: int = MOST) -> dict[str,
     before, after = np.exp(scatter / np.sqrt(2) * noise(np.random.default_rng(0), (2, runs, most)))
     low, high, rounds = ended(before, after, most)
     plain = np.zeros(runs, bool), np.zeros(runs, bool)  # has ended; holds
-    for done in range(intervals.FEWEST, most + 1):
-        _, plain_low, plain_high = intervals.ratio_of_pairs(before[:, :done], after[:, :done])
+    for done in range(intervals.MIN_ROUNDS, most + 1):
+        _, plain_low, plain_high = intervals.paired_ratio(before[:, :done], after[:, :done])
         ends = ~plain[0] & (((plain_high - plain_low) / 2 <= WITHIN) | (done == most))
         plain[0][ends], plain[1][ends] = True, ((plain_low <= 1) & (plain_high >= 1))[ends]
     return {

@@ -14,8 +14,8 @@ import numpy as np
 import numpy.typing as npt
 
 from labkit._internal.percentiles import percentiles
-from labkit.analysis.thresholds import ranges
-from labkit.analysis.thresholds.ranges import Ranged
+from labkit.analysis.thresholds import estimates
+from labkit.analysis.thresholds.estimates import Estimate
 
 REQUESTS = 1000
 """In a round."""
@@ -32,7 +32,7 @@ class Simulated:
     figure: str
     noise: str
     truth: float
-    measure: Callable[[Rng, int], Ranged]
+    measure: Callable[[Rng, int], Estimate]
     less_is_better: bool = True
 
     def wrong(self, rng: Rng, rounds: int, runs: int) -> tuple[float, float]:
@@ -54,9 +54,9 @@ def _times(between_rounds: float, stalling: float = 0.0) -> Times:
 
 
 def _percentile(percent: float, noise: str, times: Times) -> Simulated:
-    def measure(rng: Rng, rounds: int) -> Ranged:
+    def measure(rng: Rng, rounds: int) -> Estimate:
         found = times(rng, rounds)
-        return ranges.percentile(
+        return estimates.percentile(
             percent,
             percentiles(found, percent)[:, 0].tolist(),
             [REQUESTS] * rounds,
@@ -69,19 +69,19 @@ def _percentile(percent: float, noise: str, times: Times) -> Simulated:
 
 
 def _errors(noise: str, share: float, burst: int) -> Simulated:
-    def measure(rng: Rng, rounds: int) -> Ranged:
+    def measure(rng: Rng, rounds: int) -> Estimate:
         failed = burst * rng.poisson(share * 10 * REQUESTS / burst, rounds)
-        return ranges.share(failed.tolist(), [10 * REQUESTS] * rounds)
+        return estimates.proportion(failed.tolist(), [10 * REQUESTS] * rounds)
 
     return Simulated(f"errors at {100 * share:g} %", noise, share, measure)
 
 
 def _runs(noise: str, between_runs: float, runs: int) -> Simulated:
-    def measure(rng: Rng, rounds: int) -> Ranged:
+    def measure(rng: Rng, rounds: int) -> Estimate:
         a, b = rng.lognormal(0, between_runs, (2, runs, 1)) * rng.lognormal(0, 0.05, (2, runs, rounds))
         if runs == 1:
-            return ranges.change_of_few_runs(a.tolist(), b.tolist())
-        return ranges.change_apart(a.mean(axis=1).tolist(), b.mean(axis=1).tolist(), "runs")
+            return estimates.change_with_few_runs(a.tolist(), b.tolist())
+        return estimates.unpaired_change(a.mean(axis=1).tolist(), b.mean(axis=1).tolist(), "runs")
 
     return Simulated(f"change, {runs} against {runs}", noise, 0.0, measure, less_is_better=False)
 
@@ -89,15 +89,15 @@ def _runs(noise: str, between_runs: float, runs: int) -> Simulated:
 def cases() -> Iterator[Simulated]:
     usual, stalls = "rounds scatter by 10 %", "one round in five stalls"
 
-    def rate(rng: Rng, rounds: int) -> Ranged:
-        return ranges.rate((REQUESTS * rng.lognormal(0, 0.1, rounds)).tolist(), [1.0] * rounds)
+    def rate(rng: Rng, rounds: int) -> Estimate:
+        return estimates.rate((REQUESTS * rng.lognormal(0, 0.1, rounds)).tolist(), [1.0] * rounds)
 
-    def mean(rng: Rng, rounds: int) -> Ranged:
+    def mean(rng: Rng, rounds: int) -> Estimate:
         found = _times(0.1)(rng, rounds)
-        return ranges.mean(float(found.mean()), found.mean(axis=1).tolist())
+        return estimates.mean(float(found.mean()), found.mean(axis=1).tolist())
 
-    def arms(rng: Rng, rounds: int) -> Ranged:
-        return ranges.change_in_pairs(*rng.lognormal(0, 0.1, (2, rounds)).tolist())
+    def arms(rng: Rng, rounds: int) -> Estimate:
+        return estimates.paired_change(*rng.lognormal(0, 0.1, (2, rounds)).tolist())
 
     yield Simulated("requests/s", usual, REQUESTS * math.exp(0.1**2 / 2), rate, less_is_better=False)
     yield Simulated("mean", usual, math.exp((0.5**2 + 0.1**2) / 2), mean)

@@ -29,7 +29,7 @@ _LABKIT = "from labkit.cli import main; main()"
 _CLUSTER = """
 import time
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 began = time.perf_counter()
 EmbeddedProvider().up(ClusterSpec("made", replicas=2))
 print(time.perf_counter() - began)

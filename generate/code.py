@@ -7,7 +7,7 @@ from pathlib import Path
 
 from generate.declared import experiments, folder, lessons
 from generate.marks import Texts
-from labkit.clusters.system.binaries import WHEEL
+from labkit.clusters.system.binaries import WHEEL_REQUIREMENT
 from labkit.loadgen.routing.balancers.known import BALANCERS
 
 FILES = (
@@ -16,7 +16,7 @@ FILES = (
     "labkit/experiments/catalogue.py",
     "labkit/course/outline.py",
     "labkit/clusters/system/processes.py",
-    "labkit/results/schema/record.py",
+    "labkit/results/schema/run_record.py",
     "pyproject.toml",
     "slim/pyproject.toml",
 )
@@ -43,5 +43,5 @@ TEXTS: Texts = {
     "experiments": lambda: "\n".join(f'"{folder(each)}",' for each in experiments()),
     "lessons": lambda: "\n".join(f'"{lesson}",' for lesson in lessons()),
     "blocks": lambda: "\n".join(f'"{each.name}": {each.blocks.__name__},' for each in experiments()),
-    "wheel of PostgreSQL": lambda: f'"{WHEEL}",',
+    "wheel of PostgreSQL": lambda: f'"{WHEEL_REQUIREMENT}",',
 }

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from labkit._internal import paths
-from labkit.experiments.declared import Experiment
+from labkit.experiments.spec import Experiment
 
 _FOLDERS = paths.home() / "labkit" / "experiments"
 

@@ -13,7 +13,7 @@ from generate.marks import filled
 from generate.parameter_cells import parameter_cell
 from labkit._internal import paths
 from labkit.course import outline
-from labkit.course.runtime.declared import declared
+from labkit.course.runtime.lesson_spec import load_lesson
 
 PARTS: Mapping[str, str] = {
     "01": "Reads",
@@ -37,8 +37,8 @@ def written(lesson: str) -> str:
         source, tags = "".join(cell["source"]), cell["metadata"].get("tags", [])
         if experiment and number == 0:
             source = "\n".join([f"# {experiment.question}", *source.split("\n")[1:]])
-        elif "parameters" in tags and declared(lesson).experiment:
-            source = parameter_cell(declared(lesson))
+        elif "parameters" in tags and load_lesson(lesson).experiment:
+            source = parameter_cell(load_lesson(lesson))
         elif "course" in tags:
             source = _way(lesson)
         elif cell["cell_type"] == "markdown":
@@ -57,10 +57,10 @@ def _way(lesson: str) -> str:
 
 def _map() -> str:
     numbered = [(each.partition("_")[0], each) for each in lessons()[1:]]
-    rows = [(PARTS.get(number, ""), number, _link(each), f"{declared(each).quick_s} s") for number, each in numbered]
+    rows = [(PARTS.get(number, ""), number, _link(each), f"{load_lesson(each).quick_s} s") for number, each in numbered]
     return pages.table(("part", "lesson", "question", "runs for"), rows).replace("|---", "|:--")
 
 
 def _link(lesson: str) -> str:
     question = next((each.question for each in experiments() if each.notebook == lesson), None)
-    return f"[{question or outline.question(lesson)}]({lesson})"
+    return f"[{question or outline.lesson_question(lesson)}]({lesson})"

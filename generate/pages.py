@@ -8,7 +8,7 @@ from pathlib import Path
 
 from generate.declared import experiments, lessons, presets
 from generate.marks import Texts, filled
-from labkit.experiments.load_parameters import OwnQueries
+from labkit.experiments.load_parameters import WorkloadOrScriptParameters
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.loadgen.routing.balancers.known import BALANCERS
 from labkit.results import schema
@@ -64,7 +64,9 @@ def _samples() -> str:
 
 
 def _with_own_queries() -> str:
-    return listed([f"`{each.name}`" for each in experiments() if issubclass(each.parameters, OwnQueries)])
+    return listed(
+        [f"`{each.name}`" for each in experiments() if issubclass(each.parameters, WorkloadOrScriptParameters)]
+    )
 
 
 def _balancers() -> str:

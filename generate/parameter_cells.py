@@ -6,7 +6,7 @@ import json
 from typing import get_origin
 
 from generate.pages import listed
-from labkit.course.runtime.declared import Lesson
+from labkit.course.runtime.lesson_spec import Lesson
 from labkit.errors import BadInput
 from labkit.experiments.parameters import Parameters
 
@@ -15,7 +15,7 @@ def parameter_cell(lesson: Lesson) -> str:
     """List every parameter, since papermill warns of a name that the cell lacks. The lesson's own come first."""
     versions = f"True: the short version, about {lesson.quick_s} s; False: the full one"
     lines = [f"quick = None  # {versions}; None: short in JupyterLab, full in papermill"]
-    lines += [_line(lesson, name, value) for name, value in lesson.cell().items() if name != "quick"]
+    lines += [_line(lesson, name, value) for name, value in lesson.cell_values().items() if name != "quick"]
     first = 1 + len(lesson.shown)
     return "\n".join([*lines[:first], "", "# This lesson needs no change below this line.", *lines[first:]])
 
@@ -24,8 +24,8 @@ def _line(lesson: Lesson, name: str, value: object) -> str:
     comment = lesson.shown.get(name) or _meaning(lesson.parameters, name)
     if value is None:
         first, second = ("JupyterLab", "papermill") if name in lesson.in_person else ("short", "full")
-        first_look = lesson.first_look()[name]
-        comment = f"[{first}: {_literal(first_look)}, {second}: {_literal(lesson.full()[name])}] {comment}"
+        first_look = lesson.interactive_values()[name]
+        comment = f"[{first}: {_literal(first_look)}, {second}: {_literal(lesson.full_values()[name])}] {comment}"
     return f"{name} = {_literal(value)}  # {comment}"
 
 

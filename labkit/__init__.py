@@ -14,7 +14,9 @@
 Names are loaded on first use, so that a load generator's process does not import the plotting libraries.
 """
 
-from labkit._internal import missing as missing  # first: it says what helps where one of the others is not installed
+from labkit._internal import (
+    missing_packages as missing_packages,  # first: it says what helps where one of the others is not installed
+)
 
 # isort: split
 import lazy_loader
@@ -42,4 +44,4 @@ _SHOWN = (
 
 def __dir__() -> list[str]:
     """The names to begin with; the others of `__all__` work as well. While time is frozen, the loaded ones."""
-    return [name for name in _SHOWN if name in globals() or not _frozen_time.in_force()]
+    return [name for name in _SHOWN if name in globals() or not _frozen_time.is_frozen()]

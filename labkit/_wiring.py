@@ -15,9 +15,9 @@ def connect() -> None:
 
 
 def _load_run_api() -> analysis_hook.RunApi:
-    from labkit.experiments import asked
+    from labkit.experiments import run_api
 
-    return asked
+    return run_api
 
 
 def _load_aliases() -> ModuleType:

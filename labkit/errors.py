@@ -27,7 +27,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from labkit._internal import deprecation, wording
+from labkit._internal import deprecation, error_text
 from labkit._internal.remedies import Remedy
 
 _PACKAGE_FOLDER = Path(__file__).parent
@@ -69,7 +69,7 @@ class LabkitError(deprecation.Members, Exception):
         return list(getattr(self, "__notes__", []))
 
     def __str__(self) -> str:
-        return wording.explain(self)
+        return error_text.format_error(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Unpickle without calling __init__, because subclasses take different arguments.
@@ -77,7 +77,7 @@ class LabkitError(deprecation.Members, Exception):
 
     def _render_traceback_(self) -> list[str]:
         """Return the lines that a notebook shows: the user's call and the error, without labkit's own frames."""
-        return [*called_at(self), f"{type(self).__name__}: {self}", *self.notes]
+        return [*caller_line(self), f"{type(self).__name__}: {self}", *self.notes]
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields and notes as plain values for `from_dict`."""
@@ -101,7 +101,7 @@ class LabkitError(deprecation.Members, Exception):
         return error
 
 
-def called_at(error: BaseException) -> list[str]:
+def caller_line(error: BaseException) -> list[str]:
     """Return the last traceback line before labkit's own code, as a list of one; empty if it is unknown."""
     frames = traceback.extract_tb(error.__traceback__)
     outside = list(itertools.takewhile(lambda frame: not Path(frame.filename).is_relative_to(_PACKAGE_FOLDER), frames))

@@ -150,4 +150,4 @@ def pytest_warning_recorded(warning_message: warnings.WarningMessage) -> None:
 
 
 def _passwords() -> Collection[str]:
-    return getattr(sys.modules.get("labkit.ha.temporary.making"), "passwords", ())
+    return getattr(sys.modules.get("labkit.ha.temporary.factory"), "passwords", ())

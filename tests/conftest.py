@@ -10,9 +10,9 @@ import fix_programs
 import hypothesis
 import pytest
 
-from labkit.cli import iri_grammar
+from labkit.cli import lazy_iri_grammar
 
-iri_grammar.build_on_demand()  # before a test imports nbformat, which then takes a tenth of the time
+lazy_iri_grammar.defer_grammar_import()  # before a test imports nbformat, which then takes a tenth of the time
 
 pytest_plugins = ["fix_cluster", "fix_consistency", "fix_driven", "fix_http", "fix_load", "fix_managed"]
 pytest_plugins += ["fix_managers", "fix_providers", "fix_runs", "fix_service", "fix_browser", "fix_neighbours"]

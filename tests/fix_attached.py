@@ -13,7 +13,7 @@ from psycopg.sql import SQL, Literal
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.errors import BadInput
 
 CATCHUP_S = 30

@@ -21,23 +21,23 @@ from psycopg.sql import SQL, Identifier
 
 from labkit._internal import paths
 from labkit.clusters import sql
+from labkit.clusters.capabilities import Repairable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Repairable
 from labkit.clusters.providers.embedded import creation, state
-from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.embedded.state import NodeState
-from labkit.clusters.providers.provisioning import ClusterSpec
-from labkit.clusters.system import local_ports, owned_files, processes
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import local_ports, processes, server_files
 from labkit.clusters.system.account import Account
 from labkit.clusters.system.binaries import Binaries
 from labkit.clusters.system.local_ports import HOST
-from labkit.course.exercises.on_servers.exercise import hanging
+from labkit.course.exercises.on_servers.exercise import frozen_server
 
 MakeCluster = Callable[..., Cluster]
-_CREATE, _INITDB, _PUT_LOGIN = EmbeddedProvider._create, creation.initdb, sql.put_login
+_CREATE, _INITDB, _PUT_LOGIN = EmbeddedProvider._create, creation.initdb, sql.ensure_login_role
 MEMORY_BYTES = 8 * 2**30
 REPLICAS = 2
 SMALL_REPLICAS = 3
@@ -47,7 +47,7 @@ SMALL_REPLICAS = 3
 def own_ports() -> Iterator[None]:
     """Ports of its own for every process that runs tests: a free port may be another's before its server listens."""
     number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    every = local_ports.ports()
+    every = local_ports.port_range()
     each = len(every) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     first = every.start + number * each
     with pytest.MonkeyPatch.context() as patch:
@@ -87,7 +87,7 @@ def data_in(folder: Path) -> Iterator[Path]:
 
 
 @pytest.fixture(scope="session")
-def lab_data(prepared: Prepared) -> Iterator[Path]:
+def lab_data(prepared: ClusterTemplate) -> Iterator[Path]:
     """A data folder for the whole session, which $LABKIT_DATA names. New clusters are copies of the prepared one."""
     assert prepared
     with folder_for_servers(in_memory()) as folder, data_in(folder):
@@ -136,17 +136,17 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
         if key not in kept:
             _INITDB(node, binaries, user, admin, password, sync=sync)
             copy = Path(tempfile.mkdtemp(dir=cache), "data")
-            subprocess.run([*processes.COPY, node.data, copy], check=True)
+            subprocess.run([*processes.COPY_COMMAND, node.data, copy], check=True)
             kept[key] = copy
             return
-        owned_files.make_folder(node.folder, user)
-        subprocess.run([*processes.COPY, kept[key], node.data], check=True)
+        server_files.make_folder(node.folder, user)
+        subprocess.run([*processes.COPY_COMMAND, kept[key], node.data], check=True)
         single_user = [binaries.program("postgres"), "--single", "-F", "-D", str(node.data), "-c", "exit_on_error=on"]
         subprocess.run(
-            **user.starting([*single_user, "postgres"]),
+            **user.subprocess_arguments([*single_user, "postgres"]),
             input=SQL("ALTER ROLE {} PASSWORD {}\n").format(Identifier(admin), password).as_string().encode(),
             cwd=node.folder,
-            env=processes.environment(),
+            env=processes.server_environment(),
             capture_output=True,
             check=True,
         )
@@ -154,7 +154,9 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
     return initdb
 
 
-def prepare(name: str, replicas: int, settings: Mapping[str, str] | None = None, *, small: bool = False) -> Prepared:
+def prepare(
+    name: str, replicas: int, settings: Mapping[str, str] | None = None, *, small: bool = False
+) -> ClusterTemplate:
     """A cluster whose copies cost little.
 
     It lacks the WAL from before its last checkpoint, which is half of its bytes. Its logins are cheap.
@@ -173,7 +175,7 @@ def prepare(name: str, replicas: int, settings: Mapping[str, str] | None = None,
         with node.session() as connection:
             connection.execute("CHECKPOINT")
         made.wait_for_catchup(20)
-    stopped = Prepared(name, replicas, settings)
+    stopped = ClusterTemplate(name, replicas, settings)
     for node in made.nodes:
         assert isinstance(node.control, Repairable)
         for segment in Path(node.control.data).glob("pg_wal/0*"):
@@ -186,7 +188,7 @@ def prepare(name: str, replicas: int, settings: Mapping[str, str] | None = None,
     return stopped
 
 
-def _copying(template: Prepared) -> Callable[[EmbeddedProvider, ClusterSpec], Cluster]:
+def _copying(template: ClusterTemplate) -> Callable[[EmbeddedProvider, ClusterSpec], Cluster]:
     """Return a stand-in for `EmbeddedProvider._create` that copies `template` if the default settings are asked for."""
 
     def create(provider: EmbeddedProvider, spec: ClusterSpec) -> Cluster:
@@ -202,7 +204,7 @@ def _copying(template: Prepared) -> Callable[[EmbeddedProvider, ClusterSpec], Cl
 
 
 @pytest.fixture(scope="session")
-def prepared() -> Iterator[Prepared]:
+def prepared() -> Iterator[ClusterTemplate]:
     """A cluster that is copied where this process is asked for a new one like it, which takes a third of the time.
 
     Other new clusters get cheap logins and a cached initdb. They share a system identifier, but not with the copies.
@@ -213,12 +215,12 @@ def prepared() -> Iterator[Prepared]:
 
         patch.setattr(EmbeddedProvider, "_create", _copying(made))
         patch.setattr(creation, "initdb", _cached_initdb(folder))
-        patch.setattr(sql, "put_login", _put_cheap_login)
+        patch.setattr(sql, "ensure_login_role", _put_cheap_login)
         yield made
 
 
 @pytest.fixture(scope="session")
-def prepared_small(prepared: Prepared) -> Iterator[Prepared]:
+def prepared_small(prepared: ClusterTemplate) -> Iterator[ClusterTemplate]:
     """The template of `small_clusters`."""
     assert prepared
     with folder_for_servers(in_memory()) as folder:
@@ -229,7 +231,7 @@ def prepared_small(prepared: Prepared) -> Iterator[Prepared]:
 
 
 @pytest.fixture
-def small_clusters(prepared_small: Prepared) -> Iterator[None]:
+def small_clusters(prepared_small: ClusterTemplate) -> Iterator[None]:
     """The test's own clusters lack the databases template0 and postgres: half as many files to copy and to rewind."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(EmbeddedProvider, "_create", _copying(prepared_small))
@@ -242,7 +244,7 @@ def from_scratch() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(EmbeddedProvider, "_create", _CREATE)
         patch.setattr(creation, "initdb", _INITDB)
-        patch.setattr(sql, "put_login", _PUT_LOGIN)
+        patch.setattr(sql, "ensure_login_role", _PUT_LOGIN)
         yield
 
 
@@ -285,7 +287,7 @@ def own_cluster(make_cluster: MakeCluster) -> Cluster:
     return make_cluster()
 
 
-paused = hanging
+paused = frozen_server
 
 
 @contextlib.contextmanager
@@ -341,7 +343,7 @@ def lose_disk(node: Node) -> None:
 
 def commits(node: Node) -> bool:
     with contextlib.closing(node.connect()) as connection:
-        return bool(sql.answer(connection, b"SELECT pg_logical_emit_message(true, 'a', 'commit')", 10))
+        return bool(sql.query_with_timeout(connection, b"SELECT pg_logical_emit_message(true, 'a', 'commit')", 10))
 
 
 def break_promotion(node: Node) -> None:

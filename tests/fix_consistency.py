@@ -10,15 +10,15 @@ import pytest
 from fix_records import a_host, a_host_cpu, a_server
 
 from labkit._internal.names import Anomaly, ReadPolicy
-from labkit.results.schema import ConsistencyBlock, Disturbance, Found, Moment, Served
+from labkit.results.schema import AnomalySummary, ConsistencyBlock, Disturbance, ExampleOperation, ServingSpan
 from labkit.results.store import Run, RunStore
 
 SECOND, MS = 1_000_000_000, 1_000_000
 CHANCES = 20_000
 
 
-def moment(who: str, did: str, node: str, versions: dict[int, int], from_ms: float, to_ms: float) -> Moment:
-    return Moment(
+def moment(who: str, did: str, node: str, versions: dict[int, int], from_ms: float, to_ms: float) -> ExampleOperation:
+    return ExampleOperation(
         who=who,
         did=did,
         node=node,
@@ -28,7 +28,7 @@ def moment(who: str, did: str, node: str, versions: dict[int, int], from_ms: flo
     )
 
 
-WITNESSES: dict[Anomaly, list[Moment]] = {
+WITNESSES: dict[Anomaly, list[ExampleOperation]] = {
     "stale-own-write": [
         moment("session 7", "wrote", "pg1", {19: 4}, 0, 1.2),
         moment("session 7", "read", "pg3", {19: 3}, 9.4, 9.9),
@@ -61,9 +61,9 @@ def a_policy(
 ) -> ConsistencyBlock:
     """Ten seconds under one policy; `seen`: anomaly -> how often, of `CHANCES` operations each."""
     found = [
-        Found(anomaly=anomaly, chances=CHANCES, count=many)
+        AnomalySummary(anomaly=anomaly, chances=CHANCES, count=many)
         if not (many := (seen or {}).get(anomaly, 0))
-        else Found(
+        else AnomalySummary(
             anomaly=anomaly,
             chances=CHANCES,
             count=many,
@@ -84,11 +84,11 @@ def a_policy(
     return ConsistencyBlock(**whole | facts)
 
 
-def served(*commits_s: tuple[float, float], reads_s: tuple[float, float] = (0, 11)) -> list[Served]:
+def served(*commits_s: tuple[float, float], reads_s: tuple[float, float] = (0, 11)) -> list[ServingSpan]:
     """Reads on a replica in one span, commits on the primary in these."""
     spans = [("pg2", "reads", reads_s), *(("pg1", "commits", span) for span in commits_s)]
     return [
-        Served(node=node, what=what, from_ns=int(begin * SECOND), to_ns=int(end * SECOND), operations=9)  # type: ignore[arg-type]
+        ServingSpan(node=node, what=what, from_ns=int(begin * SECOND), to_ns=int(end * SECOND), operations=9)  # type: ignore[arg-type]
         for node, what, (begin, end) in spans
     ]
 

@@ -15,7 +15,7 @@ from fix_cli import invoke
 from fix_cluster import data_in, folder_for_servers, in_memory
 
 from labkit._internal import paths
-from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.waiting import wait_until
 from labkit.results.store import Run, RunStore
 
@@ -30,7 +30,7 @@ def with_parameters(*pairs: str) -> list[str]:
 
 
 @pytest.fixture
-def data(prepared: Prepared) -> Iterator[Path]:
+def data(prepared: ClusterTemplate) -> Iterator[Path]:
     """The data folder of these commands, which $LABKIT_DATA names. A cluster named `driven` was up before in it, and is
     stopped."""
     with folder_for_servers(in_memory()) as folder, data_in(folder):

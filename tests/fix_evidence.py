@@ -8,7 +8,7 @@ import numpy as np
 from fix_records import a_trial
 
 from labkit.ha.failover import readback
-from labkit.ha.failover.ghosts import Ghosts, record
+from labkit.ha.failover.unreplicated_rows import UnreplicatedRows, record
 from labkit.results import ledger
 from labkit.results.store import Run, RunStore
 
@@ -23,13 +23,13 @@ def a_failover(root: Path) -> Run:
     file = run.path / "ledger" / "block-00000.ledger"
     book = ledger.Ledger(file, ["pg1", "pg2"], epoch_ns=0)
     for at, key in enumerate(keys.tolist()):
-        book.intend(key, 1, 0, now=1000 * at)
-        book.settle(key, 1, 0, now=1000 * at + int(rng.integers(100, 900)), outcome=ledger.OK)
+        book.record_intent(key, 1, 0, now=1000 * at)
+        book.record_outcome(key, 1, 0, now=1000 * at + int(rng.integers(100, 900)), outcome=ledger.OK)
     book.close()
-    ledger.settle_file(file, run, 0)
-    readback.record(run, 0, "promoted", "pg2", np.sort(keys), rng.integers(700, 900, ROWS))
+    ledger.move_to_table(file, run, 0)
+    readback.record_rows(run, 0, "promoted", "pg2", np.sort(keys), rng.integers(700, 900, ROWS))
     ghosts = np.array([1, 2], np.int64)
-    record(run, 0, Ghosts(ghosts, ghosts, ghosts, ["2026-11-24 15:57:55 UTC"] * 2))
+    record(run, 0, UnreplicatedRows(ghosts, ghosts, ghosts, ["2026-11-24 15:57:55 UTC"] * 2))
     run.note_block(a_trial(mode="ANY 1", read_ns=10**12, fault_ns=10**6))
     run.mark("complete")
     return run

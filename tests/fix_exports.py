@@ -6,7 +6,7 @@ from functools import cache
 from bs4 import BeautifulSoup
 from nbconvert import HTMLExporter
 
-from labkit.cli.export_filter import clean_html
+from labkit.cli.html_sanitizer import clean_html
 
 SOURCE = re.compile(r"</\w+>|<(?:div|svg|style|script|img)\b|\{[\w\s-]+:[^}]*;[^}]*\}|VBox\(|Image object|=> \{")
 

@@ -6,15 +6,15 @@ import itertools
 
 from matplotlib.text import Text
 
+from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.plots import Sheet
-from labkit.analysis.words import SMALL_PT
 
 
 def check_legible(sheet: Sheet) -> None:
     """It describes itself; its text can be read, stays inside, and lies on no other."""
     assert sheet.alt
     sheet.draw_without_rendering()  # lays it out
-    assert not [text for text in sheet.findobj(Text) if text.get_text() and text.get_fontsize() < SMALL_PT]
+    assert not [text for text in sheet.findobj(Text) if text.get_text() and text.get_fontsize() < SMALL_FONT_PT]
     texts = [*sheet.texts, *(text for band in sheet.subfigs for text in band.texts)]
     texts += [text for legend in sheet.legends for text in legend.get_texts()]
     for ax in sheet.axes:

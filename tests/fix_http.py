@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from labkit.loadgen.workloads.base import HttpAnswer
+from labkit.loadgen.workloads.base import HttpResponse
 
 Behaviour = Callable[[socket.socket, bytes], None]
 """Answers one request, given its path, on a connection; it may hang up."""
@@ -90,7 +90,7 @@ class Echo:
         for i in range(2**31):
             yield (b"/%d" % i,)
 
-    def http_checker(self) -> Callable[[HttpAnswer, tuple[bytes]], bool]:
+    def http_checker(self) -> Callable[[HttpResponse, tuple[bytes]], bool]:
         return lambda answer, request: answer.body == request[0]
 
     def http_judge(self) -> Callable[[object, tuple[bytes]], bool]:

@@ -19,13 +19,13 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen import dataset
-from labkit.loadgen.generator.arrivals import Arrivals, Closed
+from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.engine import run_load
-from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.routing import ThroughService
+from labkit.loadgen.routing import ServiceEndpoint
 from labkit.loadgen.workloads.get_user import GetUser
-from labkit.results.parts import Tables
+from labkit.results.parquet import Tables
 from labkit.results.schema import LoadFigures
 
 DATA = dataset.DatasetSpec(5_000, "ru_RU")
@@ -41,19 +41,19 @@ def seeded(cluster: Cluster) -> Cluster:
 
 @pytest.fixture
 def load(seeded: Cluster, tmp_path: Path) -> LoadSpec:
-    return a_spec(GetUser(DATA), targets([seeded.primary()]), Closed(20), tmp_path / "run", warmup_s=0.2)
+    return a_spec(GetUser(DATA), targets([seeded.primary()]), ClosedLoop(20), tmp_path / "run", warmup_s=0.2)
 
 
 @pytest.fixture(scope="module")
-def generators() -> Iterator[Generators]:
-    with Generators() as started:
+def generators() -> Iterator[GeneratorPool]:
+    with GeneratorPool() as started:
         yield started
 
 
 class SteadyGenerator:
     """The one generator process that the experiments of a test file share. See steady_generator.py."""
 
-    def __init__(self, generators: Generators, folder: Path, patch: pytest.MonkeyPatch) -> None:
+    def __init__(self, generators: GeneratorPool, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self._generators, self._patch = generators, patch
         self.hold_blocks, self.hold_turns = folder / "hold-blocks", folder / "hold-turns"
         """No block ends while the one file exists, and no comparison in turns while the other does."""
@@ -65,28 +65,28 @@ class SteadyGenerator:
 
     def never_skip_turns(self) -> None:
         run = functools.partial(steady_generator.run_all_turns, self.hold_turns)
-        self._patch.setattr("labkit.experiments.turns.run_interleaved", run)
+        self._patch.setattr("labkit.experiments.interleaved_turns.run_interleaved", run)
 
-    def lend(self, processes: int = 1, executor: Any = None) -> contextlib.AbstractContextManager[Generators]:
+    def lend(self, processes: int = 1, executor: Any = None) -> contextlib.AbstractContextManager[GeneratorPool]:
         """Return the shared generator in the place of a single local one, and else new ones."""
         is_single = processes == 1 and executor is None
-        return contextlib.nullcontext(self._generators) if is_single else Generators(processes, executor)
+        return contextlib.nullcontext(self._generators) if is_single else GeneratorPool(processes, executor)
 
 
 @pytest.fixture(scope="module")
-def shared_generator() -> Iterator[Generators]:
-    with Generators() as started:
+def shared_generator() -> Iterator[GeneratorPool]:
+    with GeneratorPool() as started:
         yield started
 
 
 @pytest.fixture
-def steady(shared_generator: Generators, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SteadyGenerator:
+def steady(shared_generator: GeneratorPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SteadyGenerator:
     """Read loads start no generator, leave most of the CPU idle, and outlast a stall of the machine."""
     made = SteadyGenerator(shared_generator, tmp_path, monkeypatch)
     made.set_terms()
-    monkeypatch.setattr("labkit.experiments.read_load.Generators", made.lend)
-    monkeypatch.setattr("labkit.loadgen.generator.spare_generators.borrowed", made.lend)
-    monkeypatch.setattr("labkit.loadgen.generator.blocks.merge", steady_generator.merge_despite_delay)
+    monkeypatch.setattr("labkit.experiments.read_load.GeneratorPool", made.lend)
+    monkeypatch.setattr("labkit.loadgen.generator.generator_pool.borrow_generators", made.lend)
+    monkeypatch.setattr("labkit.loadgen.generator.blocks.merge_shard_results", steady_generator.merge_despite_delay)
     return made
 
 
@@ -99,7 +99,7 @@ def a_spec(workload: Any, to: Iterable[Target], when: Arrivals, folder: Path, **
 def load_on(url: str, workload: Any, folder: Path, users: int = 5, **changes: Any) -> LoadSpec:
     """Users who ask a service for half a second, on a connection each; its tables go into `folder`."""
     changes = {"timeout_s": 20, "beside": folder / "timings" / "part.parquet"} | changes
-    return a_spec(workload, ThroughService(url, users).targets, Closed(users), folder, **changes)
+    return a_spec(workload, ServiceEndpoint(url, users).targets, ClosedLoop(users), folder, **changes)
 
 
 def targets(nodes: Iterable[Node], connections: int = 4) -> tuple[Target, ...]:

@@ -9,7 +9,16 @@ from typing import Any
 import pytest
 from fix_records import COUNTS, a_host, a_host_cpu, a_server
 
-from labkit.results.schema import Acknowledged, Claim, FaultKind, LeftOut, ManagedBlock, RowCounts, SplitBrain, Watched
+from labkit.results.schema import (
+    AcknowledgementSpan,
+    FaultKind,
+    ManagedBlock,
+    ManagerPreset,
+    PrimaryClaim,
+    RowCounts,
+    SkippedCase,
+    SplitBrain,
+)
 from labkit.results.store import Run, RunStore
 
 SECOND = 1_000_000_000
@@ -44,10 +53,11 @@ def lost(rows: int) -> dict[str, Any]:
 
 def two_primaries(old: int, new: int, **survived: int) -> dict[str, Any]:
     """What a trial says in which the old primary went on for 10 s beside the new one. `survived`: rows, by node."""
-    claims = [Claim(node="pg1", from_ns=BEGAN, to_ns=FAULT + 31 * SECOND)]
-    claims.append(Claim(node="pg2", from_ns=FAULT + 20 * SECOND, to_ns=FAULT + 60 * SECOND))
+    claims = [PrimaryClaim(node="pg1", from_ns=BEGAN, to_ns=FAULT + 31 * SECOND)]
+    claims.append(PrimaryClaim(node="pg2", from_ns=FAULT + 20 * SECOND, to_ns=FAULT + 60 * SECOND))
     served = [
-        Acknowledged(node=each.node, from_ns=each.from_ns, to_ns=each.to_ns, rows=9, survived=4) for each in claims
+        AcknowledgementSpan(node=each.node, from_ns=each.from_ns, to_ns=each.to_ns, rows=9, survived=4)
+        for each in claims
     ]
     both = SplitBrain(
         from_ns=FAULT + 20 * SECOND,
@@ -72,15 +82,17 @@ UNREAD: dict[str, Any] = {
 }
 
 
-def watched(manager: str = "patroni", preset: str = "fastest", title: str = "Patroni", **facts: Any) -> Watched:
-    return Watched(**{"manager": manager, "preset": preset, "title": title, "store": "etcd"} | facts)
+def watched(manager: str = "patroni", preset: str = "fastest", title: str = "Patroni", **facts: Any) -> ManagerPreset:
+    return ManagerPreset(**{"manager": manager, "preset": preset, "title": title, "store": "etcd"} | facts)
 
 
 @pytest.fixture
 def managed_run(tmp_path: Path) -> Callable[..., Run]:
     """`managed_run(blocks, managers, left_out)`: a complete run of these trials, numbered in their order."""
 
-    def make(blocks: Sequence[ManagedBlock], managers: Sequence[Watched] = (), out: Sequence[LeftOut] = ()) -> Run:
+    def make(
+        blocks: Sequence[ManagedBlock], managers: Sequence[ManagerPreset] = (), out: Sequence[SkippedCase] = ()
+    ) -> Run:
         nodes = [a_server("pg1", "primary"), a_server("pg2"), a_server("pg3")]
         run = RunStore(tmp_path / "runs").create("managed-failover", {}, host=a_host(), nodes=nodes, faults=FAULTS)
         numbered = [block.changed(block=number) for number, block in enumerate(blocks)]

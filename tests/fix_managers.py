@@ -20,11 +20,11 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, role_or_none
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import up_down
-from labkit.ha.managers import record
+from labkit.ha.managers import manager_record
 from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
@@ -155,7 +155,7 @@ class ManagedContract:
     def test_one_primary_by_everybody_s_word_takes_writes_for_a_password_alone(self, cluster: ManagedCluster) -> None:
         assert [member.node for member in cluster.members() if member.role == "primary"] == [cluster.primary().name]
         assert {lag.state for lag in cluster.lag()} == {"streaming"}
-        known = record.read(cluster.name)
+        known = manager_record.read(cluster.name)
         assert known is not None
         assert known.ready, "`labkit up` need not take it over again"
         if cluster.manager in ("repmgr", "pg_auto_failover") and cluster.version.startswith("15."):
@@ -200,7 +200,7 @@ class ManagedContract:
             assert told == {"primary": wanted, "old": old, "manager": cluster.manager}
         else:
             assert done.output.startswith(f"{wanted} is the primary, in place of {old}")
-        cluster.wait_whole(SERVES_AGAIN_S)
+        cluster.wait_healthy(SERVES_AGAIN_S)
         assert cluster.leader() == cluster.primary().name == wanted
         assert rows(cluster) == before
 
@@ -226,5 +226,5 @@ class ManagedContract:
         again = up_down.up(cluster.name, len(cluster.nodes) - 1)
         assert isinstance(again, ManagedCluster)
         assert again.manager == cluster.manager
-        again.wait_whole(SERVES_AGAIN_S)
+        again.wait_healthy(SERVES_AGAIN_S)
         assert (again.primary().name, rows(again)) == (primary, before)

@@ -7,8 +7,8 @@ from weakref import WeakKeyDictionary
 
 import pytest
 
+from labkit.clusters.capabilities import Isolatable, Killable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Isolatable, Killable
 from labkit.errors import LabkitError
 from labkit.ha import up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster
@@ -28,7 +28,7 @@ def mend(shared: Cluster) -> None:
             control.rejoin_network()
     if isinstance(cluster, ManagedCluster):
         if cluster.links:
-            cluster.links.mend()
+            cluster.links.heal()
         up_down.up(cluster.name, len(cluster.nodes) - 1).wait_streaming(MENDED_S)
         return
     for node in cluster.nodes:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from labkit.analysis.report.figures import least_width
+from labkit.analysis.report.html_embedding import min_figure_width
 
 if TYPE_CHECKING:
     import nbformat
@@ -51,5 +51,5 @@ def smallest_px(svg: str, page_px: int) -> float:
     """The smallest text of a figure as a report shows it on a page of that width."""
     found = re.search(r'width="([\d.]+)pt"', svg)
     assert found
-    shown = max(page_px, least_width(svg)) / float(found[1])
+    shown = max(page_px, min_figure_width(svg)) / float(found[1])
     return shown * min(float(size) for size in re.findall(r"font(?:-size)?: ?(?:bold |italic )?([\d.]+)px", svg))

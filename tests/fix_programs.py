@@ -19,7 +19,7 @@ from labkit.analysis.report import pdf
 from labkit.clusters.providers.docker.provider import DEFAULT_IMAGE, IMAGE
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.ha import managers
-from labkit.loadgen.generator import k6_program
+from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.routing.balancers.known import BALANCERS
 
@@ -40,15 +40,15 @@ def docker() -> str:
     from labkit.clusters.providers.docker import compose_cli
     from labkit.clusters.providers.docker.engine import Engine
 
-    compose_cli.command()
+    compose_cli.find_command()
     image = os.environ.get(IMAGE) or DEFAULT_IMAGE
     Engine().ensure_image(image)
     return image
 
 
 def k6() -> None:
-    if k6_program.found() is None:
-        raise ProviderUnavailable("there is no k6 on PATH", remedy=k6_program.GET_IT)
+    if k6_executable.find_path() is None:
+        raise ProviderUnavailable("there is no k6 on PATH", remedy=k6_executable.INSTALL_ADVICE)
 
 
 def network_namespaces() -> None:
@@ -66,14 +66,16 @@ def postgres_19() -> Path:
 
 
 PROGRAMS: dict[str, Callable[[], object]] = {
-    **{name: lambda name=name: managers.manager(name).check() for name in ("patroni", "pg_auto_failover", "repmgr")},
+    **{
+        name: lambda name=name: managers.get_manager(name).check() for name in ("patroni", "pg_auto_failover", "repmgr")
+    },
     **{name: lambda name=name: balancer(name).check() for name in BALANCERS},
     "docker": docker,
     "ip": network_namespaces,
     "k6": k6,
     "postgres-19": postgres_19,
     "prometheus": on_path("prometheus", "Debian's package prometheus, or https://prometheus.io/download"),
-    "chromium": pdf.browser,
+    "chromium": pdf.find_browser,
 }
 
 

@@ -12,8 +12,8 @@ import pytest
 from fix_programs import needs
 
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers import provider
-from labkit.clusters.providers.provisioning import ClusterSpec, Provider
+from labkit.clusters.providers import get_provider
+from labkit.clusters.providers.interface import ClusterSpec, Provider
 
 EVERY_PROVIDER = [pytest.param("embedded"), pytest.param("docker", marks=needs("docker"))]
 
@@ -55,7 +55,7 @@ def each_provider(request: pytest.FixtureRequest, lab_data: Path) -> Provider:
     assert lab_data
     if request.param == "docker":
         request.getfixturevalue("docker_engine")
-    return provider(request.param)
+    return get_provider(request.param)
 
 
 @pytest.fixture(scope="module")

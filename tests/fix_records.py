@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from labkit.results.schema import Host, HostCpu, LoadBlock, RowCounts, Sampling, Server, TrialBlock
+from labkit.results.schema import Host, HostCpu, LoadBlock, RowCounts, SamplerOverhead, Server, TrialBlock
 
 COUNTS = {"kept": 3, "lost": 0, "recovered": 0, "gone": 0}
 COUNTS |= {"contradicted": 0, "refused": 0, "duplicated": 0, "unexpected": 0}
@@ -43,5 +43,5 @@ def a_server(name: str, role: str = "replica") -> Server:
     return Server(name=name, role=role, settings={"shared_buffers": "128MB"})
 
 
-def a_sampling(cost_fraction: float = 0.004) -> Sampling:
-    return Sampling(interval_s=0.5, ticks=10, missed=0, rows=100, cpu_s=0.02, cost_fraction=cost_fraction)
+def a_sampling(cost_fraction: float = 0.004) -> SamplerOverhead:
+    return SamplerOverhead(interval_s=0.5, ticks=10, missed=0, rows=100, cpu_s=0.02, cost_fraction=cost_fraction)

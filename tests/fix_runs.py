@@ -17,7 +17,7 @@ from fix_records import a_host, a_load, a_sampling, a_server
 from labkit._internal import paths
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.loadgen.generator.records import WRONG_ANSWER
-from labkit.results.schema import OUTCOMES, Facts, Follower, HostCpu, Intervention, LoadBlock, Postgresql
+from labkit.results.schema import OUTCOMES, HostCpu, Intervention, LoadBlock, Postgresql, ReplicationStatRow, RunFields
 from labkit.results.store import Run, RunStore, read_run
 
 MakeRun = Callable[..., Run]
@@ -122,8 +122,8 @@ def _with_counts(block: LoadBlock, rows: dict[str, Any]) -> LoadBlock:
     return block.changed(requests=sent, measured=measured)
 
 
-def _facts() -> Facts:
-    row = Follower(application_name="pg2", state="streaming", sync_state="async", replay_lsn="0/5000060")
+def _facts() -> RunFields:
+    row = ReplicationStatRow(application_name="pg2", state="streaming", sync_state="async", replay_lsn="0/5000060")
     return {
         "versions": {"labkit": "0.1.0", "python": "3.11", "psycopg": "3.2"},
         "postgresql": Postgresql(version="18.6", binaries="/usr/lib/postgresql/18/bin"),
@@ -230,7 +230,7 @@ def _requests(recipe: Recipe, block: LoadBlock, rng: np.random.Generator) -> dic
     latency = rng.gamma(20, mean_s / 20 * SECOND, len(done)).astype(np.int64)
     outcome = np.zeros(len(done), np.int32)
     sqlstate = np.zeros(len(done), np.int32)
-    due, came = block.asked_for(done - latency, latency), block.came(done - latency, latency)
+    due, came = block.due_mask(done - latency, latency), block.completed_mask(done - latency, latency)
     inside = np.concatenate([np.flatnonzero(due), np.flatnonzero(came & ~due)])
     outcome[inside[: recipe.failures.get(key, 0)]] = OUTCOMES.index("fail")
     sqlstate[inside[: recipe.failures.get(key, 0)]] = 1

@@ -12,7 +12,7 @@ from fix_load import DATA
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.loadgen import dataset
-from labkit.loadgen.service import ServedNode, Service, ServiceSpec, running
+from labkit.loadgen.service import ServedNode, Service, ServiceSpec, run_service
 
 
 def spec_for(nodes: Iterable[Node], connections: int = 4, **changes: Any) -> ServiceSpec:
@@ -31,7 +31,7 @@ def served(cluster: Cluster) -> Cluster:
 @pytest.fixture(scope="module")
 def service(served: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
     """One over both replicas."""
-    with running(spec_for(served.replicas()), tmp_path_factory.mktemp("service") / "service.log") as started:
+    with run_service(spec_for(served.replicas()), tmp_path_factory.mktemp("service") / "service.log") as started:
         yield started
 
 

@@ -10,9 +10,9 @@ import numpy as np
 from fix_records import a_host, a_host_cpu, a_load
 from fix_runs import SECOND
 
-from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct, pool_of, several
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm, multiprocess_arm, pool_size_arm
 from labkit.experiments.service.parameters import ThroughAService
-from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.schema import OUTCOMES, Cell, LoadBlock
 from labkit.results.schema.events import PickCost
 from labkit.results.store import Run, RunStore
@@ -39,7 +39,7 @@ class Served:
     parts: Mapping[str, float] = field(default_factory=lambda: PARTS)  # of the latency, shares
     timed_slower: float = 1.0  # latency of the requests that were timed, as a multiple of that of all
     pools: tuple[int, ...] = (1, 2, 4, 8)
-    policies: tuple[str, ...] = (IN_TURN, "round-robin-locked", "random")
+    policies: tuple[str, ...] = (ROUND_ROBIN, "round-robin-locked", "random")
     seed: int = 1
 
 
@@ -52,16 +52,16 @@ def build(root: Path, recipe: Served) -> Run:
     for workload in recipe.workloads:
         for turn in range(recipe.rounds):
             for arm, pools in POOLS.items():
-                cell = Cell(workload=workload, arm=arm, round=turn, pools=pools, policy=IN_TURN)
+                cell = Cell(workload=workload, arm=arm, round=turn, pools=pools, policy=ROUND_ROBIN)
                 cells.append((cell, recipe.through))
                 if recipe.several:
-                    cells.append((cell.changed(arm=several(arm)), recipe.several))
-                cells.append((Cell(workload=workload, arm=direct(arm), round=turn), recipe.past))
-    behind = {"workload": recipe.workloads[0], "policy": IN_TURN}
+                    cells.append((cell.changed(arm=multiprocess_arm(arm)), recipe.several))
+                cells.append((Cell(workload=workload, arm=direct_arm(arm), round=turn), recipe.past))
+    behind = {"workload": recipe.workloads[0], "policy": ROUND_ROBIN}
     for turn in range(recipe.rounds):
         for size in recipe.pools:
             both = dict.fromkeys(POOLS[REPLICAS], size)
-            cell = Cell(arm=pool_of(size), round=turn, phase="pool size", pools=both, **behind)
+            cell = Cell(arm=pool_size_arm(size), round=turn, phase="pool size", pools=both, **behind)
             cells.append((cell, recipe.through * min(1.0, size / 4)))
         for policy in recipe.policies:
             facts = behind | {"policy": policy, "pools": POOLS[REPLICAS]}
@@ -76,7 +76,7 @@ def build(root: Path, recipe: Served) -> Run:
         now = block.to_ns + SECOND // 10
     samples.write(run)
     run.update(blocks=blocks)
-    for policy, pick_ns in ((IN_TURN, 40.0), ("round-robin-locked", 120.0)):
+    for policy, pick_ns in ((ROUND_ROBIN, 40.0), ("round-robin-locked", 120.0)):
         run.note(PickCost(policy=policy, nodes=2, threads=1, pick_ns=(pick_ns + np.arange(9.0)).tolist()))
     run.mark("complete")
     return run
@@ -92,7 +92,7 @@ def _block(recipe: Served, number: int, cell: Cell, now: int, rate: float) -> Lo
     )
     facts = {"from_ns": now, "warm_until_ns": now + SECOND // 5, "to_ns": now + int((0.2 + recipe.block_s) * SECOND)}
     connections = {"service": recipe.vus} if cell.pools else nodes
-    if cell.arm in map(several, POOLS):
+    if cell.arm in map(multiprocess_arm, POOLS):
         connections = {"service 1": recipe.vus // 2, "service 2": recipe.vus // 2}
     return a_load(
         block=number,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from labkit.metrics.host import SpeedProbe
+from labkit.metrics.host_probes import CpuSpeedProbe
 
 _PIECES = 100
 _ALONE_S = 100e-6  # CPU of a piece on a core of its own, as measured when the limits were set
@@ -12,7 +12,7 @@ _ALONE_S = 100e-6  # CPU of a piece on a core of its own, as measured when the l
 
 def slowness() -> float:
     """CPU time of the sampler's fixed work now, as a multiple of what it took when the limits were set; at least 1."""
-    probe = SpeedProbe()
+    probe = CpuSpeedProbe()
     for _ in range(_PIECES):
         readings = asyncio.run(probe.read())
     return max(1.0, readings[-1][-1] / _PIECES / _ALONE_S)

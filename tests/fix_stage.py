@@ -10,13 +10,13 @@ import sys
 import time
 from collections.abc import Callable
 
-from labkit.analysis.animation import Frame, ServerView, spoken
-from labkit.course.playground import orders, story
+from labkit.analysis.animation import Frame, ServerView, to_plain_text
+from labkit.course.playground import narration, orders
+from labkit.course.playground.engine import PlaygroundEngine
 from labkit.course.playground.settings import Settings
-from labkit.course.playground.stage import LiveStage
 
 
-def until(stage: LiveStage, holds: Callable[[Frame], object], deadline_s: float = 60.0) -> Frame:
+def until(stage: PlaygroundEngine, holds: Callable[[Frame], object], deadline_s: float = 60.0) -> Frame:
     """The first frame from now on of which it holds."""
     give_up = time.monotonic() + deadline_s
     since, frames = stage.frames(sys.maxsize)
@@ -27,11 +27,11 @@ def until(stage: LiveStage, holds: Callable[[Frame], object], deadline_s: float 
     raise AssertionError(f"it did not come: {stage.failure or stage.situation}")
 
 
-def idle(stage: LiveStage) -> Frame:
+def idle(stage: PlaygroundEngine) -> Frame:
     return until(stage, lambda frame: frame.doing is None or frame.doing.refused)
 
 
-def click(stage: LiveStage, verb: str, target: str) -> Frame:
+def click(stage: PlaygroundEngine, verb: str, target: str) -> Frame:
     """The first frame after a verb, which must succeed."""
     assert stage.act(verb, target) == ""
     frame = idle(stage)
@@ -49,37 +49,37 @@ def buttons(frame: Frame, *, urged: bool = False) -> list[tuple[str, str]]:
     return [(verb, target) for verb, target, is_urged in (*verbs, *values) if is_urged or not urged]
 
 
-def make_whole(stage: LiveStage) -> None:
+def make_whole(stage: PlaygroundEngine) -> None:
     """Follow the hints of repair. Then every server has as many orders as it is said to have."""
     for _ in range(12):
-        until(stage, lambda _: stage.situation.is_whole or story.repair(stage.situation).click)
-        if (now := stage.situation).is_whole:
+        until(stage, lambda _: stage.situation.is_healthy or narration.next_repair_step(stage.situation).click)
+        if (now := stage.situation).is_healthy:
             break
-        if step := story.repair(now).click:
+        if step := narration.next_repair_step(now).click:
             stage.act(*step)
             idle(stage)
     frame = until(
-        stage, lambda _: (now := stage.situation).is_whole and not (now.reckoning and now.reckoning.lost is None)
+        stage, lambda _: (now := stage.situation).is_healthy and not (now.reckoning and now.reckoning.lost is None)
     )
     stage.machines.cluster.wait_for_catchup()
     for node in stage.machines.cluster.nodes:
         with node.session() as connection:
             rows = connection.execute(f"SELECT key, payload FROM {orders.TABLE}").fetchall()
-        assert all(payload == orders.told(key) for key, payload in rows)
+        assert all(payload == orders.describe_order(key) for key, payload in rows)
         assert len(rows) >= (shown(frame, node.name).has or 0)
 
 
-def walk(stage: LiveStage, seed: int, steps: int, say: Callable[[str], object] = print) -> None:
+def walk(stage: PlaygroundEngine, seed: int, steps: int, say: Callable[[str], object] = print) -> None:
     """Press buttons at random: none fails, each promotion costs what it said, and in the end all comes back."""
     rng = random.Random(seed)
     for _ in range(steps):
         frame = idle(stage)
-        assert spoken(frame.story)
-        assert spoken(frame.hint)
+        assert to_plain_text(frame.story)
+        assert to_plain_text(frame.hint)
         offered = buttons(frame)
         rare = [(verb, target) for verb, target in offered if verb.startswith(("promote", "rejoin", "start"))]
         verb, target = rng.choice(rare if rare and rng.random() < 0.6 else offered)
-        say(f"{spoken(frame.story)} | {spoken(frame.hint)} -> {verb} {target}")
+        say(f"{to_plain_text(frame.story)} | {to_plain_text(frame.hint)} -> {verb} {target}")
         if verb == "promote" and stage.situation.primary.state != "up":
             price = settled_price(stage, target)
             click(stage, verb, target)
@@ -89,14 +89,14 @@ def walk(stage: LiveStage, seed: int, steps: int, say: Callable[[str], object] =
     make_whole(stage)
 
 
-def settled_price(stage: LiveStage, name: str) -> int:
+def settled_price(stage: PlaygroundEngine, name: str) -> int:
     """The price on a copy when nothing is confirmed any more, and the wires have delivered what they will."""
     price = shown(until(stage, lambda frame: frame.writers and not frame.writers.per_s), name).price
     assert price is not None
     return price.rows
 
 
-def audited(stage: LiveStage) -> int:
+def audited(stage: PlaygroundEngine) -> int:
     """How many orders the last audit has found missing."""
     until(stage, lambda _: stage.situation.reckoning and stage.situation.reckoning.lost is not None)
     found = stage.situation.reckoning
@@ -109,5 +109,5 @@ if __name__ == "__main__":
     first, walks, length = map(int, sys.argv[1:])
     for number in range(first, first + walks):
         print(f"walk {number}", flush=True)
-        with LiveStage(Settings.of(quests=())) as live:
+        with PlaygroundEngine(Settings.from_options(quests=())) as live:
             walk(live, number, length, lambda line: print(" ", line, flush=True))

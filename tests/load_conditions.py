@@ -19,7 +19,7 @@ from fix_load import drive, in_background
 
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.experiments.managed_failover.trial import Observed
+from labkit.experiments.managed_failover.trial import TrialObserver
 from labkit.loadgen.generator import engine, records
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import LoadFigures
@@ -77,7 +77,7 @@ def _observed(spec: LoadSpec, on_record: Callable[[Sequence[Any], Path], None]) 
             on_record(fields[2:], stop)
 
         patch.setattr(records.Recorder, "pack_into", staticmethod(observing))
-        patch.setattr(engine, "_STOPPING_NS", DEADLINE_S * 10**9)  # requests in flight at the stop get their timeout
+        patch.setattr(engine, "_READ_GRACE_NS", DEADLINE_S * 10**9)  # requests in flight at the stop get their timeout
         yield replace(spec, warmup_s=0, duration_s=4 * DEADLINE_S, stop_file=stop)
 
 
@@ -103,7 +103,7 @@ def running_load(spec: LoadSpec) -> Iterator[RunningLoad]:
 
     def on_record(fields: Sequence[Any], _: Path) -> None:
         start_ns, _, _, _, ended, node, _ = fields
-        load.requests.append(Request(start_ns, ended == records.RIGHTLY, spec.targets[node].name))
+        load.requests.append(Request(start_ns, ended == records.SUCCESS_CODE, spec.targets[node].name))
 
     def add_counted(recorder: records.Recorder, *fields: Any) -> None:
         add(recorder, *fields)
@@ -120,23 +120,23 @@ def running_load(spec: LoadSpec) -> Iterator[RunningLoad]:
 
 def watch_until_written(monkeypatch: pytest.MonkeyPatch, find: Callable[[], Cluster], primaries: int) -> None:
     """End a managed failover's `watch_s=WATCH_S` early: when `primaries` nodes, one of them new, all take writes."""
-    go_on = Observed.go_on
+    go_on = TrialObserver.keep_writing
 
-    def until_written(seen: Observed, duration_s: float, *rest: Any) -> None:
+    def until_written(seen: TrialObserver, duration_s: float, *rest: Any) -> None:
         if duration_s != WATCH_S:
             go_on(seen, duration_s, *rest)
             return
 
         def has_failed_over() -> bool:
-            names = seen.claims.now()
+            names = seen.claims.current_primaries()
             return len(names) == primaries and names != [seen.old.name]
 
         def rows() -> list[int]:
             return [int(node.sql(f"SELECT count(*) FROM {seen._table}").iloc[0, 0]) for node in nodes]
 
         wait_until(has_failed_over, WATCH_S, "a new primary")
-        nodes = list(map(find().node, seen.claims.now()))
+        nodes = list(map(find().node, seen.claims.current_primaries()))
         enough = [count + 2 * seen.p.writers for count in rows()]  # more than can be in flight
         wait_until(lambda: all(map(operator.ge, rows(), enough)), WATCH_S, "writes on each primary", interval_s=0.2)
 
-    monkeypatch.setattr(Observed, "go_on", until_written)
+    monkeypatch.setattr(TrialObserver, "keep_writing", until_written)

@@ -5,33 +5,33 @@ from __future__ import annotations
 from dataclasses import replace
 
 from labkit.analysis.animation import (
+    ActionButton,
+    AuditListing,
+    EventMark,
     Frame,
-    Happening,
-    Lease,
-    Listing,
-    Notch,
-    Offer,
-    Price,
+    LeaderLease,
+    PotentialLoss,
     Quest,
-    Readers,
+    ReaderStats,
     ServerView,
     Switch,
-    Writers,
+    SwitchOption,
+    WriterStats,
     bad,
-    price_words,
+    format_loss,
     strong,
 )
 
-UNPLUG = Offer("unplug", "Pull the plug", "plug")
-HARMS = (UNPLUG, Offer("kill", "kill -9"), Offer("freeze", "freeze"), Offer("cut", "cut off"))
-REJOIN = Offer("rejoin", "Bring it back as a copy", "copy", tone="good", wide=True, urged=True)
+UNPLUG = ActionButton("unplug", "Pull the plug", "plug")
+HARMS = (UNPLUG, ActionButton("kill", "kill -9"), ActionButton("freeze", "freeze"), ActionButton("cut", "cut off"))
+REJOIN = ActionButton("rejoin", "Bring it back as a copy", "copy", tone="good", wide=True, urged=True)
 ORDERS = tuple(f"{name} bought a winter coat for €147" for name in ("Nia", "Goran", "Fatma", "Ada", "Omar") * 4)
 _QUESTS = ("Lose an order", "Kill the primary and lose nothing, across a continent", "Make every customer wait")
 _MORAL = "The primary confirmed orders that no copy had yet. The copy that took over had never heard of them."
 
 
 def _switch(name: str, words: str, *notches: str) -> Switch:
-    return Switch(name, words, tuple(Notch(each, each) for each in notches), notches[0])
+    return Switch(name, words, tuple(SwitchOption(each, each) for each in notches), notches[0])
 
 
 def _quests(done: int) -> tuple[Quest, ...]:
@@ -43,7 +43,7 @@ def _quests(done: int) -> tuple[Quest, ...]:
 def _copy(name: str, lacks: int, follows: str = "pg1") -> ServerView:
     lsn = 0x5091830
     return ServerView(
-        name, "replica", "up", False, 1, lsn, lsn, 10783, follows, lacks=lacks, price=Price(lacks), offers=HARMS
+        name, "replica", "up", False, 1, lsn, lsn, 10783, follows, lacks=lacks, price=PotentialLoss(lacks), offers=HARMS
     )
 
 
@@ -58,8 +58,8 @@ def running(time_s: float, copies: int = 2) -> Frame:
         ("pg1 takes the orders. pg2 and pg3 copy them.",),
         ("What if pg1 dies right now? ", strong("Pull its plug.")),
         (primary, *others),
-        Writers(confirmed, 178 + wobble, ("pg1",), 4.2),
-        Readers(tuple(each.name for each in others), 0.15),
+        WriterStats(confirmed, 178 + wobble, ("pg1",), 4.2),
+        ReaderStats(tuple(each.name for each in others), 0.15),
         switches=(
             _switch("confirm", "An order is confirmed by", "the primary", "primary + any copy", "primary + first copy"),
             _switch("distance", "The copies are in", "the same room", "the same country", "another continent"),
@@ -75,17 +75,22 @@ def dead(time_s: float, copies: int = 2) -> Frame:
     primary, *others = frame.servers
 
     def offered(copy: ServerView) -> ServerView:
-        note = price_words(Price(copy.lacks or 0), "order")
-        return replace(copy, offers=(Offer("promote", f"{copy.name} takes over", "crown", note, "bad", wide=True),))
+        note = format_loss(PotentialLoss(copy.lacks or 0), "order")
+        return replace(
+            copy, offers=(ActionButton("promote", f"{copy.name} takes over", "crown", note, "bad", wide=True),)
+        )
 
     return replace(
         frame,
         time_s=time_s,
         story=(bad("pg1 is dead. Nobody can order."),),
         hint=("Which copy takes over? What is still on the wire would be lost.",),
-        servers=(replace(primary, state="dead", offers=(Offer("start", "Start it again"),)), *map(offered, others)),
-        writers=Writers(1800, 0, ("pg1",)),
-        marks=(Happening(10.0, "plug", "pg1 loses its power"),),
+        servers=(
+            replace(primary, state="dead", offers=(ActionButton("start", "Start it again"),)),
+            *map(offered, others),
+        ),
+        writers=WriterStats(1800, 0, ("pg1",)),
+        marks=(EventMark(10.0, "plug", "pg1 loses its power"),),
     )
 
 
@@ -98,11 +103,11 @@ def taken_over(time_s: float) -> Frame:
         story=("pg2 took over in 1.0 s. ", bad("26 confirmed orders are gone.")),
         hint=("Could that be prevented?",),
         servers=(first, replace(frame.servers[0], name="pg2", timeline=2), _copy("pg3", 0, "pg2")),
-        writers=Writers(3705, 170, ("pg2",), 6.0),
-        readers=Readers(("pg3",), 0.0),
+        writers=WriterStats(3705, 170, ("pg2",), 6.0),
+        readers=ReaderStats(("pg3",), 0.0),
         quests=_quests(1),
-        audit=(Listing("Confirmed, and gone", 26, ORDERS),),
-        marks=(Happening(14.0, "crown", "pg2 takes over"),),
+        audit=(AuditListing("Confirmed, and gone", 26, ORDERS),),
+        marks=(EventMark(14.0, "crown", "pg2 takes over"),),
     )
 
 
@@ -114,8 +119,8 @@ def split(time_s: float) -> Frame:
         frame,
         story=(bad("Two primaries take orders."), " Neither knows what the other one sells."),
         servers=(replace(second, name="pg1", alone=212, offers=(*HARMS, REJOIN)), replace(second, alone=95), third),
-        writers=Writers(3705, 170, ("pg1", "pg2"), 6.0),
-        audit=(Listing("Only on pg1", 212, ORDERS), Listing("Only on pg2", 95, ORDERS)),
+        writers=WriterStats(3705, 170, ("pg1", "pg2"), 6.0),
+        audit=(AuditListing("Only on pg1", 212, ORDERS), AuditListing("Only on pg2", 95, ORDERS)),
     )
 
 
@@ -123,7 +128,7 @@ def managed(time_s: float) -> Frame:
     """pg1 is dead, and its lease runs out at second 18."""
     frame = dead(time_s)
     servers = (frame.servers[0], *(replace(each, offers=HARMS) for each in frame.servers[1:]))
-    return replace(frame, servers=servers, lease=Lease("Patroni", "pg1", max(0.0, 18 - time_s), 10))
+    return replace(frame, servers=servers, lease=LeaderLease("Patroni", "pg1", max(0.0, 18 - time_s), 10))
 
 
 def failover() -> list[Frame]:

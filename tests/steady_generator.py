@@ -14,9 +14,9 @@ from typing import Any
 from unittest import mock
 
 from labkit.loadgen.generator import interleaving
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import LoadEngine
-from labkit.loadgen.generator.spec import merge
+from labkit.loadgen.generator.spec import merge_shard_results
 from labkit.results.schema import Interleaved, LoadFigures
 
 _LOOP = LoadEngine._loop
@@ -58,7 +58,7 @@ def apply(terms: Terms) -> None:
 
     def loop(engine: LoadEngine, until: int, drain: bool = False, stopped: bool = False) -> None:
         arrivals = engine._spec.arrivals
-        saturates = isinstance(arrivals, Closed) and not arrivals.think_s
+        saturates = isinstance(arrivals, ClosedLoop) and not arrivals.think_s
         if saturates and terms.pause_s and not isinstance(engine._poller, _PausingPoller):
             engine._poller = _PausingPoller(engine._poller, terms.pause_s)  # type: ignore[assignment]
         if type(engine) is LoadEngine and until == engine._to and not drain:
@@ -113,4 +113,4 @@ def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved
 def merge_despite_delay(shards: Sequence[LoadFigures]) -> LoadFigures:
     """Merge shards over the time in which any of them ran: `merge` refuses a shard that a busy machine started late."""
     warm_until_ns, to_ns = min(shard.warm_until_ns for shard in shards), max(shard.to_ns for shard in shards)
-    return merge([shard.changed(warm_until_ns=warm_until_ns, to_ns=to_ns) for shard in shards])
+    return merge_shard_results([shard.changed(warm_until_ns=warm_until_ns, to_ns=to_ns) for shard in shards])

@@ -24,7 +24,7 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 class Service:
     def __init__(self, data: dataset.DatasetSpec) -> None:
-        rows = [line.split("\t") for block in dataset.copy_text(data) for line in block.decode().splitlines()]
+        rows = [line.split("\t") for block in dataset.generate_copy_text(data) for line in block.decode().splitlines()]
         columns = ("id", "first_name", "second_name", "birthdate", "biography", "city")
         users = [dict(zip(columns, [str(UUID(row[0])), *row[1:6]], strict=True)) for row in rows]
         self.users = {user["id"]: user for user in users}

@@ -14,11 +14,11 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, insert, paused
 
-from labkit.clusters.system import one_moment
+from labkit.clusters.system import processes
 from labkit.ha.failover import FailoverSteps, faults
-from labkit.ha.failover.watching import Watch
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.shards import Generators
+from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.store import RunStore
 
@@ -41,17 +41,19 @@ def test_no_order_of_signals_lets_a_killed_server_go_on_acknowledging(
     """After the first signal a writer may read the one answer that was on its way to it. A second one would be of a
     server that died bit by bit; whether it is lost would depend on which processes came last.
     """
-    monkeypatch.setattr(one_moment, "balanced", partial(sorted, key=one_moment.sends_wal, reverse=senders_first))
+    monkeypatch.setattr(
+        processes, "balanced_signal_order", partial(sorted, key=processes.is_wal_sender, reverse=senders_first)
+    )
     made = make_cluster(replicas=1)
     old, workload = made.primary(), AppendRows()
     run = RunStore(tmp_path / "runs").create("failover", {})
     went_on, took_ms = [], []
-    with Generators() as generators:
+    with GeneratorPool() as generators:
         for kill in range(5):
             old.control.start()
             old.wait_ready(30)
-            writing.prepare(made, workload)
-            load = writing.begin(made, run, generators, workload, writers=8, timeout_s=5, block=kill)
+            write_load.create_table(made, workload)
+            load = write_load.start_writers(made, run, generators, workload, writers=8, timeout_s=5, block=kill)
             load.wait_acknowledged(deadline_s=40)
             killed = faults.inject(old, "kill")
             load.stop()
@@ -83,7 +85,7 @@ def test_the_survey_does_not_wait_for_the_segment_after_the_primary_s_last(make_
 
 def test_the_survey_gives_up_on_an_open_session_to_a_frozen_replica(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
-    with Watch(pg1, [pg2, pg3]) as watch:
+    with FailureDetector(pg1, [pg2, pg3]) as watch:
         faults.inject(pg1, "kill")
         watch.wait_for_failure(20)
         known = {"sessions": watch.take_sessions(), "primary_lsn": watch.primary_lsn, "replication": watch.replication}

@@ -6,10 +6,10 @@ from pathlib import Path
 import numpy as np
 
 from labkit.loadgen.generator import live_view as live
-from labkit.loadgen.generator.arrivals import Closed
-from labkit.loadgen.generator.live import LiveWriter
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.live_stats import LiveWriter
 from labkit.loadgen.generator.records import OK, Recorder
-from labkit.results.parts import PartWriter
+from labkit.results.parquet import PartWriter
 from labkit.results.schema import Cell
 
 
@@ -23,11 +23,11 @@ def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> 
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = Recorder(writer, 0, ["pg1"], keep_fresh=True)
         writes = LiveWriter(path, recorder)
-        view.begin(Cell(workload="get-user", arm="primary-only", round=0), Closed(1000), [path])
+        view.begin(Cell(workload="get-user", arm="primary-only", round=0), ClosedLoop(1000), [path])
         for second in range(1, 121):
             for latency in rng.gamma(20, 1e6, 400).astype(int).tolist() * 10:
                 recorder.add(second * 10**9, 0, latency, 1, "", 0, OK)
-            copies = recorder.fresh()
+            copies = recorder.take_new_records()
             recorder._unseen = [np.tile(copies, 10)]
             began = time.process_time()
             writes.tick(second * 10**9)

@@ -8,9 +8,9 @@ from cluster.test_load import Ask
 from fix_load import drive
 
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.arrivals import Open
-from labkit.loadgen.generator.shards import Generators
-from labkit.results.parts import Tables
+from labkit.loadgen.generator.arrivals import OpenLoop
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.results.parquet import Tables
 
 
 def test_twenty_users_on_four_connections_obey_littles_law(load):
@@ -29,13 +29,13 @@ def test_a_request_is_given_up_soon_after_its_deadline(load):
 
 def test_requests_at_a_low_rate_leave_when_they_are_due(load):
     """Waits that were rounded up to milliseconds would make half of them later than 0.5 ms."""
-    _, ops = drive(replace(load, arrivals=Open(97), warmup_s=0, duration_s=2))
+    _, ops = drive(replace(load, arrivals=OpenLoop(97), warmup_s=0, duration_s=2))
     assert ops["wait_ns"].quantile(0.4) < 400_000
 
 
 def test_two_processes_begin_together_and_keep_an_even_rate(load):
-    with Generators(processes=2) as generators:
-        first, second = generators.load(replace(load, arrivals=Open(400, "constant"), warmup_s=0.5, duration_s=1))
+    with GeneratorPool(processes=2) as generators:
+        first, second = generators.load(replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1))
     assert abs(first.from_ns - second.from_ns) < 0.1e9
     due = np.sort(Tables(load.part.parent.parent).table("ops")["start_ns"])
     assert np.median(np.diff(due)) == pytest.approx(2.5e6, rel=0.2)

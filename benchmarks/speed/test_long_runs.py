@@ -13,7 +13,7 @@ from fix_speed import slowness
 from unit.test_recorded_blocks import FRAMES, written
 
 from labkit._internal import paths
-from labkit.analysis.frames import recorded
+from labkit.analysis.frames import measured_blocks
 from labkit.results.store import read_run
 
 REQUESTS = 4_000_000  # ten million take 30 MB more
@@ -35,8 +35,8 @@ def test_four_million_requests_are_recorded_in_little_memory_and_drawn_in_second
 
 
 def test_memory_does_not_grow_with_the_length_of_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorded, "KEPT_ROWS", 0)
-    monkeypatch.setattr(recorded, "ROWS_AT_ONCE", 8_000)
+    monkeypatch.setattr(measured_blocks, "MAX_CACHED_ROWS", 0)
+    monkeypatch.setattr(measured_blocks, "ROWS_PER_PASS", 8_000)
 
     def peak_bytes(path: Path) -> int:
         run = read_run(path)

@@ -18,8 +18,8 @@ from fix_programs import needs
 
 from labkit._internal.progress import Progress
 from labkit.analysis.frames import headline, littles_law
-from labkit.analysis.frames.single_blocks import blocks
-from labkit.analysis.statistics.intervals import most_by_chance
+from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.statistics.intervals import max_count_by_chance
 from labkit.clusters.cluster import Cluster
 from labkit.experiments.max_throughput import findings as search_findings
 from labkit.experiments.max_throughput.drive import max_throughput
@@ -28,15 +28,15 @@ from labkit.experiments.measuring_honestly import findings
 from labkit.experiments.measuring_honestly.drive import measuring_honestly
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.loadgen.generator import k6
-from labkit.loadgen.generator.arrivals import Closed, Open
-from labkit.loadgen.generator.blocks import Blocks, Planned
+from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
+from labkit.loadgen.generator.blocks import BlockRunner, PlannedBlock
 from labkit.loadgen.generator.engine import run_load
-from labkit.loadgen.generator.shards import Generators
-from labkit.loadgen.generator.spec import LoadSpec, merge
-from labkit.loadgen.routing import ThroughService
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.spec import LoadSpec, merge_shard_results
+from labkit.loadgen.routing import ServiceEndpoint
 from labkit.loadgen.service import Service
 from labkit.loadgen.workloads.get_user import GetUser, GetUserByNumber
-from labkit.results.parts import Tables
+from labkit.results.parquet import Tables
 from labkit.results.schema import Cell
 from labkit.results.store import RunStore
 
@@ -47,7 +47,7 @@ def load(load: LoadSpec) -> LoadSpec:
     return replace(
         load,
         workload=GetUserByNumber(DATA),
-        arrivals=Closed(8),
+        arrivals=ClosedLoop(8),
         targets=with_connections(load, 8),
         duration_s=4.0,
         warmup_s=0.5,
@@ -69,7 +69,7 @@ def test_half_a_second_of_standstill_is_in_the_open_p99_and_not_in_the_closed(lo
     """Both ask 500 times a second; the closed loop's users wait for their answers."""
     lasted_ms = []
 
-    def stalled(arrivals: Open | Closed) -> np.ndarray:
+    def stalled(arrivals: OpenLoop | ClosedLoop) -> np.ndarray:
         def stall() -> None:
             with paused(cluster.primary()):
                 since = time.monotonic()
@@ -83,7 +83,7 @@ def test_half_a_second_of_standstill_is_in_the_open_p99_and_not_in_the_closed(lo
         finally:
             timer.join()
 
-    opened, closed = stalled(Open(500, "constant")), stalled(Closed(4, think_s=4 / 500))
+    opened, closed = stalled(OpenLoop(500, "constant")), stalled(ClosedLoop(4, think_s=4 / 500))
     assert closed.max() > 450  # it was there
     # 500 ms of 4 s: an eighth of the requests were due in it, the slowest hundredth waited for all of it but 40 ms
     assert np.percentile(opened, 99) == pytest.approx(lasted_ms[0] - 0.01 * 4000, rel=0.1)
@@ -134,7 +134,7 @@ def test_a_server_rarely_differs_from_itself(lab_data: Path) -> None:
     for metric in ("requests_per_s", "p50_ms"):
         same = findings.self_comparisons(run, metric)
         assert len(same) == 8
-        assert same["differs"].sum() <= most_by_chance(8, surprise=0.001)
+        assert same["differs"].sum() <= max_count_by_chance(8, surprise=0.001)
     figures = headline(run).set_index("arm")
     assert figures.loc[findings.OPEN, "p99_ms"] > 350
     assert figures.loc[findings.CLOSED, "p99_ms"] < 100
@@ -149,7 +149,7 @@ def test_the_highest_rate_is_found_where_the_server_s_pace_is_known(
     makes no queue that is long enough to be seen.
     """
     del lab_data
-    monkeypatch.setattr("labkit.experiments.read_load.workload", lambda _, data, **__: Slow(data))
+    monkeypatch.setattr("labkit.experiments.read_load.create_workload", lambda _, data, **__: Slow(data))
     p = MaxThroughput.build(
         {"cluster": "own-search", "replicas": 0, "users": 2000, "connections": 4, "rate_low": 180, "rate_high": 3000}
         | {"p99_limit_ms": 60, "trial_s": 1.5, "arrival": "constant", "precision": 0.2, "confirm": 1}
@@ -168,9 +168,9 @@ class Slow(Sleeps):
 
 
 def test_shards_in_other_processes_begin_together_and_keep_every_user_busy(load: LoadSpec) -> None:
-    with Generators(2) as generators:
-        shards = generators.load(replace(load, arrivals=Closed(7), targets=with_connections(load, 5), duration_s=1))
-    ops, whole = Tables(load.part.parent.parent).table("ops"), merge(shards)
+    with GeneratorPool(2) as generators:
+        shards = generators.load(replace(load, arrivals=ClosedLoop(7), targets=with_connections(load, 5), duration_s=1))
+    ops, whole = Tables(load.part.parent.parent).table("ops"), merge_shard_results(shards)
     assert abs(shards[0].from_ns - shards[1].from_ns) < 0.2e9
     done = ops["start_ns"] + ops["latency_ns"]
     inside = ops[(done >= whole.warm_until_ns) & (done < whole.to_ns)]
@@ -180,10 +180,12 @@ def test_shards_in_other_processes_begin_together_and_keep_every_user_busy(load:
 @needs("k6")
 def test_k6_keeps_every_user_busy(service: Service, tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
-    through, workload = ThroughService(service.url, 10, behind=("pg2", "pg3")), GetUser(DATA)
-    with k6.generators() as generators, Progress("measuring", 1, "s") as bar:
-        driver = Blocks(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
-        driver.drive(Planned(Cell(workload=workload.name, arm="k6", round=0), workload, through, Closed(10), 0.7))
+    through, workload = ServiceEndpoint(service.url, 10, behind=("pg2", "pg3")), GetUser(DATA)
+    with k6.create_generator_pool() as generators, Progress("measuring", 1, "s") as bar:
+        driver = BlockRunner(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
+        driver.run_block(
+            PlannedBlock(Cell(workload=workload.name, arm="k6", round=0), workload, through, ClosedLoop(10), 0.7)
+        )
     run.mark("complete")
     assert headline(run)["requests_per_s"].iloc[0] > 50
     assert littles_law(run)["in_flight"].iloc[0] == pytest.approx(10, rel=0.25)

@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from labkit.loadgen.generator.polling import Poll, poller
+from labkit.loadgen.generator.polling import PollPoller, create_poller
 
 
-@pytest.mark.parametrize("make", [poller, Poll])
+@pytest.mark.parametrize("make", [create_poller, PollPoller])
 @pytest.mark.parametrize("wait_s", [0.0003, 0.0042, 0.0101])
 def test_an_exact_wait_wakes_within_a_fraction_of_a_millisecond(make, wait_s: float) -> None:
     waits, (reader, writer) = make(), os.pipe()

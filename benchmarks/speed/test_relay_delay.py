@@ -8,7 +8,7 @@ import time
 import pytest
 from cluster.test_links import Echo
 
-from labkit.ha.managers import links
+from labkit.clusters.relays import control
 
 
 @pytest.mark.parametrize(("delay_ms", "most_ms"), [(0, 60), (60, 220)])
@@ -19,10 +19,10 @@ def test_a_round_trip_takes_twice_the_delay(tmp_path, monkeypatch, delay_ms, mos
         servers = {name: Echo() for name in ("pg1", "pg2")}
         for server in servers.values():
             stack.enter_context(server.listener)
-        relays = links.up(tmp_path, {name: server.port for name, server in servers.items()})
+        relays = control.start_relays(tmp_path, {name: server.port for name, server in servers.items()})
         stack.callback(relays.agent.kill)
-        relays.slow("pg1", delay_ms)
-        connection, trips_ms = stack.enter_context(socket.create_connection(relays.peer("pg1"), 20)), []
+        relays.delay("pg1", delay_ms)
+        connection, trips_ms = stack.enter_context(socket.create_connection(relays.peer_address("pg1"), 20)), []
         for _ in range(9):
             began = time.perf_counter()
             connection.sendall(b"?")

@@ -4,11 +4,11 @@ import psutil
 from cluster import test_service_clients as clients
 from fix_service import spec_for
 
-from labkit.loadgen.service import running
+from labkit.loadgen.service import run_service
 
 
 def test_clients_that_do_not_read_cost_less_than_60_mb(served):
-    with running(spec_for([served.primary()], client_timeout_s=1.0, max_clients=clients.CLIENTS)) as service:
+    with run_service(spec_for([served.primary()], client_timeout_s=1.0, max_clients=clients.CLIENTS)) as service:
         process = psutil.Process(service.pid)
         before = process.memory_info().rss
         clients.test_clients_that_do_not_read_and_that_go_away_leave_nothing(service, process)

@@ -6,21 +6,21 @@ import time
 from fix_cluster import paused
 
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover.watching import Watch
+from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.metrics import Sampler
-from labkit.metrics.positions import PositionRecorder
+from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.store import RunStore
 
 
 def test_a_watch_notices_it_sooner_than_libpq_s_shortest_connect_timeout(cluster):
-    with Watch(cluster.primary(), patience_s=0.1) as watch, paused(watch.node):
+    with FailureDetector(cluster.primary(), patience_s=0.1) as watch, paused(watch.node):
         began = time.monotonic()
-        assert watch.failed()
+        assert watch.detect_failure()
         assert time.monotonic() - began < 2
 
 
 def test_the_position_recorder_exits_at_once(cluster, tmp_path):
-    recorder = PositionRecorder(cluster.nodes, RunStore(tmp_path).create("failover", {}), 0)
+    recorder = WalPositionRecorder(cluster.nodes, RunStore(tmp_path).create("failover", {}), 0)
     with contextlib.ExitStack() as hanging:
         with recorder:
             wait_until(lambda: recorder.rows >= 30, 30, "positions")

@@ -40,7 +40,7 @@ class _Loader(Loader):
         module.__doc__ = f"The names of {', '.join(_homes(module.__name__))}, as an earlier release had them."
         vars(module).update(
             __getattr__=functools.partial(attribute, module.__name__),
-            __dir__=lambda: [] if frozen_time.in_force() else _listed(module.__name__),
+            __dir__=lambda: [] if frozen_time.is_frozen() else _listed(module.__name__),
         )
         # Python is about to bind the module to its name, which today may be that of a function: `labkit.cluster`.
         name = module.__name__.removeprefix("labkit.")

@@ -13,7 +13,7 @@ _STATISTICS = "labkit.analysis.statistics.compare"  # by its name: `import labki
 
 def __dir__() -> list[str]:
     """Tools look up all names of every module, and must not load pandas by that."""
-    is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.in_force())
+    is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.is_frozen())
     return _public() if is_harmless else []
 
 
@@ -32,4 +32,4 @@ def __getattr__(name: str) -> Any:
 
 
 sys.modules["labkit.compare"] = sys.modules[__name__]
-deprecation.also_a_function(__name__, "labkit.experiments.compared")
+deprecation.also_a_function(__name__, "labkit.experiments.run_comparison")

@@ -9,16 +9,16 @@ import pandas as pd
 from labkit._internal.replication import ASYNC, Replication
 from labkit.analysis import frames
 from labkit.analysis.report import tables
-from labkit.analysis.statistics import intervals, usl
+from labkit.analysis.statistics import intervals, scalability_law
 from labkit.experiments.concurrency_sweep import findings as sweep
-from labkit.ha.failover import fault
-from labkit.loadgen.workloads import READS
+from labkit.ha.failover import fault_spec
+from labkit.loadgen.workloads import READ_WORKLOADS
 from labkit.results.store import Run
 
-FAULTS = get_args(fault.Injection)
+FAULTS = get_args(fault_spec.Injection)
 KILL, POSTMASTER, PAUSE, ISOLATE, SWITCHOVER = FAULTS
 MODES = (ASYNC, "FIRST 1", "ANY 1", "ANY 2")
-WORKLOADS = tuple(READS)
+WORKLOADS = tuple(READ_WORKLOADS)
 
 parse_names = Replication.from_setting
 
@@ -27,14 +27,14 @@ INSTEAD = {
     "more_nodes": "labkit.experiments.concurrency_sweep.findings.more_nodes",
     "parse_names": "labkit._internal.replication.Replication.from_setting",
     "scalability": "labkit.experiments.concurrency_sweep.findings.scalability",
-    "upper_bound": "labkit.analysis.statistics.intervals.share_at_most(0, trials)",
+    "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
 }
 """What is written today; for the others their value."""
 
 
 def upper_bound(trials: int) -> float:
     """The largest rate of losing trials that so many trials without one leave likely, at 95 %."""
-    return intervals.share_at_most(0, trials)
+    return intervals.proportion_upper_bound(0, trials)
 
 
 def conditions(run: Run, *others: Run) -> pd.DataFrame:
@@ -54,7 +54,7 @@ def scalability(run: Run) -> pd.DataFrame:
     return found.assign(r_squared=explained)
 
 
-def more_nodes(run: Run, up_to: int) -> usl.Nodes | None:
+def more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | None:
     """What more nodes would give; None where nothing is extrapolated."""
     found = sweep.more_nodes(run, up_to)
     return None if isinstance(found, str) else found

@@ -17,9 +17,9 @@ def _event(run: Any) -> Callable[..., None]:
 
 
 def _in_a_terminal(error: Any) -> str:
-    from labkit.cli import wording
+    from labkit.cli import error_text
 
-    return wording.explain(error)
+    return error_text.format_error(error)
 
 
 def _astray(cluster: Any) -> Callable[[], dict[str, str]]:

@@ -8,12 +8,12 @@ from typing import Any
 import pandas as pd
 
 from labkit.analysis import frames
-from labkit.analysis.frames import single_blocks
-from labkit.analysis.frames.diagnosis import GENERATOR_LIMIT
-from labkit.analysis.frames.rows import each
+from labkit.analysis.formatting import Sentences, arm_with_article, capitalize_first, count, percent, percent_interval
+from labkit.analysis.frames import block_stats
+from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.statistics.bottleneck import WORDS
-from labkit.analysis.words import Sentences, arm_in_prose, capital, count, interval, percent
+from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS
 from labkit.results.checkers.comparisons import CONNECTIONS
 from labkit.results.store import Run
 
@@ -35,7 +35,7 @@ def of_arms(run: Run, row: Any) -> str:
         things = [what.thing for what in pair.differs]
         if (pair.arm, pair.against) == (row.arm, row.against) and things == [CONNECTIONS]:
             (found,) = pair.differs
-            return difference(row, other=f"{arm_in_prose(row.arm)} ({found.after} instead of {found.before})")
+            return difference(row, other=f"{arm_with_article(row.arm)} ({found.after} instead of {found.before})")
     return difference(row)
 
 
@@ -45,7 +45,7 @@ def compared(run: Run) -> Sentences:
     if len(found) > _FEW and all(len(pair.differs) == 1 for pair in found):
         return Sentences([f"{len(found)} comparisons, in each of which one thing differs: they are listed below."])
     return Sentences(
-        f"Compared: {arm_in_prose(pair.against)} → {arm_in_prose(pair.arm)} ({pair.in_words or 'nothing differs'})."
+        f"Compared: {arm_with_article(pair.against)} → {arm_with_article(pair.arm)} ({pair.in_words or 'nothing differs'})."
         for pair in found
     )
 
@@ -53,7 +53,7 @@ def compared(run: Run) -> Sentences:
 def confounded(run: Run) -> list[str]:
     """One sentence for each comparison in which several things differ: runs before connections were shared out."""
     return [
-        f"{len(pair.differs)} things differ between {arm_in_prose(pair.arm)} and {arm_in_prose(pair.against)} "
+        f"{len(pair.differs)} things differ between {arm_with_article(pair.arm)} and {arm_with_article(pair.against)} "
         f"({pair.in_words}), so any of them may be the cause of a difference."
         for pair in compare.comparisons(run)
         if len(pair.differs) > 1
@@ -62,7 +62,7 @@ def confounded(run: Run) -> list[str]:
 
 def difference(row: Any, other: str = "") -> str:
     """One sentence for one row of `compare.arms`: who did more, by how much, how sure that is."""
-    return _said(row, other or arm_in_prose(row.arm), arm_in_prose(row.against), what_of(row), "round")
+    return _said(row, other or arm_with_article(row.arm), arm_with_article(row.against), what_of(row), "round")
 
 
 def what_of(row: Any) -> str:
@@ -82,47 +82,48 @@ def no_interval(n: int, unit: str = "round") -> str:
 
 def _said(row: Any, other: str, against: str, what: str, unit: str) -> str:
     if math.isnan(row.relative_low):
-        return capital(f"{what}, {other} against {against}: {no_interval(row.n, unit)}.")
+        return capitalize_first(f"{what}, {other} against {against}: {no_interval(row.n, unit)}.")
     n = f"{count(row.n, unit)}{' a side' * (unit == 'run')}"
-    limits = f"95 % interval {interval(row.relative_low, row.relative_high)}, {n}"
+    limits = f"95 % interval {percent_interval(row.relative_low, row.relative_high)}, {n}"
     if row.relative_low <= 0 <= row.relative_high:
         return f"In {what}, {other} and {against} cannot be told apart ({percent(row.relative)}, {limits})."
     size = percent(abs(row.relative), signed=False)
     if row.metric == "requests_per_s":
         more = "more" if row.relative > 0 else "fewer"
-        return capital(f"{other} answered {size} {more} {what} than {against} ({limits}).")
+        return capitalize_first(f"{other} answered {size} {more} {what} than {against} ({limits}).")
     higher = "higher" if row.relative > 0 else "lower"
-    return capital(f"{what} was {size} {higher} on {other} than on {against} ({limits}).")
+    return capitalize_first(f"{what} was {size} {higher} on {other} than on {against} ({limits}).")
 
 
 def limits(found: pd.DataFrame, where: str = "") -> list[str]:
     """What limited throughput, and how that is known, for the rows of `bottleneck`: one sentence for all of which the
     same is said."""
     alike: dict[tuple[str, str], list[str]] = {}
-    for row in each(found):
-        alike.setdefault((row.limit, row.reason), []).append(f"{row.workload} on {arm_in_prose(row.arm)}")
+    for row in iter_rows(found):
+        alike.setdefault((row.limit, row.reason), []).append(f"{row.workload} on {arm_with_article(row.arm)}")
     return [
-        f"What limited {', '.join(cells)}{where}: {WORDS[limit]}; {reason}." for (limit, reason), cells in alike.items()
+        f"What limited {', '.join(cells)}{where}: {LIMIT_DESCRIPTIONS[limit]}; {reason}."
+        for (limit, reason), cells in alike.items()
     ]
 
 
 def piled_up(run: Run) -> list[str]:
     """Where requests came at a rate and waited longer and longer: then latency tells how long the run was."""
     return [
-        f"{capital(arm_in_prose(row.arm))} answered {row.ended_per_s:,.0f} of the {row.offered_per_s:,.0f} "
+        f"{capitalize_first(arm_with_article(row.arm))} answered {row.ended_per_s:,.0f} of the {row.offered_per_s:,.0f} "
         f"{row.workload} requests per second that were due: the others piled up, so their latency depends on how long "
         "the run was."
-        for row in each(frames.piled_up(run))
+        for row in iter_rows(frames.piled_up(run))
     ]
 
 
 def generator_busy(run: Run) -> list[str]:
     """Where the load generator had hardly any time left, which is no proof that it was the limit; empty if nowhere."""
-    where = single_blocks.generator_busy(run)
+    where = block_stats.generator_busy(run)
     if not where:
         return []
     named = f"{', '.join(where[:4])} and {len(where) - 4} more" if len(where) > 4 else ", ".join(where)
     return [
-        f"The load generator used more than {GENERATOR_LIMIT:.0f} % of its core ({named}): it may have measured "
+        f"The load generator used more than {MAX_GENERATOR_CPU_PERCENT:.0f} % of its core ({named}): it may have measured "
         "itself; raise `processes` to see."
     ]

@@ -8,14 +8,14 @@ if TYPE_CHECKING:
     from importlib.metadata import Distribution
 
 __version__ = "0.3.0"
-WHOLE = "postgres-labkit"
-SLIM = "postgres-labkit-slim"
+FULL_NAME = "postgres-labkit"
+SLIM_NAME = "postgres-labkit-slim"
 """The same code, with only the dependencies that analysis needs."""
 _LEGACY_NAME = "labkit"  # the former name, still found in a checkout that was pulled but not reinstalled
 
 
-def installed() -> Distribution | None:
+def find_installed() -> Distribution | None:
     """Return the distribution that installed labkit, or None if labkit is only on `sys.path`."""
     from importlib.metadata import distributions
 
-    return next((found for name in (WHOLE, SLIM, _LEGACY_NAME) for found in distributions(name=name)), None)
+    return next((found for name in (FULL_NAME, SLIM_NAME, _LEGACY_NAME) for found in distributions(name=name)), None)

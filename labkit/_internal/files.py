@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
-from labkit._internal.remedies import setting
+from labkit._internal.remedies import set_variable
 from labkit.errors import BadInput, LabkitError
 
 _RETRY_INTERVAL_S = 0.05
@@ -20,7 +20,7 @@ _NOT_INHERITED: set[int] = set()
 """Locks and pipes that must end with this process, even if a forked child outlives it."""
 
 
-def replace(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:
+def write_atomically(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:
     """Replace a file's content atomically: a reader sees the old or the new content, never a partial write.
 
     Text is written as UTF-8. `mode`, less the umask, applies from the moment of creation. With `durable`, the data is
@@ -42,7 +42,7 @@ def replace(file: Path, content: str | bytes, *, mode: int = 0o666, durable: boo
 
 
 @contextlib.contextmanager
-def new_folder(folder: Path, what: str) -> Iterator[Path]:
+def create_atomically(folder: Path, what: str) -> Iterator[Path]:
     """Yield a temporary folder to fill, and rename it to `folder` on success, so that no partial folder appears.
 
     Raises BadInput if `folder` exists or cannot be created.
@@ -64,7 +64,7 @@ def new_folder(folder: Path, what: str) -> Iterator[Path]:
         raise
 
 
-def tail(file: Path, lines: int) -> str:
+def read_tail(file: Path, lines: int) -> str:
     """Return the last lines of a log, taken from its last `400 * lines` bytes; "" if the file is missing."""
     try:
         with file.open("rb") as opened:
@@ -76,7 +76,7 @@ def tail(file: Path, lines: int) -> str:
 
 
 @contextlib.contextmanager
-def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float = 0.0) -> Iterator[None]:
+def hold_lock(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float = 0.0) -> Iterator[None]:
     """Hold an exclusive flock on `file`, creating its folder if needed. The lock is released even if the process dies.
 
     If another process still holds it at the deadline, raises `refusal(pid)`; the pid is `unknown` if the holder has not
@@ -89,7 +89,7 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
         file.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     except OSError as error:
-        remedy = setting("LABKIT_DATA", "a folder that can be written to")
+        remedy = set_variable("LABKIT_DATA", "a folder that can be written to")
         raise LabkitError(f"the folder {file.parent} cannot be used ({error.strerror})", remedy=remedy) from error
     try:
         deadline = time.monotonic() + deadline_s
@@ -99,7 +99,7 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
             time.sleep(_RETRY_INTERVAL_S)
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
-        with not_inherited(descriptor):
+        with drop_on_fork(descriptor):
             yield
     finally:
         os.close(descriptor)
@@ -130,7 +130,7 @@ def _try_flock(descriptor: int, *, shared: bool = False) -> bool:
 
 
 @contextlib.contextmanager
-def not_inherited(descriptor: int) -> Iterator[None]:
+def drop_on_fork(descriptor: int) -> Iterator[None]:
     """Replace this descriptor with the null device in any child that is forked inside the with-block."""
     _NOT_INHERITED.add(descriptor)
     try:

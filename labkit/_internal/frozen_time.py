@@ -13,7 +13,7 @@ def _ignore_lists() -> list[tuple[str, ...]]:
     return getattr(sys.modules.get("freezegun.api"), "ignore_lists", [])
 
 
-def in_force() -> bool:
+def is_frozen() -> bool:
     """Return whether freezegun has frozen time.
 
     On start, freezegun looks up every name that `dir` lists in every module, with its own `datetime` class patched in.
@@ -22,7 +22,7 @@ def in_force() -> bool:
     return bool(_ignore_lists())
 
 
-def exempt() -> None:
+def use_real_time() -> None:
     """Exempt labkit from the current freeze; otherwise no deadline would ever pass.
 
     `freezegun.configure` would come too late: a decorator reads the configuration when its test is collected.

@@ -40,7 +40,7 @@ _state = _State()
 
 
 @contextlib.contextmanager
-def sigterm(*, then_end: bool = True) -> Iterator[None]:
+def raise_on_sigterm(*, then_end: bool = True) -> Iterator[None]:
     """Raise Terminated on SIGTERM inside the with-block. Blocks may be nested.
 
     After a signal, the outermost block ends the process with SIGTERM. With `then_end=False` it does not, and the code
@@ -59,7 +59,7 @@ def sigterm(*, then_end: bool = True) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def shielded() -> Iterator[None]:
+def defer_sigterm() -> Iterator[None]:
     """Delay SIGTERM until the with-block ends, so that a cleanup can finish. Ctrl-C is still raised at once."""
     _state.shields += 1
     try:
@@ -71,19 +71,19 @@ def shielded() -> Iterator[None]:
             _raise_or_exit()
 
 
-def before_the_end(close: Callable[[str], object]) -> None:
+def register_cleanup(close: Callable[[str], object]) -> None:
     """Register `close` for `run_cleanups`, which passes it the reason. Use it for resources that outlive a call."""
     _install_handler()
     _state.left_open.append(close)
 
 
-def put_in_order(why: str) -> None:
+def run_cleanups(why: str) -> None:
     """Call the registered cleanups to release resources that will not be used again."""
     for close in _state.left_open:
         close(why)
 
 
-def sent(error: BaseException) -> signal.Signals:
+def signal_of(error: BaseException) -> signal.Signals:
     """Return the signal behind an interrupt: SIGTERM if Terminated is in its exception chain, else SIGINT."""
     seen: BaseException | None = error
     while seen is not None and not isinstance(seen, Terminated):
@@ -91,14 +91,14 @@ def sent(error: BaseException) -> signal.Signals:
     return signal.SIGTERM if seen is not None else signal.SIGINT
 
 
-def reason(error: BaseException) -> str:
+def describe(error: BaseException) -> str:
     """Describe an interrupt, for example `interrupted by Ctrl-C`."""
-    return f"interrupted by {'SIGTERM' if sent(error) is signal.SIGTERM else 'Ctrl-C'}"
+    return f"interrupted by {'SIGTERM' if signal_of(error) is signal.SIGTERM else 'Ctrl-C'}"
 
 
 def exit_code(error: BaseException) -> int:
     """Return the shell's conventional exit code for an interrupt: 130 for Ctrl-C, 143 for SIGTERM."""
-    return 128 + sent(error)
+    return 128 + signal_of(error)
 
 
 def _install_handler() -> None:
@@ -127,7 +127,7 @@ def _raise_or_exit() -> None:
 
 def _exit_by_sigterm() -> None:
     _state.raised = True  # ignore a second SIGTERM during the cleanup
-    put_in_order("SIGTERM ended its process")
+    run_cleanups("SIGTERM ended its process")
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(RuntimeError):  # the signal arrived during a write to this stream
             stream.flush()

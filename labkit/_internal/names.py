@@ -35,10 +35,10 @@ Policy = Literal[
 LIBPQ: Final = "libpq"
 """The route on which libpq chooses a host for each connection."""
 
-Condition = Literal["alike", "slowed", "behind"]
+ReplicaCondition = Literal["alike", "slowed", "behind"]
 """The replicas' state while routes are compared: identical, one with half its CPU time, or one lagging."""
 
-Trouble = Literal["killed", "paused", "behind", "failover", "patroni-failover"]
+RouteFault = Literal["killed", "paused", "behind", "failover", "patroni-failover"]
 """A fault injected while reads are routed to replicas. In `failover` and `patroni-failover` the primary is lost, and
 the built-in failover or Patroni promotes a replica.
 """
@@ -46,7 +46,7 @@ the built-in failover or Patroni promotes a replica.
 Manager = Literal["labkit", "patroni", "pg_auto_failover", "repmgr", "external"]
 """The HA manager of a cluster: the built-in failover, a third-party manager, or that of attached servers."""
 
-Phase = Literal["detected", "elected", "promoted"]
+FailoverPhase = Literal["detected", "elected", "promoted"]
 """A failover phase in a manager's log: failure detected, candidate elected, new primary accepting writes."""
 
 ReadPolicy = Literal[
@@ -84,31 +84,31 @@ Anomaly = Literal["stale-own-write", "older-than-before", "reply-before-original
 """A read anomaly that a single server would never show; see `labkit.results.checkers.consistency`."""
 
 
-def expectation(anomaly: Anomaly) -> str:
+def expectation_parameter(anomaly: Anomaly) -> str:
     """Return the parameter in which a student predicts the policies that show an anomaly: `expect_long_fork`."""
     return f"expect_{anomaly.replace('-', '_')}"
 
 
-def direct(arm: str) -> str:
+def direct_arm(arm: str) -> str:
     """Return the name of the arm that queries the nodes directly, bypassing the HTTP service."""
     return f"{arm}-direct"
 
 
-def several(arm: str) -> str:
+def multiprocess_arm(arm: str) -> str:
     """Return the name of the arm that runs the HTTP service in several processes."""
     return f"{arm}-several-processes"
 
 
-def watched(policy: Policy) -> str:
+def health_checked_route(policy: Policy) -> str:
     """Return the name of the route on which the policy skips hanging and lagging replicas."""
     return f"{policy}-watched"
 
 
-def pool_of(connections: int) -> str:
+def pool_size_arm(connections: int) -> str:
     """Return the name of the arm whose service has this many connections to each node."""
     return f"pool of {connections}"
 
 
-def some_replicas(count: int) -> str:
+def replica_count_arm(count: int) -> str:
     """Return the name of the arm that reads from the first `count` replicas."""
     return f"{REPLICAS}-{count}"

@@ -10,12 +10,12 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[1]
 """The folder of the `labkit` package."""
-OWN_NOTEBOOKS = "my_notebooks"
+USER_NOTEBOOKS = "my_notebooks"
 """The subfolder of the working folder that holds the user's copies of the notebooks. Git ignores it."""
 LABS = "labs"
 """The subfolder for the labs, both among the original notebooks and among the copies."""
 _WORKING_FOLDER_MARKERS = (
-    OWN_NOTEBOOKS,
+    USER_NOTEBOOKS,
     "data/clusters/.*.lock",
     "data/clusters/*/cluster.json",
     "data/runs/*/*/run.json",
@@ -42,17 +42,17 @@ def docs() -> Path:
     return home() / "docs"
 
 
-def from_here(path: Path) -> Path:
+def resolve_in_project(path: Path) -> Path:
     """Return the path unchanged, or under the project folder if it exists only there: `configs/experiments/…`."""
-    return home() / path if not (is_in_reach(path) and path.exists()) and (home() / path).exists() else path
+    return home() / path if not (is_accessible(path) and path.exists()) and (home() / path).exists() else path
 
 
-def is_in_reach(path: Path) -> bool:
+def is_accessible(path: Path) -> bool:
     """Return False for a relative path if the user may not enter the current folder, as after `sudo -u`."""
     return path.is_absolute() or os.access(os.curdir, os.X_OK)
 
 
-def workplace() -> Path:
+def working_folder() -> Path:
     """Return the root folder for JupyterLab: the checkout, with its README and docs, or else the current folder.
 
     A notebook runs in the folder that contains it, so from a user's copy this returns the parent of `my_notebooks`.
@@ -60,7 +60,7 @@ def workplace() -> Path:
     if home() == PACKAGE.parent:
         return home()
     folder = Path.cwd().parent if Path.cwd().name == LABS else Path.cwd()
-    return folder.parent if folder.name == OWN_NOTEBOOKS else Path.cwd()
+    return folder.parent if folder.name == USER_NOTEBOOKS else Path.cwd()
 
 
 def reference() -> Path:
@@ -81,16 +81,16 @@ def data() -> Path:
     """
     if chosen := _data_override.get() or os.environ.get("LABKIT_DATA"):
         return Path(chosen).expanduser().resolve()
-    folder = workplace()
+    folder = working_folder()
     if folder == home() or (
         os.access(folder, os.X_OK) and any(next(folder.glob(marker), None) for marker in _WORKING_FOLDER_MARKERS)
     ):
         return folder / "data"
-    return users_data() or folder / "data"
+    return user_data_folder() or folder / "data"
 
 
 @contextlib.contextmanager
-def data_in(folder: Path) -> Iterator[None]:
+def override_data_folder(folder: Path) -> Iterator[None]:
     """Make `data()` return this folder in this thread, regardless of the environment and the current folder."""
     token = _data_override.set(folder)
     try:
@@ -99,7 +99,7 @@ def data_in(folder: Path) -> Iterator[None]:
         _data_override.reset(token)
 
 
-def users_data() -> Path | None:
+def user_data_folder() -> Path | None:
     """Return the user's data folder under the XDG Base Directory Specification; None without a writable home."""
     base = Path(os.environ.get("XDG_DATA_HOME", ""))
     if not base.is_absolute():

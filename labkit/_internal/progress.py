@@ -27,7 +27,7 @@ _active: list[_TerminalBar | _LogLines | _NotebookBar] = []
 """The display in use. Of nested tasks, only the outermost is shown."""
 
 
-def notice(text: str) -> None:
+def print_notice(text: str) -> None:
     """Print a message to stdout immediately, clearing any progress bar first."""
     for bar in _active:
         bar.clear()
@@ -35,7 +35,7 @@ def notice(text: str) -> None:
     print(text, flush=True)
 
 
-def aside(text: str) -> None:
+def print_unreported(text: str) -> None:
     """Print a message that must stay out of reports. It goes to stderr, and reports capture only stdout."""
     for bar in _active:
         bar.clear()
@@ -43,7 +43,7 @@ def aside(text: str) -> None:
         print(text, file=sys.stderr, flush=True)
 
 
-def watched() -> bool:
+def is_interactive_notebook() -> bool:
     """Return whether a person is using this notebook. papermill and nbconvert run their kernels without stdin."""
     return _accepts_input() and not in_report()
 
@@ -59,7 +59,7 @@ def in_report() -> bool:
 
 
 @contextlib.contextmanager
-def reporting() -> Iterator[None]:
+def report_mode() -> Iterator[None]:
     """Make `in_report()` true inside the with-block."""
     token = _IN_REPORT.set(True)
     try:
@@ -69,7 +69,7 @@ def reporting() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def waiting(label: str, about_s: float) -> Iterator[None]:
+def show_waiting(label: str, about_s: float) -> Iterator[None]:
     """Show a notebook user the current step and its expected duration: `creating three servers (5 s)`."""
     if not _accepts_input():
         yield
@@ -116,7 +116,7 @@ class Progress:
         """The number of units completed."""
         return self._done
 
-    def more(self, units: float) -> None:
+    def add_to_total(self, units: float) -> None:
         """Add newly discovered work to the total."""
         self.total += units
         self.update(self._done)

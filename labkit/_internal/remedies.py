@@ -13,7 +13,7 @@ DEFAULT_PROVIDER = "embedded"
 """The provider of a cluster that does not name one."""
 
 
-class Form(NamedTuple):
+class VerbTemplate(NamedTuple):
     """The template that displays a verb. It has one of `command`, `line` and `words`.
 
     _internal/error_text.py fills in the arguments.
@@ -31,30 +31,32 @@ class Form(NamedTuple):
     words: str = ""
 
 
-VERBS: Mapping[Verb, Form] = {
-    "up": Form("up", call="labkit.up({arguments})"),
-    "down": Form("down", call="labkit.down({arguments})"),
-    "recreate": Form("up", call="labkit.up({arguments})"),  # after `down` with `purge`
-    "status": Form("status"),
-    "failover": Form("failover"),
-    "switchover": Form("switchover"),
-    "rejoin": Form("rejoin {node}"),
-    "rebuild": Form("replicas rebuild {node}"),
-    "clean": Form("replicas clean"),
-    "stop_replicas": Form("replicas stop"),
-    "run": Form("run {experiment}"),
-    "audit": Form("audit {run}"),
-    "report": Form("report {run}", call="labkit.report(labkit.open_run({run}))"),
-    "begin": Form("exercise {exercise}"),
-    "again": Form(words="`{arguments}`"),  # repeat the failed call with these arguments
-    "install": Form(line="{installing}"),  # takes `packages` (pip) or `system` (Debian), space-separated, or `kernel`
-    "open_files": Form(line="ulimit -n {number}"),
-    "add_account": Form(line="useradd --system {user}"),
-    "list_contexts": Form(line="docker context ls"),
-    "use_context": Form(line="docker context use {context}"),
-    "set": Form(words="set {variable} to {to}"),
-    "sql": Form(words="{statement} on {node}"),  # without `node`: on the node that the error names
-    "do": Form(words="{words}"),
+VERBS: Mapping[Verb, VerbTemplate] = {
+    "up": VerbTemplate("up", call="labkit.up({arguments})"),
+    "down": VerbTemplate("down", call="labkit.down({arguments})"),
+    "recreate": VerbTemplate("up", call="labkit.up({arguments})"),  # after `down` with `purge`
+    "status": VerbTemplate("status"),
+    "failover": VerbTemplate("failover"),
+    "switchover": VerbTemplate("switchover"),
+    "rejoin": VerbTemplate("rejoin {node}"),
+    "rebuild": VerbTemplate("replicas rebuild {node}"),
+    "clean": VerbTemplate("replicas clean"),
+    "stop_replicas": VerbTemplate("replicas stop"),
+    "run": VerbTemplate("run {experiment}"),
+    "audit": VerbTemplate("audit {run}"),
+    "report": VerbTemplate("report {run}", call="labkit.report(labkit.open_run({run}))"),
+    "begin": VerbTemplate("exercise {exercise}"),
+    "again": VerbTemplate(words="`{arguments}`"),  # repeat the failed call with these arguments
+    "install": VerbTemplate(
+        line="{installing}"
+    ),  # takes `packages` (pip) or `system` (Debian), space-separated, or `kernel`
+    "open_files": VerbTemplate(line="ulimit -n {number}"),
+    "add_account": VerbTemplate(line="useradd --system {user}"),
+    "list_contexts": VerbTemplate(line="docker context ls"),
+    "use_context": VerbTemplate(line="docker context use {context}"),
+    "set": VerbTemplate(words="set {variable} to {to}"),
+    "sql": VerbTemplate(words="{statement} on {node}"),  # without `node`: on the node that the error names
+    "do": VerbTemplate(words="{words}"),
 }
 
 
@@ -91,6 +93,6 @@ def advice(words: str) -> Remedy:
     return Remedy("do", words=words)
 
 
-def setting(variable: str, to: str) -> Remedy:
+def set_variable(variable: str, to: str) -> Remedy:
     """Return the remedy of setting an environment variable; `to` describes the value."""
     return Remedy("set", variable=variable, to=to)

@@ -58,7 +58,7 @@ class Replication(str):
     __hash__ = str.__hash__
 
     @classmethod
-    def of_arguments(cls, mode: Mode | str, k: int, level: Level) -> Replication:
+    def from_arguments(cls, mode: Mode | str, k: int, level: Level) -> Replication:
         """Build from the arguments of `Cluster.synchronous`, whose mode may include the count: `ANY 1`, or `async`."""
         has_count = isinstance(mode, str) and (mode == ASYNC or " " in mode) and k == 1
         return cls.parse(mode, level) if has_count else cls(cast("Mode", mode), k, level)
@@ -84,12 +84,12 @@ class Replication(str):
         method = before.strip() if listed else "FIRST 1"
         return cls.parse(f"FIRST {method}" if method.isdigit() else method, level)
 
-    def at(self, level: Level) -> Replication:
+    def with_level(self, level: Level) -> Replication:
         """Return a copy with another synchronous_commit level."""
         return replace(self, level=level)
 
     @property
-    def promises(self) -> int:
+    def guaranteed_replicas(self) -> int:
         """The number of replicas that are guaranteed to have an acknowledged commit."""
         return self.k if self.mode != "off" and self.level in REMOTE_LEVELS else 0
 
@@ -139,8 +139,8 @@ def strictest(found: Sequence[Replication]) -> Replication:
     """
 
     def rank(setting: Replication) -> tuple[int, int, int]:
-        return setting.promises, 0 if setting.mode == "off" else setting.k, LEVELS.index(setting.level)
+        return setting.guaranteed_replicas, 0 if setting.mode == "off" else setting.k, LEVELS.index(setting.level)
 
     best = max(found, key=rank, default=Replication("off"))
     # Preferring a setting for its replica list must not turn off the primary's local WAL flush.
-    return best.at("local") if best.level == "off" and any(each.level != "off" for each in found) else best
+    return best.with_level("local") if best.level == "off" and any(each.level != "off" for each in found) else best

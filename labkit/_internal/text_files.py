@@ -42,7 +42,7 @@ class TextFile:
 
 
 @contextlib.contextmanager
-def opened(file: Path, encoding: str = "") -> Iterator[TextFile]:
+def open_text(file: Path, encoding: str = "") -> Iterator[TextFile]:
     """Open a file or pipe, plain or compressed with gzip, bzip2 or xz. Raises BadInput, also while it is read.
 
     A byte order mark decides the encoding, then `encoding`, then an XML declaration. Otherwise each line is read as

@@ -31,13 +31,13 @@ def count(value: float, one: str, many: str = "") -> str:
     return f"{number} {one if number == '1' else many or f'{one}s'}"
 
 
-def all_of(words: Iterable[str]) -> str:
+def join_and(words: Iterable[str]) -> str:
     """Join words as an English list: `a`, `a and b`, `a, b and c`."""
     *others, last = words
     return f"{', '.join(others)} and {last}" if others else last
 
 
-def named(some: Sequence[str], noun: str) -> str:
+def name_or_count(some: Sequence[str], noun: str) -> str:
     """List one or two items by name, and more by their number: `a and b`, `3 routes`."""
     return " and ".join(some) if len(some) < 3 else count(len(some), noun)
 

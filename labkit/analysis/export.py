@@ -19,22 +19,22 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal import files
-from labkit.analysis.frames import cells, managed, routing
-from labkit.analysis.frames.recorded import MeasuredBlock, groups, measured
-from labkit.analysis.frames.requests import figures
-from labkit.analysis.frames.single_blocks import blocks
+from labkit.analysis.frames import failover_trials, managed_trials, routing_trials
+from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, groups, read_measured_blocks
+from labkit.analysis.frames.request_stats import figures
 from labkit.errors import BadInput
 from labkit.results.schema import ConsistencyBlock, LoadBlock
 from labkit.results.store import Run
 
-SPAN_S = 1.0
+HLOG_INTERVAL_S = 1.0
 _FORMULA = re.compile(r"(^|(?<=[;\t\r\n]))(?=\s*[=+\-@])")
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*(e[+-]?\d+)?|inf)")
 
 # The HdrHistogram covers a microsecond to an hour, in buckets that are at most 0.1 % wide.
-LOWEST_NS, HIGHEST_NS, DIGITS = 1_000, 3_600_000_000_000, 3
-_UNIT_BITS = LOWEST_NS.bit_length() - 1
-_SUB_BUCKET_BITS = (2 * 10**DIGITS - 1).bit_length()
+HDR_LOWEST_NS, HDR_HIGHEST_NS, HDR_DIGITS = 1_000, 3_600_000_000_000, 3
+_UNIT_BITS = HDR_LOWEST_NS.bit_length() - 1
+_SUB_BUCKET_BITS = (2 * 10**HDR_DIGITS - 1).bit_length()
 _ENCODING_COOKIE, _COMPRESSION_COOKIE = 0x1C849313, 0x1C849314
 # Cookie, length of the counts, index offset, significant digits, lowest and highest value, conversion ratio.
 _HEADER = struct.Struct(">IIIIQQd")
@@ -53,7 +53,7 @@ _CONSISTENCY_FIELDS = (
 _CONSISTENCY_LATENCIES = ("read_p50_ms", "read_p99_ms", "commit_p99_ms", "write_read_p50_ms", "write_read_p99_ms")
 
 
-def hlog(run: Run, file: TextIO) -> None:
+def write_hlog(run: Run, file: TextIO) -> None:
     """Write the latencies of all successful requests as an HdrHistogram log.
 
     The log has one interval histogram per second of measured time, in time order, tagged with workload and arm
@@ -68,25 +68,25 @@ def hlog(run: Run, file: TextIO) -> None:
         f"#[StartTime: {began.timestamp():f} (seconds since epoch), {began.isoformat(' ')}]\n"
         '"StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram"\n'
     )
-    for block in measured(run):
+    for block in read_measured_blocks(run):
         tag = f"{block.facts.workload}.{block.facts.arm}".replace(",", "-").replace(" ", "-")
         begins_s = block.facts.warm_until_ns / 1e9
-        for number, rows in block.spans(SPAN_S, asked=True):
-            latency_ns = rows.right("latency").astype(np.float64) * 1e6
+        for number, rows in block.spans(HLOG_INTERVAL_S, asked=True):
+            latency_ns = rows.successful_ms("latency").astype(np.float64) * 1e6
             if not len(latency_ns):
                 continue
-            start_s, end_s = number * SPAN_S, min((number + 1) * SPAN_S, block.measured_s)
-            encoded, max_ns = encode(np.round(latency_ns / 1e3).astype(np.int64) * 1000)
+            start_s, end_s = number * HLOG_INTERVAL_S, min((number + 1) * HLOG_INTERVAL_S, block.measured_s)
+            encoded, max_ns = encode_hdr_histogram(np.round(latency_ns / 1e3).astype(np.int64) * 1000)
             file.write(f"Tag={tag},{begins_s + start_s:f},{end_s - start_s:f},{max_ns / 1e6:f},{encoded}\n")
 
 
-def encode(latency_ns: npt.NDArray[np.int64]) -> tuple[str, int]:
+def encode_hdr_histogram(latency_ns: npt.NDArray[np.int64]) -> tuple[str, int]:
     """Encode latencies in HdrHistogram's compressed V2 format; return the base64 text and the highest bucket's limit.
 
     At least one latency is required. The hdrhistogram package is not used because it needs a C compiler on several
     supported platforms; tests compare this function with it.
     """
-    units = latency_ns.clip(LOWEST_NS, HIGHEST_NS) >> _UNIT_BITS
+    units = latency_ns.clip(HDR_LOWEST_NS, HDR_HIGHEST_NS) >> _UNIT_BITS
     # Each bucket covers twice the range of the previous one, at half its resolution. frexp gives the bit length.
     buckets = np.maximum(np.frexp(units)[1] - _SUB_BUCKET_BITS, 0)
     indexes, counts = np.unique((buckets << (_SUB_BUCKET_BITS - 1)) + (units >> buckets), return_counts=True)
@@ -95,7 +95,7 @@ def encode(latency_ns: npt.NDArray[np.int64]) -> tuple[str, int]:
         if empty:  # a run of empty counters is stored as its negated length
             payload += _varint(-empty)
         payload += _varint(count)
-    header = _HEADER.pack(_ENCODING_COOKIE, len(payload), 0, DIGITS, LOWEST_NS, HIGHEST_NS, 1.0)
+    header = _HEADER.pack(_ENCODING_COOKIE, len(payload), 0, HDR_DIGITS, HDR_LOWEST_NS, HDR_HIGHEST_NS, 1.0)
     compressed = zlib.compress(header + payload)
     encoded = base64.b64encode(struct.pack(">II", _COMPRESSION_COOKIE, len(compressed)) + compressed)
     return encoded.decode(), int(units.max() << _UNIT_BITS) | ((1 << (int(buckets.max()) + _UNIT_BITS)) - 1)
@@ -108,14 +108,14 @@ def _varint(value: int) -> bytes:
     return bytes([*(byte | 0x80 for byte in leading), last])
 
 
-def k6(run: Run, file: TextIO) -> None:
+def write_k6_summary(run: Run, file: TextIO) -> None:
     """Write the run's summary in the format that k6 passes to `handleSummary`.
 
     It uses k6's protocol-independent metrics: iterations, iteration_duration (ms, percentiles interpolated linearly as
     in k6), checks, dropped_iterations and vus. Each is written for the whole run, and as a submetric for every workload
     and arm: `iteration_duration{workload:get-user,arm:primary-only}`.
     """
-    blocks = measured(run)
+    blocks = read_measured_blocks(run)
     metrics = _k6_metrics(blocks, "")
     for workload, arm, arm_blocks in groups(run):
         metrics |= _k6_metrics(arm_blocks, f"{{workload:{workload},arm:{arm}}}")
@@ -165,7 +165,7 @@ def _k6_metric(kind: str, **values: float) -> dict[str, Any]:
     return {"type": kind, "contains": "time" if kind == "trend" else "default", "values": values}
 
 
-def blocks_csv(run: Run, file: TextIO) -> None:
+def write_blocks_csv(run: Run, file: TextIO) -> None:
     """Write one CSV row per measured block: the run's id and seed, then the block's statistics."""
     _write_csv(run, _BLOCK_TABLES.get(run.experiment, blocks)(run), file)
 
@@ -180,7 +180,7 @@ def _consistency_blocks(run: Run) -> pd.DataFrame:
     """
     rows = []
     for block in run.blocks_of(ConsistencyBlock):
-        if not block.is_whole:
+        if not block.is_complete:
             continue
         row: dict[str, Any] = {name: getattr(block, name) for name in _CONSISTENCY_FIELDS}
         row |= {"levels": ",".join(block.levels), "think_s": run.parameters.get("think_s", 0.0)}
@@ -194,7 +194,7 @@ def _consistency_blocks(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def trials_csv(run: Run, file: TextIO) -> None:
+def write_trials_csv(run: Run, file: TextIO) -> None:
     """Write one CSV row per trial: the run's id and seed, then all columns of the trial except `reason`."""
     _write_csv(run, _TRIAL_TABLES[run.experiment](run).drop(columns="reason", errors="ignore"), file)
 
@@ -204,10 +204,10 @@ def _write_csv(run: Run, rows: pd.DataFrame, file: TextIO) -> None:
     if "seed" not in rows and "seed" in run.parameters:
         rows.insert(0, "seed", run.parameters["seed"])
     rows.insert(0, "run", run.path.name)
-    file.write(as_csv(rows, "%.3f"))
+    file.write(to_safe_csv(rows, "%.3f"))
 
 
-def as_csv(rows: pd.DataFrame, float_format: str) -> str:
+def to_safe_csv(rows: pd.DataFrame, float_format: str) -> str:
     """Return `rows` as CSV, with an apostrophe before any text that a spreadsheet would execute as a formula.
 
     Text after a semicolon is escaped too, because in many locales a semicolon starts a new cell.
@@ -219,21 +219,25 @@ def as_csv(rows: pd.DataFrame, float_format: str) -> str:
     return safe.getvalue()
 
 
-_TRIAL_TABLES = {"durability-matrix": cells.trials, "managed-failover": managed.trials, "routing": routing.trials}
+_TRIAL_TABLES = {
+    "durability-matrix": failover_trials.trials,
+    "managed-failover": managed_trials.trials,
+    "routing": routing_trials.trials,
+}
 """Experiment name -> the function that builds its table of trials."""
 
 _BLOCK_TABLES: dict[str, Callable[[Run], pd.DataFrame]] = {"read-consistency": _consistency_blocks}
 """Experiment name -> the function that builds its table of blocks, for experiments without `LoadBlock`s."""
 
 FORMATS: dict[str, tuple[str, Callable[[Run, TextIO], None]]] = {
-    "hlog": (".hlog", hlog),
-    "k6": (".json", k6),
-    "blocks": (".csv", blocks_csv),
-    "trials": (".csv", trials_csv),
+    "hlog": (".hlog", write_hlog),
+    "k6": (".json", write_k6_summary),
+    "blocks": (".csv", write_blocks_csv),
+    "trials": (".csv", write_trials_csv),
 }
 
 
-def tables(run: Run) -> list[str]:
+def table_formats(run: Run) -> list[str]:
     """Return the CSV formats that are available for this run: `trials`, `blocks`, both or neither."""
     return ["trials"] * (run.experiment in _TRIAL_TABLES) + ["blocks"] * (
         run.experiment in _BLOCK_TABLES or _has_only_load_blocks(run)
@@ -244,7 +248,7 @@ def _has_only_load_blocks(run: Run) -> bool:
     return all(isinstance(block, LoadBlock) for block in run.blocks)
 
 
-def export(run: Run, name: str, path: Path | None = None) -> Path:
+def export_run(run: Run, name: str, path: Path | None = None) -> Path:
     """Write a run in the format `name` and return the path, which by default is in the run's derived/ folder.
 
     Raises BadInput if runs of this experiment have no data for that format.
@@ -254,11 +258,11 @@ def export(run: Run, name: str, path: Path | None = None) -> Path:
         raise BadInput(
             f"format: {run.id} is a run of {run.experiment}; only these have trials: {', '.join(_TRIAL_TABLES)}"
         )
-    if name not in tables(run) and not _has_only_load_blocks(run):
+    if name not in table_formats(run) and not _has_only_load_blocks(run):
         raise BadInput(f"format: {run.id} is a run of {run.experiment}, which has no arms with latencies to export")
     write(run, text := io.StringIO())
     if path is None:
-        files.replace(path := run.derived / f"{name}{suffix}", text.getvalue(), durable=False)
+        files.write_atomically(path := run.derived / f"{name}{suffix}", text.getvalue(), durable=False)
         return path
     try:
         path.write_text(text.getvalue(), encoding="utf-8")  # no atomic replace: the path may be /dev/stdout

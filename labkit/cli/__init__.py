@@ -21,12 +21,12 @@ import click
 import psutil
 
 from labkit._internal import distribution, interrupts
-from labkit.cli import helps, wording
+from labkit.cli import error_text, help_text
 from labkit.errors import LabkitError
 
 # A full disk or missing permissions get a short message; any other OSError is a bug and keeps its traceback.
 _ENVIRONMENT_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM, errno.EROFS}
-_MODULES = {name: module for group in helps.GROUPS.values() for name, (module, _) in group.items()}
+_MODULES = {name: module for group in help_text.GROUPS.values() for name, (module, _) in group.items()}
 
 
 class _LazyCommands(UserDict[str, click.Command]):
@@ -57,16 +57,16 @@ class _RootGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         del ctx
-        helps.commands(formatter)
+        help_text.write_commands(formatter)
 
     def invoke(self, ctx: click.Context) -> Any:
         if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.startswith("cp"):
             sys.stdout.reconfigure(encoding="utf-8")  # Windows pipes use a code page without the Unicode minus
         try:
-            with interrupts.sigterm(then_end=False):
+            with interrupts.raise_on_sigterm(then_end=False):
                 return super().invoke(ctx)
         except LabkitError as error:
-            click.echo(f"Error: {wording.explain(error)}", err=True)
+            click.echo(f"Error: {error_text.format_error(error)}", err=True)
             ctx.exit(error.exit_code)
         except psutil.AccessDenied as error:
             click.echo(f"Error: process {error.pid} belongs to another user; run labkit as that user", err=True)
@@ -79,7 +79,7 @@ class _RootGroup(click.Group):
             )
             ctx.exit(2)
         except KeyboardInterrupt as error:
-            click.echo(f"{interrupts.reason(error)}; `labkit status` shows what runs", err=True)
+            click.echo(f"{interrupts.describe(error)}; `labkit status` shows what runs", err=True)
             ctx.exit(interrupts.exit_code(error))
 
 

@@ -9,13 +9,13 @@ import click
 import numpy as np
 
 from labkit._internal.units import count as counted
-from labkit.analysis.words import not_valid, whole
-from labkit.cli import wording
-from labkit.cli.options import as_json_option, tell
+from labkit.analysis.formatting import format_integer, not_valid_sentences
+from labkit.cli import error_text
+from labkit.cli.options import as_json_option, print_result
 from labkit.errors import BadInput, RunUnreadable
-from labkit.experiments.failover.findings import CLASS_WORDS
+from labkit.experiments.failover.findings import AUDIT_CLASS_LABELS
 from labkit.results import ledger
-from labkit.results.checkers import audit, consistency, evidence
+from labkit.results.checkers import audit, completeness, consistency
 from labkit.results.schema import VERDICT_WORDS, ConsistencyBlock, ManagedBlock, TrialBlock, Verdict
 from labkit.results.store import Run, open_run
 
@@ -50,21 +50,21 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     if block is not None and not selected:
         raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_span([b.block for b in trials])}")
     damaged = run.damaged()
-    if not ledger.is_kept(run):
+    if not ledger.has_writes(run):
         if damaged:
             raise damaged[0]
         _print_recorded_verdicts(run, list(selected.values()), as_json)
         raise RunUnreadable(f"{run.id} keeps no ledger of writes, so there is nothing to audit")
     audits = {number: _audit_trial(run, number) for number in selected} or {0: _audit_trial(run)}
-    loss_allowed = {n for n, b in selected.items() if audit.allowed(audits[n], b.replication)}
+    loss_allowed = {n for n, b in selected.items() if audit.is_loss_allowed(audits[n], b.replication)}
     passed = {n: result.verdict == "true" or n in loss_allowed for n, result in audits.items()}
     if as_json:
         content = [
             {"block": n, "passed": passed[n], "verdict": a.verdict, "reason": a.reason, "counts": a.counts}
-            | {"keys": {name: _key_ranges(getattr(a, name)) if a.was_read else None for name in audit.WRONG}}
+            | {"keys": {name: _key_ranges(getattr(a, name)) if a.was_read else None for name in audit.DEFECT_CLASSES}}
             for n, a in audits.items()
         ]
-        tell(as_json, content)
+        print_result(as_json, content)
     else:
         open_ended = 0
         for number, result in audits.items():
@@ -73,23 +73,25 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
             click.echo(f"trial {number}{_cell_suffix(run, selected.get(number))}: {verdict_text}{remark}")
             if len(audits) == 1:
                 for name, count in result.counts.items():
-                    click.echo(f"  {CLASS_WORDS[name]:<36} {whole(count):>12}")
-                for name in audit.WRONG:
+                    click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_integer(count):>12}")
+                for name in audit.DEFECT_CLASSES:
                     _print_keys(name, getattr(result, name))
         with contextlib.suppress(RunUnreadable):  # already reported in the trial's verdict
-            open_ended = audit.left_open(run)
+            open_ended = audit.count_in_flight(run)
         if open_ended:
             click.echo(
                 f"{counted(open_ended, 'transaction has', 'transactions have')} no outcome: the lab was killed "
                 "meanwhile. If the whole machine crashed, the last second of the ledger may be missing too"
             )
     for error in damaged:
-        click.echo(f"damaged: {wording.explain(error)}", err=True)
-    if evidence.carries_none(run):
+        click.echo(f"damaged: {error_text.format_error(error)}", err=True)
+    if completeness.lacks_digests(run):
         click.echo(f"{run.id} carries no checksums: changes to its files cannot be detected", err=True)
     reported = {error.reason for error in damaged}
-    missing = [] if block is not None else [problem for problem in evidence.problems(run) if problem not in reported]
-    for sentence in not_valid(missing):
+    missing = (
+        [] if block is not None else [problem for problem in completeness.find_problems(run) if problem not in reported]
+    )
+    for sentence in not_valid_sentences(missing):
         click.echo(sentence, err=True)
     if damaged or missing or not all(passed.values()):
         context.exit(1)
@@ -119,13 +121,13 @@ def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
         raise BadInput(
             f"--block: {run.id} has no block {number}; there are {_format_span([each.block for each in blocks])}"
         )
-    anomalies = {block.block: consistency.of_block(run, block).found for block in chosen}
+    anomalies = {block.block: consistency.recheck_block(run, block).found for block in chosen}
     mismatched, lines = [block for block in chosen if anomalies[block.block] != block.found], []
     for block in chosen:
         seen = [f"{each.anomaly} {each.count:,} of {each.chances:,}" for each in anomalies[block.block] if each.count]
         differs = " (run.json says otherwise)" if block in mismatched else ""
         lines.append(f"block {block.block} {block.cell}: {', '.join(seen) or 'no anomaly'}{differs}")
-    tell(
+    print_result(
         as_json, [{"block": n, "found": [each.as_json() for each in counts]} for n, counts in anomalies.items()], *lines
     )
     return 1 if mismatched else 0
@@ -137,16 +139,16 @@ def _audit_trial(run: Run, number: int | None = None) -> audit.Audit:
     An unreadable trial gets no verdict instead of raising, so that the other trials are still audited.
     """
     try:
-        return audit.of_run(run, number)
+        return audit.audit_run(run, number)
     except RunUnreadable as error:
-        return audit.unread(wording.explain(error))
+        return audit.unknown_audit(error_text.format_error(error))
 
 
 def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | None]) -> str:
     """Describe a verdict. Lost rows come first, because they matter most to the reader."""
     if verdict != "false" or not (lost := counts.get("lost")):
         return f"audit {VERDICT_WORDS[verdict]}, {reason}"
-    others = [f"{counts[name]:,} {name}" for name in audit.WRONG if name != "lost" and counts.get(name)]
+    others = [f"{counts[name]:,} {name}" for name in audit.DEFECT_CLASSES if name != "lost" and counts.get(name)]
     return ", ".join([f"{counted(lost, 'acknowledged row is', 'acknowledged rows are')} lost", *others])
 
 
@@ -164,7 +166,7 @@ def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedBloc
     for b in trials:
         verdict_text = _describe_verdict(b.verdict, b.reason, b.counts.as_json() if b.counts else {})
         lines.append(f"trial {b.block}{_cell_suffix(run, b)}: {verdict_text}")
-    tell(as_json, rows, *lines)
+    print_result(as_json, rows, *lines)
 
 
 def _format_span(numbers: list[int]) -> str:

@@ -10,9 +10,9 @@ import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import files, paths
-from labkit.cli.clusters import found, on_cluster
+from labkit.cli.clusters import cluster_options, require_cluster
 from labkit.clusters.node import SCRAM
-from labkit.clusters.providers.declared import DECLARED
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
 from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.routing.balancers.known import BALANCERS
@@ -23,7 +23,7 @@ _SHOWN_KEYS = ("host", "port", "dbname", "user", "application_name")  # Pgpool-I
 
 @click.command("balancer")
 @click.argument("which", type=click.Choice(list(BALANCERS)))
-@on_cluster
+@cluster_options
 @click.option(
     "--mode", default="", help="How it balances or pools, such as leastconn. An unknown mode prints the choices."
 )
@@ -45,7 +45,7 @@ def balancer_command(
 
     It prints a connection string for reads, and one for writes if it knows the primary. docs/routing.md compares them.
     """
-    cluster, folder = found(name, provider_name), paths.data() / "balancers" / name
+    cluster, folder = require_cluster(name, provider_name), paths.data() / "balancers" / name
     started = balancer(which).start(
         cluster, folder, mode, max_lag_bytes=max_lag_bytes, connections=connections, base_port=port
     )
@@ -56,10 +56,10 @@ def balancer_command(
             )
             for purpose, get_conninfo in (("reads ", running.read), ("writes", running.write)):
                 click.echo(
-                    f"  {purpose}  {_psql_command(get_conninfo, running.folder, DECLARED[cluster.provider].owns)}"
+                    f"  {purpose}  {_psql_command(get_conninfo, running.folder, PROVIDER_DECLARATIONS[cluster.provider].owns_servers)}"
                 )
             while True:
-                running.check_runs()
+                running.check_running()
                 time.sleep(_POLL_INTERVAL_S)
     except KeyboardInterrupt:
         click.echo("the balancer has ended")
@@ -75,7 +75,7 @@ def _psql_command(get_conninfo: Callable[[], str], folder: Path, owns_servers: b
     except ClusterError as error:
         return f"none: {error.reason}"
     passfile = folder / "pgpass"
-    files.replace(passfile, f"*:*:*:{keywords['user']}:{keywords.pop('password', '')}", mode=0o600)
+    files.write_atomically(passfile, f"*:*:*:{keywords['user']}:{keywords.pop('password', '')}", mode=0o600)
     shown = {name: keywords[name] for name in _SHOWN_KEYS if name in keywords}
     # Require SCRAM: the command may be reused after the balancer has stopped and another user has taken its port.
     # This is an environment variable because psql before 16 rejects the keyword require_auth.

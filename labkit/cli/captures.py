@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from labkit._internal.units import all_of, count
-from labkit.cli.options import as_json_option, tell
+from labkit._internal.units import count, join_and
+from labkit.cli.options import as_json_option, print_result
 
 if TYPE_CHECKING:
-    from labkit.loadgen.capture.capturing import CapturedWorkload
+    from labkit.loadgen.capture.workload_builder import CapturedWorkload
 
 _MAX_SCRIPTS_SHOWN, _LINE_WIDTH = 10, 120
 
@@ -54,26 +54,28 @@ def capture_command(
 
     The scripts hold values of your tables or of your log. Only you may read the folder.
     """
-    from labkit.loadgen.capture import capturing  # imported late: loads sqlglot
-    from labkit.loadgen.workloads.script.mix import WEIGHTS
+    from labkit.loadgen.capture import workload_builder  # imported late: loads sqlglot
+    from labkit.loadgen.workloads.script.script_files import WEIGHTS_FILE
 
-    request = capturing.CaptureRequest(output, logs, seconds, database, encoding, most, values)
-    servers = request.servers()
+    request = workload_builder.CaptureRequest(output, logs, seconds, database, encoding, most, values)
+    servers = request.resolve_servers()
     if dry_run and servers:
-        statements = [f"-- {why}\n{sql};\n" for why, sql in request.questions.items()]
-        content = {"servers": [*servers], "statements": [*request.questions.values()]}
-        tell(as_json, content, f"-- Nothing was sent or written. {all_of(servers)} would receive:\n", *statements)
+        statements = [f"-- {why}\n{sql};\n" for why, sql in request.server_queries.items()]
+        content = {"servers": [*servers], "statements": [*request.server_queries.values()]}
+        print_result(
+            as_json, content, f"-- Nothing was sent or written. {join_and(servers)} would receive:\n", *statements
+        )
         return
-    workload = capturing.captured(request, servers)
+    workload = workload_builder.capture_workload(request, servers)
     if dry_run:
         ending = ["Nothing was written. No server is named, so none would be queried."]
     else:
-        capturing.write(workload, output)
-        ending = [*_next_steps(workload, output, capturing.LEFT_OUT, WEIGHTS)]
+        workload_builder.write_workload(workload, output)
+        ending = [*_next_steps(workload, output, workload_builder.LEFT_OUT_FILE, WEIGHTS_FILE)]
     result = dataclasses.asdict(workload) | {"folder": None if dry_run else str(output)}
     for script in result["scripts"]:
         del script["text"]  # contains user data, which must stay in the private folder
-    tell(as_json, result, *_summary_lines(workload), "", *ending)
+    print_result(as_json, result, *_summary_lines(workload), "", *ending)
 
 
 def _format_share(part: float, total: float) -> str:
@@ -81,7 +83,7 @@ def _format_share(part: float, total: float) -> str:
 
 
 def _summary_lines(workload: CapturedWorkload) -> Iterator[str]:
-    from labkit.loadgen.capture.logs import describe
+    from labkit.loadgen.capture.log_reader import summarize_entry_counts
 
     def shares(calls: float, time_ms: float) -> str:
         return f"{_format_share(calls, workload.calls):>8} {_format_share(time_ms, workload.time_ms):>8}"
@@ -92,7 +94,7 @@ def _summary_lines(workload: CapturedWorkload) -> Iterator[str]:
     scripts = count(len(workload.scripts), "script")
     captured = f"{count(kept, 'call')} ({_format_share(kept, workload.calls)})"
     yield f"Kept {captured} in {scripts}; {_format_share(reads, kept)} of them only read."
-    yield from [describe(workload.log_entries)] if workload.log_entries else ()
+    yield from [summarize_entry_counts(workload.log_entries)] if workload.log_entries else ()
     yield f"\n{'calls':>8} {'time':>8}"
     width = max(len(script.name) for script in workload.scripts[:_MAX_SCRIPTS_SHOWN])
     for script in workload.scripts[:_MAX_SCRIPTS_SHOWN]:

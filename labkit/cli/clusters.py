@@ -16,24 +16,24 @@ from labkit._internal import names
 from labkit._internal.lsn import lsn_text
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, Verb, advice
 from labkit._internal.units import count
-from labkit.cli import doctor, managed, wording
-from labkit.cli.options import as_json_option, older_than_option, tell
-from labkit.clusters import sql, stalls
+from labkit.cli import doctor, error_text, manager_status
+from labkit.cli.options import as_json_option, older_than_option, print_result
+from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
-from labkit.clusters.providers import PROVIDERS, provider
-from labkit.clusters.providers.declared import DECLARED, EMBEDDED, DeclaredProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
-from labkit.clusters.reservation import alone_on, hand_over, left_by, noted
-from labkit.course.exercises.on_servers.exercise import begin, begun_on
+from labkit.clusters.providers import PROVIDERS, get_provider
+from labkit.clusters.providers.declarations import EMBEDDED, PROVIDER_DECLARATIONS, ProviderDeclaration
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.reservation import abandoned_by, hand_over_to_user, read_marker, reserve_cluster
+from labkit.course.exercises.on_servers.exercise import current_exercise, start_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError
-from labkit.experiments.parameters import assignments
+from labkit.experiments.parameters import parse_assignments
 from labkit.ha import up_down
-from labkit.ha.failover import note, offline_state, split_brain
-from labkit.ha.managers import record
+from labkit.ha.failover import journal, offline_state, split_brain
+from labkit.ha.managers import manager_record
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
-cluster_name = click.option("--name", default="lab", show_default=True, help="Name of the cluster.")
+cluster_name_option = click.option("--name", default="lab", show_default=True, help="Name of the cluster.")
 provider_option = click.option(
     "--provider",
     "provider_name",
@@ -44,12 +44,12 @@ provider_option = click.option(
 )
 
 
-def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
+def cluster_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options --name and --provider to a command."""
-    return cluster_name(provider_option(command))
+    return cluster_name_option(provider_option(command))
 
 
-def found(name: str, provider_name: str) -> Cluster:
+def require_cluster(name: str, provider_name: str) -> Cluster:
     """Return the cluster that a command names. Raises BadInput if it does not exist."""
     cluster = up_down.find(name, provider=provider_name)
     if cluster is None:
@@ -59,19 +59,19 @@ def found(name: str, provider_name: str) -> Cluster:
 
 
 @contextlib.contextmanager
-def reserved(name: str, provider_name: str) -> Iterator[Cluster]:
+def exclusive_cluster(name: str, provider_name: str) -> Iterator[Cluster]:
     """Reserve a cluster so that no experiment uses it while a command changes it.
 
     Raises BadInput if the cluster does not exist, and ClusterError if an experiment is using it.
     """
-    cluster = found(name, provider_name)
-    with alone_on(cluster.provider, name):
-        hand_over(cluster.provider, name)
+    cluster = require_cluster(name, provider_name)
+    with reserve_cluster(cluster.provider, name):
+        hand_over_to_user(cluster.provider, name)
         yield cluster
 
 
 @click.command()
-@cluster_name
+@cluster_name_option
 @click.option("--replicas", type=int, help="Number of replicas.  [default: as many as it has, at least 2]")
 @click.option("--base-port", default=0, show_default=True, help="Port of the first node; 0 picks free ports.")
 @click.option("--set", "pairs", multiple=True, metavar="NAME=VALUE", help="A PostgreSQL setting on every node.")
@@ -105,8 +105,8 @@ def up(
     folders. If labkit runs as root, the servers run as the user in LABKIT_PG_USER, or postgres, or nobody. LABKIT_DATA
     sets the data folder.
     """
-    if provider_name == EMBEDDED.name and record.read(name):
-        with alone_on(EMBEDDED.name, name):  # fail if in use: `up` would undo an experiment's faults
+    if provider_name == EMBEDDED.name and manager_record.read(name):
+        with reserve_cluster(EMBEDDED.name, name):  # fail if in use: `up` would undo an experiment's faults
             pass
     if replicas is None:
         replicas = ClusterSpec(name).replicas
@@ -120,14 +120,14 @@ def up(
         replicas,
         provider=provider_name,
         base_port=base_port,
-        settings=assignments(pairs) or None,
+        settings=parse_assignments(pairs) or None,
         manager=manager,
         preset=preset,
-        timings=managed.whole_numbers(assignments(timings)) or None,
+        timings=manager_status.parse_timings(parse_assignments(timings)) or None,
         stores=stores,
     )
-    described = [describe(cluster)]
-    tell(as_json, described, *_status_lines(described))
+    described = [describe_cluster(cluster)]
+    print_result(as_json, described, *_status_lines(described))
 
 
 @click.command()
@@ -136,7 +136,7 @@ def up(
 @as_json_option
 def status(name: str | None, provider_name: str, as_json: bool) -> None:
     """Show each cluster's nodes: role, port, process, LSN, lag and directory."""
-    source = provider(provider_name)
+    source = get_provider(provider_name)
     names = source.names()
     if name is not None and name not in names:
         known = advice(f"there are: {', '.join(names)}")
@@ -145,9 +145,9 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
     described = []
     for listed_name in names if name is None else [name]:
         cluster = up_down.find(listed_name, provider=provider_name)
-        described.append(describe(cluster) if cluster else _describe_incomplete(listed_name, provider_name))
-    hint = wording.suggest([Remedy("up", "finds or makes one", provider=provider_name)])
-    tell(as_json, described, *(_status_lines(described) if described else [f"there is no cluster; {hint}"]))
+        described.append(describe_cluster(cluster) if cluster else _describe_incomplete(listed_name, provider_name))
+    hint = error_text.format_remedies([Remedy("up", "finds or makes one", provider=provider_name)])
+    print_result(as_json, described, *(_status_lines(described) if described else [f"there is no cluster; {hint}"]))
 
 
 @click.command()
@@ -177,7 +177,7 @@ def down(
         raise BadInput(f"give --name or {'--all' if every else '--of-runs'}, not both")
     if age is not None and not several:
         raise BadInput("--older-than chooses among several clusters; add --of-runs or --all")
-    source = provider(provider_name)
+    source = get_provider(provider_name)
     existing = [
         cluster_id for cluster_id in source.names() if _matches_filters(cluster_id, source.declared, of_runs, age)
     ]
@@ -192,21 +192,23 @@ def down(
             failures[cluster_id] = error
         state = "absent" if cluster_id not in existing else "stopped" if cluster_id in source.names() else "removed"
         results.append({"name": cluster_id, "state": "left" if cluster_id in failures else state})
-    tell(as_json, results, *(f"cluster {row['name']}: {row['state']}" for row in results))
+    print_result(as_json, results, *(f"cluster {row['name']}: {row['state']}" for row in results))
     if failures:
-        reasons = "".join(f"\n  - {cluster_id}: {wording.explain(error)}" for cluster_id, error in failures.items())
+        reasons = "".join(
+            f"\n  - {cluster_id}: {error_text.format_error(error)}" for cluster_id, error in failures.items()
+        )
         raise ClusterError(f"{count(len(failures), 'cluster')} of {len(existing)} left as before:{reasons}")
 
 
-def _matches_filters(name: str, declared: DeclaredProvider, of_runs: bool, age: dt.timedelta | None) -> bool:
+def _matches_filters(name: str, declared: ProviderDeclaration, of_runs: bool, age: dt.timedelta | None) -> bool:
     """Return whether a cluster passes the filters --of-runs and --older-than."""
     if not of_runs and age is None:
         return True
-    if not declared.owns or (of_runs and not noted(declared.name, name, "own")):
+    if not declared.owns_servers or (of_runs and not read_marker(declared.name, name, "own")):
         return False
     with contextlib.suppress(OSError, ClusterError):  # an unreadable cluster has no known age
-        is_old = age is None or time.time() - up_down.last_used(name, declared.name) > age.total_seconds()
-        return is_old and not up_down.started_by_hand(name, declared.name)
+        is_old = age is None or time.time() - up_down.last_used_at(name, declared.name) > age.total_seconds()
+        return is_old and not up_down.was_started_by_user(name, declared.name)
     return False
 
 
@@ -214,24 +216,24 @@ def _matches_filters(name: str, declared: DeclaredProvider, of_runs: bool, age: 
 @as_json_option
 def examine(as_json: bool) -> None:
     """Check whether this machine can run the lab, and say how to get what is missing."""
-    checks = doctor.examine()
+    checks = doctor.run_checks()
     rows, lines = [], []
     for check in checks:
-        hint = wording.suggest(check.remedies)
+        hint = error_text.format_remedies(check.remedies)
         rows.append({"name": check.name, "status": check.status, "found": check.found, "remedy": hint})
         lines += [f"{check.status:<5} {check.name:<16} {check.found}", *[f"{'':<22} -> {hint}"] * bool(hint)]
-    tell(as_json, rows, *lines)
+    print_result(as_json, rows, *lines)
     if any(check.status == "fail" for check in checks):
         raise SystemExit(2)
 
 
-def describe(cluster: Cluster) -> dict[str, Any]:
+def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     """Return a cluster's current status as JSON values. Values of an unresponsive node are None."""
     lags: dict[str, ReplicaLag] = {}
     problems: list[LabkitError] = []
     slots: list[sql.InactiveSlot] = []
-    primaries: list[split_brain.Primary] = []
-    interrupted_failover = note.unfinished(cluster)
+    primaries: list[split_brain.CompetingPrimary] = []
+    interrupted_failover = journal.describe_unfinished(cluster)
     if not any(node.control.running() for node in cluster.nodes):
         problems.append(cluster.stopped)
     else:
@@ -244,19 +246,23 @@ def describe(cluster: Cluster) -> dict[str, Any]:
                 slots = sql.inactive_slots(connection)
         except ClusterError as error:
             with contextlib.suppress(ClusterError):  # a primary may have failed in the meantime
-                primaries = split_brain.primaries(cluster) if DECLARED[cluster.provider].owns else []
-            problems.append(split_brain.problem(cluster, primaries) if primaries else error)
-    if (run := left_by(cluster.provider, cluster.name)) and any(node.control.running() for node in cluster.nodes):
+                primaries = (
+                    split_brain.find_primaries(cluster) if PROVIDER_DECLARATIONS[cluster.provider].owns_servers else []
+                )
+            problems.append(split_brain.build_error(cluster, primaries) if primaries else error)
+    if (run := abandoned_by(cluster.provider, cluster.name)) and any(node.control.running() for node in cluster.nodes):
         remedies = [cluster.remedy("down", "stops them"), cluster.remedy("up", "keeps them")]
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))
     if interrupted_failover:
         problems.append(interrupted_failover)
-    if problems and (task := begun_on(cluster)):
+    if problems and (task := current_exercise(cluster)):
         problems = [_exercise_problem(cluster, task)]
     nodes = [_describe_node(node, lags.get(node.name)) for node in cluster.nodes]
     manager = None
     if isinstance(cluster, ManagedCluster):
-        manager, manager_problems = managed.view(cluster, {node["name"]: node["role"] for node in nodes})
+        manager, manager_problems = manager_status.describe_manager(
+            cluster, {node["name"]: node["role"] for node in nodes}
+        )
         problems += manager_problems
     return {
         "name": cluster.name,
@@ -274,11 +280,11 @@ def describe(cluster: Cluster) -> dict[str, Any]:
 def _hanging_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
     """Return an error, in a list, if commits wait for synchronous replicas that are not connected."""
     try:
-        stalls.check_commits(primary, deadline_s=0.0)
+        stall_diagnosis.check_sync_replicas(primary, deadline_s=0.0)
     except ClusterError as error:
         if not isinstance(cluster, ManagedCluster):
-            current = offline_state.timeline(primary) or 0
-            older = [node for node in cluster.nodes if 0 < (offline_state.timeline(node) or 0) < current]
+            current = offline_state.read_timeline(primary) or 0
+            older = [node for node in cluster.nodes if 0 < (offline_state.read_timeline(node) or 0) < current]
             replaced = [node for node in older if offline_state.has_standby_signal(node) is False]
             finish = [cluster.remedy("failover", "makes the replicas follow it", old=node.name) for node in replaced]
             error.remedies = tuple(finish) or error.remedies
@@ -290,7 +296,7 @@ def _exercise_problem(cluster: Cluster, task: str) -> ClusterError:
     """Return the problem to show for an exercise's cluster, without revealing the fault that the student must find."""
     if any(node.control.running() for node in cluster.nodes):
         return ClusterError(f"the exercise {task}: find out what is wrong here, and fix it")
-    return ClusterError(f"the exercise {task}, stopped", remedy=begin(task, cluster.name))
+    return ClusterError(f"the exercise {task}, stopped", remedy=start_remedy(task, cluster.name))
 
 
 def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
@@ -330,7 +336,7 @@ _INCOMPLETE_REMEDIES: Sequence[tuple[Verb, str]] = (("up", "completes it"), ("do
 
 
 def _format_problems(problems: Sequence[LabkitError]) -> str | None:
-    return ";\n".join(map(wording.explain, problems)) or None
+    return ";\n".join(map(error_text.format_error, problems)) or None
 
 
 def _status_lines(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
@@ -339,11 +345,11 @@ def _status_lines(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
         if cluster["binaries"]:
             yield f"  binaries {cluster['binaries']}"
         if cluster["manager"]:
-            yield f"  {managed.in_words(cluster['manager'])}"
+            yield f"  {manager_status.format_manager_line(cluster['manager'])}"
         if cluster["problem"]:
             yield textwrap.indent(f"! {cluster['problem']}", "  ")
         if cluster["nodes"]:
-            yield from _node_table_lines(cluster["nodes"], managed.of_each(cluster["manager"]))
+            yield from _node_table_lines(cluster["nodes"], manager_status.member_states(cluster["manager"]))
         for slot in cluster["inactive_slots"]:
             retains = f"retains {count(slot['retained_wal_bytes'] or 0, 'byte')} of WAL on the primary"
             state = "has lost the WAL that it needs" if slot["wal_status"] == "lost" else retains

@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from labkit._internal.units import count
-from labkit.cli.clusters import found, on_cluster, reserved
-from labkit.cli.options import as_json_option, tell
+from labkit.cli.clusters import cluster_options, exclusive_cluster, require_cluster
+from labkit.cli.options import as_json_option, print_result
 
 
 @click.group("dataset")
@@ -17,7 +17,7 @@ def dataset_group() -> None:
 @dataset_group.command()
 @click.option("--users", default=100_000, show_default=True, help="Rows of the table.")
 @click.option("--locale", default="en_US", show_default=True, help="Language of the names.")
-@on_cluster
+@cluster_options
 @as_json_option
 def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) -> None:
     """Create the users table.
@@ -28,14 +28,14 @@ def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) 
     from labkit.loadgen import dataset  # imported late: loads numpy
 
     spec = dataset.DatasetSpec(users, locale)
-    with reserved(name, provider_name) as cluster:
+    with exclusive_cluster(name, provider_name) as cluster:
         seeding = dataset.seed(cluster, spec)
     message = f"{count(users, 'user')} {'were there already' if seeding.already_there else 'seeded'}"
-    tell(as_json, seeding.model_dump(mode="json"), message)
+    print_result(as_json, seeding.model_dump(mode="json"), message)
 
 
 @dataset_group.command()
-@on_cluster
+@cluster_options
 @as_json_option
 def remove(name: str, provider_name: str, as_json: bool) -> None:
     """Drop the tables that seeding created.
@@ -45,9 +45,9 @@ def remove(name: str, provider_name: str, as_json: bool) -> None:
     """
     from labkit.loadgen import dataset
 
-    tables = dataset.remove(found(name, provider_name))
+    tables = dataset.remove(require_cluster(name, provider_name))
     removed = [table for table, was_dropped in tables.items() if was_dropped]
     lines = [f"removed: {', '.join(removed)}"] if removed else []
     lines += [f"kept: {table}, which is not marked as made by labkit" for table in tables if table not in removed]
     rows = [{"table": table, "removed": was_dropped} for table, was_dropped in tables.items()]
-    tell(as_json, rows, *(lines or ["there is nothing to remove"]))
+    print_result(as_json, rows, *(lines or ["there is nothing to remove"]))

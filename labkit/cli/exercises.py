@@ -11,21 +11,30 @@ from dataclasses import replace
 import click
 
 from labkit._internal import paths
+from labkit._internal.error_text import escape_controls
 from labkit._internal.remedies import Remedy, advice
-from labkit._internal.wording import printable
-from labkit.cli.options import as_json_option, tell
-from labkit.clusters.reservation import alone_on, keep
+from labkit.cli.options import as_json_option, print_result
+from labkit.clusters.reservation import cancel_teardown, reserve_cluster
 from labkit.course import outline
-from labkit.course.exercises.on_servers.exercise import REPLICAS, Exercise, begin, begun_on, note_solved, unsolved_on
-from labkit.course.exercises.points import Point
-from labkit.course.exercises.ui import checks, tasks
-from labkit.course.exercises.ui.checks import CLUSTER, Submission
+from labkit.course.exercises.on_servers.exercise import (
+    REPLICAS,
+    Exercise,
+    current_exercise,
+    mark_solved,
+    start_remedy,
+    unsolved_exercise,
+)
+from labkit.course.exercises.rubric import RubricPoint
+from labkit.course.exercises.ui import registry, submissions
+from labkit.course.exercises.ui.submissions import DEFAULT_CLUSTER, Submission
 from labkit.errors import BadInput, LabkitError, RunNotFound
 from labkit.ha import up_down
 
 _QUOTED_ANSWERS = ("CONNECTION_STRING", "MODE/LEVEL")
 """Placeholders for answers that may contain spaces, and so need quotes in a shell."""
-_cluster_option = click.option("--name", default=CLUSTER, show_default=True, help="Name of the exercise's cluster.")
+_cluster_option = click.option(
+    "--name", default=DEFAULT_CLUSTER, show_default=True, help="Name of the exercise's cluster."
+)
 
 
 @click.command()
@@ -42,18 +51,18 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
     if chosen is None:
         if hint:
             raise BadInput("--hint is for one exercise: name it")
-        solved = checks.solved()
-        click.echo("\n".join(tasks.listing(tasks.every().values(), solved)))
-        click.echo(f"\n{tasks.tally(solved)} solved.")
+        solved = submissions.solved_exercises()
+        click.echo("\n".join(registry.format_listing(registry.all_exercises().values(), solved)))
+        click.echo(f"\n{registry.format_progress(solved)} solved.")
         click.echo("Begin one with `labkit exercise EXERCISE`; `labkit check EXERCISE` says whether it is solved.")
         return
-    task = tasks.named(chosen)
+    task = registry.get_exercise(chosen)
     if hint:
         click.echo(textwrap.fill(task.guide.hint, 100))
         return
     if isinstance(task, Exercise):
         _set_up_cluster(task, name, discard)
-    click.echo(f"{tasks.title(task)} ({task.guide.tag})")
+    click.echo(f"{registry.format_title(task)} ({task.guide.tag})")
     click.echo(textwrap.fill(task.task, 100))
     where = f" --name {name}"
     if isinstance(task, Exercise):
@@ -65,23 +74,23 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
         notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
         arguments = "".join(f" -p {each}" for each in task.parameters)
         click.echo(f"\nMake a run:   labkit run {task.experiment}{arguments}, or its notebook, {notebook}")
-    name_option = where if isinstance(task, Exercise) and name != CLUSTER else ""
+    name_option = where if isinstance(task, Exercise) and name != DEFAULT_CLUSTER else ""
     click.echo(f"If stuck:     labkit exercise {task.name} --hint")
     click.echo(f"When done:    {_check_command_line(task)}{name_option}")
 
 
 def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
     existing = up_down.find(name)
-    if existing is not None and not begun_on(existing):
+    if existing is not None and not current_exercise(existing):
         remedies = [Remedy("down", "deletes it", name=name, purge=True), advice("take another name")]
         raise BadInput(f"there is a cluster {name!r} already, which is not an exercise", remedy=remedies)
     # Raise instead of prompting: a prompt cannot be answered in a notebook cell.
-    if existing is not None and not discard and (unsolved := unsolved_on(existing)):
-        remedies = [begin(task.name, name, discard=True), advice("take another name with --name")]
+    if existing is not None and not discard and (unsolved := unsolved_exercise(existing)):
+        remedies = [start_remedy(task.name, name, discard=True), advice("take another name with --name")]
         raise BadInput(f"cluster {name} is the exercise {unsolved}, which is not solved yet", remedy=remedies)
     up_down.down(name, purge=True)
     cluster = up_down.up(name, REPLICAS)
-    keep(cluster.provider, name)
+    cancel_teardown(cluster.provider, name)
     cluster.wait_streaming()
     task.begin(cluster)
 
@@ -101,7 +110,7 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
     Exit code: 0 solved, 1 not yet, 2 it could not be checked.
     """
     with _report_check_errors(chosen, as_json):
-        task = tasks.named(chosen)
+        task = registry.get_exercise(chosen)
         submission = Submission(answer, name, run_name)
         submission = _last_submission(task, submission) if again else submission
         subject, points = _check_submission(task, submission)
@@ -112,7 +121,7 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
     if solved and isinstance(task, Exercise):
         lines.append(f"Its servers are still running; `labkit down --name {submission.cluster} --purge` ends them.")
     rows = [{"what": each.what, "right": each.right, "hint": None if each.right else each.hint} for each in points]
-    tell(as_json, {"exercise": task.name, "asked": subject, "solved": solved, "points": rows}, *lines)
+    print_result(as_json, {"exercise": task.name, "asked": subject, "solved": solved, "points": rows}, *lines)
     if not solved:
         raise SystemExit(1)
 
@@ -127,31 +136,31 @@ def _report_check_errors(name: str, as_json: bool) -> Iterator[None]:
         yield
     except BaseException as error:
         problem = error.reason if isinstance(error, LabkitError) else f"{type(error).__name__}: {error}"
-        tell(as_json, {"exercise": name, "solved": None, "problem": problem})
+        print_result(as_json, {"exercise": name, "solved": None, "problem": problem})
         if isinstance(error, LabkitError):
             error.exit_code = 2
         elif isinstance(error, Exception):
             if not isinstance(error, OSError):
-                click.echo(printable(traceback.format_exc()), err=True)
+                click.echo(escape_controls(traceback.format_exc()), err=True)
             raise LabkitError(f"{name} could not be checked: {problem}") from error
         raise
 
 
-def _check_submission(task: tasks.Task, submission: Submission) -> tuple[str, list[Point]]:
+def _check_submission(task: registry.Task, submission: Submission) -> tuple[str, list[RubricPoint]]:
     """Check a submission. Return the name of the cluster or run that was checked, and the result of each point."""
-    answer, name, run_name = submission.answer, submission.cluster or CLUSTER, submission.run
+    answer, name, run_name = submission.answer, submission.cluster or DEFAULT_CLUSTER, submission.run
     if len(answer) != len(task.answer):
         raise BadInput(f"{task.name} is checked with `{_check_command_line(task)}`")
     if isinstance(task, Exercise):
         cluster = up_down.find(name)
         if cluster is None:
-            remedy = begin(task.name, name)
+            remedy = start_remedy(task.name, name)
             raise BadInput(f"there is no cluster {name!r}: the exercise was not begun", remedy=remedy)
-        task.check_begun(cluster)
-        with alone_on(cluster.provider, name):
+        task.require_prepared(cluster)
+        with reserve_cluster(cluster.provider, name):
             points = task.check(cluster, answer)
         if all(point.right for point in points):
-            note_solved(cluster)
+            mark_solved(cluster)
         _save_submission(task, submission, points)
         return f"cluster {name}", points
     from labkit.results.store import RunStore, open_run  # imported late: pyarrow takes 0.1 s to load
@@ -162,7 +171,7 @@ def _check_submission(task: tasks.Task, submission: Submission) -> tuple[str, li
             run = open_run(run_name, task.experiment)
             points = task.check(run, answer)
         else:
-            run, points = task.judge_own(RunStore(paths.runs()), answer)
+            run, points = task.grade_own_runs(RunStore(paths.runs()), answer)
     except RunNotFound as error:
         error.add_note("After `labkit lab DIR` runs are in DIR/data: set LABKIT_DATA to that in other terminals.")
         error.add_note("If you cannot make a run, --run latest checks the sample that comes with labkit.")
@@ -171,50 +180,50 @@ def _check_submission(task: tasks.Task, submission: Submission) -> tuple[str, li
     return f"run {run.id}", points
 
 
-def _save_submission(task: tasks.Task, submission: Submission, points: Sequence[Point]) -> None:
+def _save_submission(task: registry.Task, submission: Submission, points: Sequence[RubricPoint]) -> None:
     """Save a submission for --again. Skipped without a data folder, as when only a sample run is checked."""
     if not paths.data().is_dir():
         return
     try:
-        checks.note(task.name, submission, solved=all(point.right for point in points))
+        submissions.append_submission(task.name, submission, solved=all(point.right for point in points))
     except (OSError, BadInput) as error:  # the check's result is still valid
         click.echo(f"this answer could not be saved for --again: {error}", err=True)
 
 
-def _last_submission(task: tasks.Task, current: Submission) -> Submission:
+def _last_submission(task: registry.Task, current: Submission) -> Submission:
     """Return the last checked submission, or `current` if there is none and the task takes no answer.
 
     Raises BadInput.
     """
     if current.answer or current.run:
         raise BadInput("--again repeats the last check: give no answer and no --run")
-    if attempt := checks.last(task.name):
+    if attempt := submissions.last_submission(task.name):
         return attempt
     if not task.answer:
         return current
-    raise BadInput(f"{task.name} was not checked yet: {checks.file()} has no answer to check again")
+    raise BadInput(f"{task.name} was not checked yet: {submissions.log_path()} has no answer to check again")
 
 
-def _point_lines(points: Sequence[Point]) -> Iterator[str]:
+def _point_lines(points: Sequence[RubricPoint]) -> Iterator[str]:
     for point in points:
-        yield point.said
+        yield point.feedback
         if not point.right:
             yield textwrap.indent(textwrap.fill(f"Hint: {point.hint}", 92), " " * 9)
 
 
-def _solution_lines(task: tasks.Task) -> Iterator[str]:
+def _solution_lines(task: registry.Task) -> Iterator[str]:
     """Yield the text shown after a solved exercise: explanation, model solution and the next exercise."""
     yield f"\n{textwrap.fill(task.guide.explanation, 100)}"
     if task.caution:
         yield textwrap.fill(f"Note: {task.caution}", 100)
-    solution = task.guide.solution if tasks.is_solved_by_code(task) else textwrap.fill(task.guide.solution, 96)
+    solution = task.guide.solution if registry.is_solved_by_code(task) else textwrap.fill(task.guide.solution, 96)
     yield f"\nA model solution:\n{textwrap.indent(solution, ' ' * 4)}\n"
-    solved = checks.solved() | {task.name}
-    following = tasks.after(task, solved)
+    solved = submissions.solved_exercises() | {task.name}
+    following = registry.next_unsolved(task, solved)
     then = f" Next: labkit exercise {following.name} ({following.guide.tag})" if following else ""
-    yield f"{tasks.tally(solved)} solved.{then}"
+    yield f"{registry.format_progress(solved)} solved.{then}"
 
 
-def _check_command_line(task: tasks.Task) -> str:
+def _check_command_line(task: registry.Task) -> str:
     words = (f"'{word}'" if word in _QUOTED_ANSWERS else word for word in task.answer)
     return " ".join(["labkit check", task.name, *words])

@@ -11,21 +11,21 @@ import click
 
 from labkit._internal.remedies import DEFAULT_PROVIDER, advice
 from labkit._internal.units import count
-from labkit.cli import managed, wording
-from labkit.cli.clusters import cluster_name, on_cluster, reserved
-from labkit.cli.options import as_json_option, tell
-from labkit.clusters import sql, synchronize
+from labkit.cli import error_text, manager_status
+from labkit.cli.clusters import cluster_name_option, cluster_options, exclusive_cluster
+from labkit.cli.options import as_json_option, print_result
+from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.course.exercises.on_servers.exercise import check_by_hand
+from labkit.course.exercises.on_servers.exercise import refuse_during_exercise
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover import FailoverSteps, Policy, logical_slots, note, rejoining
+from labkit.ha.failover import FailoverSteps, Policy, journal, logical_slots, rejoining
 from labkit.ha.managers.managed_cluster import ManagedCluster
-from labkit.results.event_types import event
+from labkit.results.event_types import build_event
 
 
 @click.command()
-@on_cluster
+@cluster_options
 @click.option("--old", default=None, help="The primary that failed.  [default: the only unresponsive node]")
 @click.option(
     "--max-lag-bytes",
@@ -43,10 +43,10 @@ def failover(
 
     If rows could be lost, it says why and promotes nothing. Run it again to finish an interrupted failover.
     """
-    with reserved(name, provider_name) as cluster:
+    with exclusive_cluster(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
-            raise cluster.refusal("failed over")
-        check_by_hand(cluster)
+            raise cluster.role_change_error("failed over")
+        refuse_during_exercise(cluster)
         _run_failover(cluster, old, Policy(max_lag_bytes, accept_data_loss), as_json)
 
 
@@ -58,7 +58,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
             return
         took_ms[kind] = details["took_ms"]
         if not as_json:
-            lines = event(kind, **details).says().splitlines()
+            lines = build_event(kind, **details).describe().splitlines()
             click.echo(f"{kind:<10} {float(str(details['took_ms'])):7.0f} ms   {lines[0]}")
             for line in lines[1:]:
                 click.echo(f"{'':<24}{line}")
@@ -74,7 +74,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
                 f"{name} does not respond, and commits that need it wait; {_rejoin_hint(cluster, name)}"
                 for name in unresponsive
             ]
-            tell(
+            print_result(
                 as_json,
                 {"primary": old_primary.name, "given_up": True, "unresponsive": unresponsive},
                 *messages,
@@ -84,8 +84,10 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
         new = steps.run()
     decision = steps.decision
     assert decision is not None
-    left_behind = {node: f"{e.reason}; {wording.suggest(e.remedies)}" for node, e in steps.left_behind.items()}
-    lost_slots = logical_slots.warn_if_lost(logical_slots.of_node(old_primary), old_primary, new)
+    left_behind = {
+        node: f"{e.reason}; {error_text.format_remedies(e.remedies)}" for node, e in steps.left_behind.items()
+    }
+    lost_slots = logical_slots.warn_if_lost(logical_slots.read_slot_names(old_primary), old_primary, new)
     if as_json:
         content = {"primary": new.name, "given_up": False, "old": old_primary.name, "took_ms": took_ms}
         content |= {"decision": [standing.as_json() for standing in decision.table()], "choices": decision.choices}
@@ -99,7 +101,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
             "lost_logical_slots": lost_slots,
             "weakened": steps.weakened or None,
         }
-        tell(as_json, content)
+        print_result(as_json, content)
         return
     for survivor in decision.survivors:
         if not survivor.answers:
@@ -118,11 +120,11 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
     if steps.weakened:
         click.echo(steps.weakened)
     rejoin_remedy = cluster.remedy("rejoin", f"makes {old_primary.name} its replica", node=old_primary.name)
-    click.echo(f"{new.name} is the primary; {wording.suggest([rejoin_remedy])}")
+    click.echo(f"{new.name} is the primary; {error_text.format_remedies([rejoin_remedy])}")
 
 
 def _rejoin_hint(cluster: Cluster, node: str) -> str:
-    return wording.suggest([cluster.remedy("rejoin", "brings it back", node=node)])
+    return error_text.format_remedies([cluster.remedy("rejoin", "brings it back", node=node)])
 
 
 @click.command()
@@ -130,18 +132,18 @@ def _rejoin_hint(cluster: Cluster, node: str) -> str:
 @click.option(
     "--deadline", "deadline_s", default=60.0, show_default=True, type=click.FloatRange(1), help="Seconds to wait."
 )
-@cluster_name
+@cluster_name_option
 @as_json_option
 def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
     """Have a cluster's manager make another node the primary. All nodes must be running."""
-    with reserved(name, DEFAULT_PROVIDER) as reserved_cluster:
-        cluster = managed.check_managed(reserved_cluster, name)
+    with exclusive_cluster(name, DEFAULT_PROVIDER) as reserved_cluster:
+        cluster = manager_status.require_managed(reserved_cluster, name)
         began = time.monotonic()
         old, new = cluster.leader(), cluster.switchover(to, deadline_s)
         took_s = time.monotonic() - began
     message = f"{new} is the primary, in place of {old}; {cluster.title} took {took_s:.1f} s"
     content = {"primary": new, "old": old, "manager": cluster.manager, "took_s": round(took_s, 3)}
-    tell(as_json, content, message, indent=None)
+    print_result(as_json, content, message, indent=None)
 
 
 @click.command()
@@ -152,7 +154,7 @@ def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
     metavar="DIR",
     help="First copy NODE's data to DIR, a new folder.",
 )
-@on_cluster
+@cluster_options
 @as_json_option
 def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json: bool) -> None:
     """Make NODE, an old primary, a replica of the new one.
@@ -160,20 +162,20 @@ def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json:
     This uses pg_rewind, or a base backup if that fails. Commits that only NODE has are discarded; the command says
     how many. If the cluster has a manager, the manager does the work.
     """
-    with reserved(name, provider_name) as cluster:
+    with exclusive_cluster(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
             if keep is not None:
                 raise BadInput(f"--keep: {cluster.title} rejoins its nodes itself, and keeps no copy")
             _rejoin_by_manager(cluster, node, as_json)
             return
         cluster.check_owned("changed")
-        check_by_hand(cluster)
+        refuse_during_exercise(cluster)
         old = cluster.node(node)
         roles = cluster.roles()
         if roles[node] == "primary" and list(roles.values()).count("primary") == 1:
             raise BadInput(f"{node} is the primary", remedy=advice("name the one that was primary before"))
-        with note.alone_on(cluster):
-            _rejoin_unmanaged(cluster, old, rejoining.source(cluster, old), keep, as_json)
+        with journal.failover_lock(cluster):
+            _rejoin_unmanaged(cluster, old, rejoining.find_source_primary(cluster, old), keep, as_json)
 
 
 def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> None:
@@ -184,10 +186,10 @@ def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> Non
         if not agent.running():
             cluster.start_agent(node)
     cluster.rejoin(node)
-    cluster.wait_whole()
+    cluster.wait_healthy()
     primary = cluster.leader()
     message = f"{node} is a replica of {primary}, by {cluster.title}"
-    tell(as_json, {"node": node, "primary": primary, "manager": cluster.manager}, message, indent=None)
+    print_result(as_json, {"node": node, "primary": primary, "manager": cluster.manager}, message, indent=None)
 
 
 def _is_following(old: Node, new: Node, source: sql.Connection) -> bool:
@@ -197,7 +199,7 @@ def _is_following(old: Node, new: Node, source: sql.Connection) -> bool:
     return False
 
 
-def warn(old: Node, new: Node, commits: int | None, keep: Path | None = None) -> None:
+def confirm_discarding_commits(old: Node, new: Node, commits: int | None, keep: Path | None = None) -> None:
     """Warn about the commits that will be discarded, and ask for confirmation on a terminal. Raises click.Abort."""
     effect = "may discard commits" if commits is None else f"discards {count(commits, 'commit')}"
     kept = f"; a copy of its data stays in {keep}" if keep else ""
@@ -209,18 +211,18 @@ def warn(old: Node, new: Node, commits: int | None, keep: Path | None = None) ->
 def _rejoin_unmanaged(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: bool) -> None:
     node = old.name
     with new.session() as connection:
-        before = synchronize.current(connection)
-        if not note.returning(cluster, node).begun and _is_following(old, new, connection):
+        before = sync_replication.read_setting(connection)
+        if not journal.read_rejoin(cluster, node).begun and _is_following(old, new, connection):
             remedy = cluster.remedy("rebuild", "copies its data again anyway", node=node)
             raise BadInput(f"{node} follows {new.name} already", remedy=remedy)
-    sync_setting = rejoining.promised(cluster, old, new)
-    discarded = rejoining.discarded(cluster, old, new)
+    sync_setting = rejoining.sync_setting_before_failover(cluster, old, new)
+    discarded = rejoining.count_discarded_commits(cluster, old, new)
     if discarded != 0:
-        warn(old, new, discarded, keep)
+        confirm_discarding_commits(old, new, discarded, keep)
     how = rejoining.rejoin(cluster, old, new, sync_setting, keep=keep)
     with new.session() as connection:
-        now = synchronize.current(connection)
+        now = sync_replication.read_setting(connection)
     content = {"node": node, "primary": new.name, "how": how, "mode": str(now), "level": now.level}
     restored = f" as before the failover (it was {before}, {before.level})" if before != now else ""
     message = f"{node} is a replica of {new.name} ({how}); replication is {now}, {now.level}{restored}"
-    tell(as_json, content | {"discarded_commits": discarded, "kept": str(keep) if keep else None}, message)
+    print_result(as_json, content | {"discarded_commits": discarded, "kept": str(keep) if keep else None}, message)

@@ -8,18 +8,18 @@ import subprocess
 import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit._internal.error_text import escape_controls
 from labkit._internal.remedies import Remedy
-from labkit._internal.wording import printable
-from labkit.cli.clusters import found, on_cluster, reserved
-from labkit.cli.failovers import warn
+from labkit.cli.clusters import cluster_options, exclusive_cluster, require_cluster
+from labkit.cli.failovers import confirm_discarding_commits
+from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM
-from labkit.clusters.powers import ReplicaKeeper
-from labkit.clusters.providers import provider
-from labkit.clusters.providers.declared import DECLARED
-from labkit.clusters.reservation import hand_over
+from labkit.clusters.providers import get_provider
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.reservation import hand_over_to_user
 from labkit.clusters.system import binaries
-from labkit.course.exercises.on_servers.exercise import check_by_hand
+from labkit.course.exercises.on_servers.exercise import refuse_during_exercise
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import rejoining
 from labkit.ha.managers.managed_cluster import ManagedCluster
@@ -32,7 +32,7 @@ def replicas() -> None:
 
 @replicas.command()
 @click.argument("node", required=False)
-@on_cluster
+@cluster_options
 def rebuild(node: str | None, name: str, provider_name: str) -> None:
     """Rebuild NODE, or all replicas.
 
@@ -40,28 +40,28 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
     old primary after a failover.
     """
     rebuilder = _rebuilding_provider(provider_name)
-    with reserved(name, provider_name) as cluster:
+    with exclusive_cluster(name, provider_name) as cluster:
         _check_unmanaged(cluster, cluster.remedy("rejoin", "has it take a node back", node=node or "NODE"))
-        check_by_hand(cluster)
+        refuse_during_exercise(cluster)
         primary = cluster.source_for(node) if node else cluster.primary()
         for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
             target = cluster.node(replica_name)
-            rejoining.check_copy(target, primary)  # before it is stopped
-            if (discarded := rejoining.discarded(cluster, target, primary)) != 0:
-                warn(target, primary, discarded)
-            with rejoining.promise_kept(cluster, target, primary):
+            rejoining.check_can_copy(target, primary)  # before it is stopped
+            if (discarded := rejoining.count_discarded_commits(cluster, target, primary)) != 0:
+                confirm_discarding_commits(target, primary, discarded)
+            with rejoining.restoring_sync_afterwards(cluster, target, primary):
                 rebuilder.rebuild(name, replica_name)
             click.echo(f"{replica_name} is a new replica of {primary.name}")
 
 
 @replicas.command()
-@on_cluster
+@cluster_options
 def stop(name: str, provider_name: str) -> None:
     """Stop every node but the primary.
 
     The primary keeps the WAL they will need. `labkit up` starts them again.
     """
-    with reserved(name, provider_name) as cluster:
+    with exclusive_cluster(name, provider_name) as cluster:
         _check_unmanaged(cluster, cluster.remedy("down", "stops all of them"))
         primary = cluster.primary()
         for node in cluster.nodes:
@@ -72,16 +72,16 @@ def stop(name: str, provider_name: str) -> None:
 
 @replicas.command()
 @click.option("--purge", is_flag=True, help="Confirm that their data is to be deleted.")
-@on_cluster
+@cluster_options
 def clean(purge: bool, name: str, provider_name: str) -> None:
     """Remove every node but the primary.
 
     Their data and their slots are deleted. `labkit up` makes new replicas.
     """
     rebuilder = _rebuilding_provider(provider_name)
-    with reserved(name, provider_name) as cluster:
+    with exclusive_cluster(name, provider_name) as cluster:
         _check_unmanaged(cluster, cluster.remedy("down", "removes all of them", purge=True))
-        check_by_hand(cluster)
+        refuse_during_exercise(cluster)
         primary = cluster.primary()
         others = ", ".join(node.name for node in cluster.nodes if node is not primary) or "no node"
         if not purge:
@@ -96,29 +96,29 @@ def clean(purge: bool, name: str, provider_name: str) -> None:
 @click.command()
 @click.argument("node")
 @click.option("-n", "--lines", default=50, show_default=True, type=click.IntRange(1, 100_000), help="Number of lines.")
-@on_cluster
+@cluster_options
 def logs(node: str, lines: int, name: str, provider_name: str) -> None:
     """Show the end of NODE's log, even if NODE is stopped."""
-    text = found(name, provider_name).node(node).control.log_tail(lines)
+    text = require_cluster(name, provider_name).node(node).control.log_tail(lines)
     if not text:
         raise ClusterError("there is no log to show: nothing is written yet, or the server is attached", node=node)
-    click.echo(printable(text))  # untrusted text: a failed login logs the user name that the client sent
+    click.echo(escape_controls(text))  # untrusted text: a failed login logs the user name that the client sent
 
 
 @click.command(context_settings={"ignore_unknown_options": True})
 @click.argument("node")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-@on_cluster
+@cluster_options
 @click.pass_context
 def psql(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""
-    cluster = found(name, provider_name)
+    cluster = require_cluster(name, provider_name)
     # Another process could take a dead server's port and request a cleartext password. psql before 16 cannot refuse.
-    owns_servers = DECLARED[cluster.provider].owns
-    program = binaries.newer_psql(16) if owns_servers else binaries.psql()
+    owns_servers = PROVIDER_DECLARATIONS[cluster.provider].owns_servers
+    program = binaries.find_psql_at_least(16) if owns_servers else binaries.find_psql()
     keywords = conninfo_to_dict(cluster.node(node).conninfo("admin", application_name="psql"))
     if cluster.node(node).control.running():
-        hand_over(cluster.provider, name)
+        hand_over_to_user(cluster.provider, name)
     elif owns_servers:
         raise ClusterError("the server is not running", node=node)
     # Pass the password in the environment: every user can read a command line.
@@ -135,8 +135,8 @@ def _check_unmanaged(cluster: Cluster, remedy: Remedy) -> None:
         raise ClusterError(f"{cluster.title} manages the replicas of cluster {cluster.name}", remedy=remedy)
 
 
-def _rebuilding_provider(provider_name: str) -> ReplicaKeeper:
-    source = provider(provider_name)
-    if not isinstance(source, ReplicaKeeper):
+def _rebuilding_provider(provider_name: str) -> SupportsReplicaRebuild:
+    source = get_provider(provider_name)
+    if not isinstance(source, SupportsReplicaRebuild):
         raise BadInput(f"provider {provider_name} does not own its servers: replicas cannot be made or removed there")
     return source

@@ -25,7 +25,7 @@ def label_options(command: Callable[..., None]) -> Callable[..., None]:
 no_report_option = click.option("--no-report", is_flag=True, help="Print the summary, and write no report.")
 
 
-def tell(as_json: bool, content: object, *lines: str, indent: int | None = 1) -> None:
+def print_result(as_json: bool, content: object, *lines: str, indent: int | None = 1) -> None:
     """Print a command's result: `content` as JSON if `as_json` is set, otherwise `lines`."""
     for line in [json.dumps(content, indent=indent)] if as_json else lines:
         click.echo(line)

@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 import click
 
-from labkit.course.playground.settings import QUESTS, SWITCHES, USUAL_QUESTS
-from labkit.course.playground.ui.plan import MANAGERS, PlaygroundPlan
+from labkit.course.playground.settings import DEFAULT_QUESTS, MANAGERS, QUESTS, SWITCHES, PlaygroundOptions
 
 
 def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -38,7 +37,7 @@ def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
     "quests",
     multiple=True,
     metavar="NAME",
-    help=f"Show this quest; may be repeated. One of {', '.join(QUESTS)}.  [default: {', '.join(USUAL_QUESTS)}]",
+    help=f"Show this quest; may be repeated. One of {', '.join(QUESTS)}.  [default: {', '.join(DEFAULT_QUESTS)}]",
 )
 @_switch_options
 def playground(
@@ -53,7 +52,7 @@ def playground(
     The last four options set the initial positions of the page's switches.
     """
     given = {name: value for name, value in switches.items() if value is not None}
-    plan = PlaygroundPlan(given, ",".join(quests) or None, manager, port)
-    from labkit.course.playground.ui.in_browser import serve  # imported late: loads psycopg and uvicorn
+    plan = PlaygroundOptions(given, ",".join(quests) or None, manager, port)
+    from labkit.course.playground.ui.web_server import serve  # imported late: loads psycopg and uvicorn
 
     serve(plan, browser=not no_browser, say=click.echo)

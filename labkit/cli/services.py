@@ -10,11 +10,11 @@ import click
 from labkit._internal import names
 from labkit._internal.remedies import Remedy
 from labkit._internal.units import count
-from labkit.cli.clusters import found, on_cluster
+from labkit.cli.clusters import cluster_options, require_cluster
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
-from labkit.loadgen.routing import serving
+from labkit.loadgen.routing import resolve_arm
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS
 
 _ARMS = {arm.name: arm for arm in (REPLICAS, PRIMARY_ONLY, ALL_NODES)}
@@ -22,7 +22,7 @@ _SEED_USERS = 10_000  # rows to seed if the table is missing; takes about a seco
 
 
 @click.command()
-@on_cluster
+@cluster_options
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on; loopback only.")
 @click.option("--port", default=8000, show_default=True, type=click.IntRange(0, 65535), help="0 picks a free port.")
 @click.option(
@@ -60,13 +60,13 @@ def service(
     with 10,000 rows is created.
     """
     from labkit.experiments.load_parameters import SPARE_CONNECTIONS  # imported late: loads numpy
-    from labkit.loadgen.service import ServedNode, ServiceSpec, running
-    from labkit.loadgen.service.spec import OPEN_TO_ALL
+    from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
+    from labkit.loadgen.service.spec import NO_AUTH_WARNING
 
-    cluster = found(name, provider_name)
+    cluster = require_cluster(name, provider_name)
     if not any(node.control.running() for node in cluster.nodes):
         raise ClusterError(f"cluster {name} is stopped", remedy=cluster.remedy("up", "starts it"))
-    nodes = serving(_ARMS[arm], cluster, connections).by_node
+    nodes = resolve_arm(_ARMS[arm], cluster, connections).by_node
     if connections < len(nodes):
         raise BadInput(f"connections: {connections}, but {arm} has {count(len(nodes), 'node')}, which need one each")
     for node, share in nodes:
@@ -81,9 +81,9 @@ def service(
     served = tuple(ServedNode(node.name, node.own_conninfo("app"), share) for node, share in nodes)
     spec = ServiceSpec(served, policy, host, port, max_lag_bytes=max_lag_bytes)
     try:
-        with running(spec) as started:
+        with run_service(spec) as started:
             pools = ", ".join(f"{node.name} ({count(share, 'connection')})" for node, share in nodes)
-            click.echo(OPEN_TO_ALL, err=True)
+            click.echo(NO_AUTH_WARNING, err=True)
             click.echo(f"{started.url} serves cluster {name} from {pools}; Ctrl-C ends it. Try")
             click.echo(f"  curl {started.url}/user/get/{user}")
             click.echo(f"  curl '{started.url}/user/search?{search}'")

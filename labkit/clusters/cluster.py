@@ -14,11 +14,18 @@ from labkit._internal.lsn import lsn_text
 from labkit._internal.progress import log
 from labkit._internal.remedies import Argument, Remedy, Verb, advice
 from labkit._internal.replication import Level, Mode, Replication
-from labkit.clusters import logins, missed, sql, stalls, standstill, synchronize
-from labkit.clusters.announcements import announced
-from labkit.clusters.node import Node, replay_is_paused, role_or_none, why_detached, why_never
-from labkit.clusters.powers import Network
-from labkit.clusters.providers.declared import DECLARED, ProviderName
+from labkit.clusters import (
+    connection_reuse,
+    pending_sync_config,
+    replay_blockers,
+    sql,
+    stall_diagnosis,
+    sync_replication,
+)
+from labkit.clusters.capabilities import Network
+from labkit.clusters.node import Node, detached_reason, replay_is_paused, role_or_none, streaming_failure_reasons
+from labkit.clusters.operation_events import announce_operation
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.sql import Connection, Role
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
@@ -145,23 +152,25 @@ class Cluster(deprecation.Members):
         roles = self.roles()
         return [node for node in self.nodes if roles[node.name] == "replica"]
 
-    @logins.shared()
+    @connection_reuse.reuse_connections()
     def replication(self) -> list[dict[str, Any]]:
         """Return the primary's pg_stat_replication, one dict per connected replica. Raises ClusterError."""
         with self.primary().session() as connection:
-            return sql.replication(connection)
+            return sql.stat_replication(connection)
 
-    @logins.shared()
+    @connection_reuse.reuse_connections()
     def lag(self) -> list[ReplicaLag]:
         """Return the replay lag of every node but the primary, in node order. Raises ClusterError."""
         primary = self.primary()
         with primary.session() as connection:
-            connected = {row["application_name"]: row for row in sql.replication(connection)}
+            connected = {row["application_name"]: row for row in sql.stat_replication(connection)}
             written = sql.wal_position(connection).written or 0
         if any(node is not primary and node.application_name not in connected for node in self.nodes):
             for replica in self.replicas():
                 with contextlib.suppress(ClusterError), replica.session() as connection:
-                    connected = {row["application_name"]: row for row in sql.cascading(connection, written)} | connected
+                    connected = {
+                        row["application_name"]: row for row in sql.cascading_replica_lag(connection, written)
+                    } | connected
         lags = []
         for node in self.nodes:
             row = connected.get(node.application_name)
@@ -176,7 +185,7 @@ class Cluster(deprecation.Members):
             lags.append(ReplicaLag(node.name, lag_bytes, lag_s, row["state"], row["sync_state"]))
         return lags
 
-    @logins.shared()
+    @connection_reuse.reuse_connections()
     def synchronous(
         self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0, *, wait: bool = True
     ) -> dict[str, str]:
@@ -191,19 +200,21 @@ class Cluster(deprecation.Members):
 
         With `wait=False` it returns {} at once. The setting then stays even with too few replicas, so commits hang.
         """
-        wanted = Replication.of_arguments(mode, k, level)
-        if not DECLARED[self.provider].owns:
+        wanted = Replication.from_arguments(mode, k, level)
+        if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             self.check_owned("configured")
         with self._operation(f"synchronous {wanted}"):
             if not wait:
-                missed.record(self, wanted, told=synchronize.tell_at_once(self.nodes, wanted))
+                pending_sync_config.record_pending(
+                    self, wanted, told=sync_replication.apply_without_waiting(self.nodes, wanted)
+                )
                 return {}
             primary = self.primary()
-            states = synchronize.apply(self.nodes, primary, wanted, deadline_s, self.cut_from(primary))
-            missed.record(self, wanted, told={primary.name, *states})
+            states = sync_replication.apply(self.nodes, primary, wanted, deadline_s, self.cut_from(primary))
+            pending_sync_config.record_pending(self, wanted, told={primary.name, *states})
             return states
 
-    @logins.shared()
+    @connection_reuse.reuse_connections()
     def wait_streaming(self, deadline_s: float = 60.0) -> None:
         """Wait until every other node streams steadily from the primary.
 
@@ -215,7 +226,7 @@ class Cluster(deprecation.Members):
             for node in [other for other in self.nodes if other is not primary]:
 
                 def streams(name: str | None = node.application_name) -> bool:
-                    return name in sql.followers(connection, since)
+                    return name in sql.streaming_replicas(connection, since)
 
                 what = f"streaming from {primary.name}"
                 grace_s = min(deadline_s, 2.0)  # long enough for a reloaded setting to take effect
@@ -229,12 +240,15 @@ class Cluster(deprecation.Members):
                 except WaitTimeout as error:
                     if node.control.running() and replay_is_paused(node):
                         with node.session() as replica:
-                            low_settings = standstill.too_low(node.control, replica)
-                        error.reason += f": {standstill.why(low_settings)}"
-                        error.remedies = (standstill.ends_with(low_settings, "lets it follow"), *error.remedies)
+                            low_settings = replay_blockers.settings_too_low(node.control, replica)
+                        error.reason += f": {replay_blockers.describe_pause(low_settings)}"
+                        error.remedies = (
+                            replay_blockers.resume_remedy(low_settings, "lets it follow"),
+                            *error.remedies,
+                        )
                     raise
 
-    @logins.shared()
+    @connection_reuse.reuse_connections()
     def detached_replicas(self) -> dict[str, ClusterError]:
         """Find the nodes that do not follow the primary, or would not once started, such as an old primary.
 
@@ -245,17 +259,17 @@ class Cluster(deprecation.Members):
             return {}
         primary = next(node for node in self.nodes if roles[node.name] == "primary")
         others = [node for node in self.nodes if node is not primary]
-        reasons = {node.name: why_detached(node, others) for node in others}
+        reasons = {node.name: detached_reason(node, others) for node in others}
         configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
         with contextlib.suppress(ClusterError):  # the primary has failed meanwhile
-            reasons |= why_never(primary, configured)
+            reasons |= streaming_failure_reasons(primary, configured)
         return {
             name: ClusterError(reason, node=name, remedy=self.remedy("rejoin", "makes it a replica", node=name))
             for name, reason in reasons.items()
             if reason
         }
 
-    @logins.shared()
+    @connection_reuse.reuse_connections()
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Wait until the replicas have replayed all commits so far. Skip replicas that are down or partitioned.
 
@@ -278,7 +292,7 @@ class Cluster(deprecation.Members):
                         caught_up, max(0.0, deadline - time.monotonic()), f"replay up to {lsn_text(target)}", node
                     )
                 except WaitTimeout as error:
-                    if why := stalls.why_behind(connection, target, 0.0):
+                    if why := stall_diagnosis.lag_reason(connection, target, 0.0):
                         error.reason += f": {why}"
                     raise
 
@@ -298,7 +312,7 @@ class Cluster(deprecation.Members):
             raise BadInput(f"delay_ms: {delay_ms!r} is out of range, it must be a number from 0 to 3,600,000")
         name = self.node(node).name
         with self._operation(f"delay {name} {delay_ms:g} ms"):
-            self._require_network("delayed").slow(name, float(delay_ms))
+            self._require_network("delayed").delay(name, float(delay_ms))
 
     def partition(self, node: Node | str) -> None:
         """Block all traffic between `node` and the other nodes, until `heal`.
@@ -309,7 +323,7 @@ class Cluster(deprecation.Members):
         """
         name = self.node(node).name
         with self._operation(f"partition {name}"):
-            self._require_network("partitioned").cut_off(name)
+            self._require_network("partitioned").partition(name)
 
     def heal(self, node: Node | str | None = None) -> None:
         """End the partition and the delay of `node`, or of all nodes. Data already in flight still arrives late.
@@ -318,7 +332,7 @@ class Cluster(deprecation.Members):
         """
         name = self._node_name(node)
         with self._operation(f"heal {name}".strip()):
-            self._require_network("healed").mend(name)
+            self._require_network("healed").heal(name)
 
     def cut(self, node: Node | str) -> None:
         """Alias of `partition`."""
@@ -330,7 +344,7 @@ class Cluster(deprecation.Members):
 
     def partitioned(self) -> set[str]:
         """Return the names of the nodes that `partition` has separated from the others."""
-        return self.network.are_cut() if self.network else set()
+        return self.network.partitioned() if self.network else set()
 
     def cut_from(self, primary: Node) -> set[str]:
         """Return the nodes that a partition separates from `primary`, which lists them as streaming for a while."""
@@ -384,7 +398,11 @@ class Cluster(deprecation.Members):
 
         self.check_owned("failed over")
         successor, failed = self._node_name(to), self._node_name(old)
-        policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor), fences=fence)
+        policy = Policy(
+            accept_data_loss=accept_data_loss,
+            priorities=switchover.priorities_for_successor(self, successor),
+            fences=fence,
+        )
         with self._operation("failover"):
             return operations.fail_over(self, successor, failed, policy, on_promoted)
 
@@ -423,7 +441,7 @@ class Cluster(deprecation.Members):
     @contextlib.contextmanager
     def _operation(self, what: str) -> Iterator[None]:
         log.info("cluster %s: %s", self.name, what)
-        with self._in_use(), announced(self.nodes[0], what):
+        with self._in_use(), announce_operation(self.nodes[0], what):
             yield
 
     def _in_use(self) -> contextlib.AbstractContextManager[None]:

@@ -11,12 +11,12 @@ import psycopg
 
 from labkit._internal import distribution, paths
 from labkit.clusters import resource_limits
-from labkit.clusters.system import programs
-from labkit.results.places import place as place
-from labkit.results.schema import Facts, Git, Host
+from labkit.clusters.system import external_commands
+from labkit.results.sanitize import anonymize_paths as anonymize_paths
+from labkit.results.schema import Git, Host, RunFields
 
 
-def versions() -> dict[str, str]:
+def software_versions() -> dict[str, str]:
     """Return the versions of the software that affects measurements. libpq's version is its integer form."""
     packages = ("psycopg", "numpy", "pandas", "pyarrow")
     package_versions = {"labkit": distribution.__version__} | {
@@ -29,11 +29,11 @@ def versions() -> dict[str, str]:
     }
 
 
-def commit() -> Git | None:
+def git_commit() -> Git | None:
     """Return the checkout's commit and whether it has uncommitted changes; None outside a git checkout."""
 
     def git(*arguments: str) -> str:
-        return programs.ask("git", "-C", paths.home(), *arguments, deadline_s=10).stdout.strip()
+        return external_commands.run_and_capture("git", "-C", paths.home(), *arguments, deadline_s=10).stdout.strip()
 
     try:
         return Git(commit=git("rev-parse", "HEAD"), dirty=bool(git("status", "--porcelain")))
@@ -41,20 +41,20 @@ def commit() -> Git | None:
         return None
 
 
-def host() -> Host:
+def describe_host() -> Host:
     """Describe the machine, without anything that identifies it."""
     return Host(
         cores=psutil.cpu_count() or 1,
-        cores_given=resource_limits.given().cores,
+        cores_given=resource_limits.current_limits().cores,
         memory_bytes=psutil.virtual_memory().total,
         cpu=_cpu_model(),
         os=f"{platform.system()} {platform.release()} {platform.machine()}",
     )
 
 
-def facts() -> Facts:
+def collect_facts() -> RunFields:
     """Return the versions, commit and host for run.json."""
-    return {"versions": versions(), "git": commit(), "host": host()}
+    return {"versions": software_versions(), "git": git_commit(), "host": describe_host()}
 
 
 def _cpu_model() -> str:

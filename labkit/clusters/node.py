@@ -16,11 +16,11 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.remedies import advice
-from labkit.clusters import environment, logins, promotion, sql, standstill
-from labkit.clusters.announcements import announced
-from labkit.clusters.following import Following
-from labkit.clusters.powers import MIN_CPUS, Killable, Limitable, NodeControl, Repairable
+from labkit.clusters import connection_reuse, libpq_environment, promotion, replay_blockers, sql
+from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, Repairable
+from labkit.clusters.operation_events import announce_operation
 from labkit.clusters.sql import Connection, Role, WalPosition
+from labkit.clusters.streaming_check import StreamingCheck
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
@@ -124,22 +124,22 @@ class Node:
         statements, which run as one transaction. Every call is a new session; `connect()` opens one that lasts.
         A `numeric` becomes an int or a float. Raises ClusterError with the server's message.
         """
-        from labkit.clusters.query import to_frame  # loads pandas
+        from labkit.clusters.query_results import query_to_frame  # loads pandas
 
         with self.session() as connection:
-            return to_frame(connection, query, params)
+            return query_to_frame(connection, query, params)
 
     def kill(self) -> None:
         """Crash the server, with SIGKILL to all its processes: `cluster.primary().kill()`.
 
         `start()` brings it back. Raises ClusterError if the server is not running.
         """
-        with announced(self, f"kill {self.name}"):
+        with announce_operation(self, f"kill {self.name}"):
             self.control.kill()
 
     def stop(self) -> None:
         """Shut the server down cleanly, which disconnects its clients: `node.stop()`. Raises WaitTimeout."""
-        with announced(self, f"stop {self.name}"):
+        with announce_operation(self, f"stop {self.name}"):
             self.control.stop("fast")
 
     def start(self, deadline_s: float = 60.0) -> None:
@@ -147,7 +147,7 @@ class Node:
 
         For an old primary after a failover, use `cluster.rejoin(node)` instead. Raises ClusterError.
         """
-        with announced(self, f"start {self.name}"):
+        with announce_operation(self, f"start {self.name}"):
             self.control.start()
             self.wait_ready(deadline_s)
 
@@ -156,12 +156,12 @@ class Node:
 
         Raises ClusterError if the server is not running.
         """
-        with announced(self, f"freeze {self.name}"):
+        with announce_operation(self, f"freeze {self.name}"):
             self.control.pause()
 
     def resume(self) -> None:
         """Resume a frozen server. Raises ClusterError if the server is not running."""
-        with announced(self, f"resume {self.name}"):
+        with announce_operation(self, f"resume {self.name}"):
             self.control.resume()
 
     def is_frozen(self) -> bool:
@@ -178,9 +178,11 @@ class Node:
         """
         if cpus is not None and (isinstance(cpus, bool) or not isinstance(cpus, numbers.Real) or not cpus >= MIN_CPUS):
             raise BadInput(f"cpus: {cpus!r} is not a number of CPUs from {MIN_CPUS} on; None lifts the limit")
-        if not isinstance(self.control, Limitable):
+        if not isinstance(self.control, CpuLimitable):
             raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
-        with announced(self, f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"):
+        with announce_operation(
+            self, f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"
+        ):
             self.control.limit(cpus)
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
@@ -189,7 +191,7 @@ class Node:
         It requires SCRAM, so that a process which has taken a dead server's port gets no password. It also overrides
         this process's PG* variables, except that the `app` user, which runs the load, honours PGOPTIONS.
         """
-        own, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), environment.overruled()
+        own, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), libpq_environment.builtin_defaults()
         if user == "app":
             defaults.pop("options", None)
         return make_conninfo("", **defaults | conninfo_to_dict(own))
@@ -220,10 +222,10 @@ class Node:
 
     def _open(self, conninfo: str, **kwargs: Any) -> Connection:
         timeout_s = kwargs.get("connect_timeout", _CONNECT_TIMEOUT_S)
-        hide_service = environment.SERVICE in os.environ and not self._honours_pgservice
+        hide_service = libpq_environment.SERVICE_VARIABLE in os.environ and not self._honours_pgservice
         if kwargs.keys() <= {"connect_timeout", "dbname"} and timeout_s > 0 and (timeout_s < 2 or hide_service):
             conninfo = make_conninfo(conninfo, dbname=kwargs.get("dbname"))
-            return sql.connect_within(conninfo, timeout_s, hide_service=hide_service)
+            return sql.connect_with_timeout(conninfo, timeout_s, hide_service=hide_service)
         return psycopg.connect(conninfo, **({"autocommit": True} | kwargs))
 
     @contextlib.contextmanager
@@ -234,7 +236,11 @@ class Node:
         """
         is_reusable, connect = kwargs.keys() <= {"connect_timeout"}, partial(self.connect, **kwargs)
         try:
-            with logins.lent(self, connect, sql.is_open) if is_reusable else connect() as connection:
+            with (
+                connection_reuse.borrow_connection(self, connect, sql.is_responsive)
+                if is_reusable
+                else connect() as connection
+            ):
                 yield connection
         except psycopg.Error as error:
             raise ClusterError(str(error).strip(), node=self.name) from error
@@ -269,7 +275,7 @@ class Node:
         values = {name: None if value is None else str(value) for name, value in settings.items()}
         # A longer value, such as a connection string, may hold a password.
         shown = (f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items())
-        with announced(self, f"configure {self.name} {', '.join(shown)}"):
+        with announce_operation(self, f"configure {self.name} {', '.join(shown)}"):
             if restart:
                 self._restart_with(values)
                 return
@@ -284,7 +290,10 @@ class Node:
         """Restart the server with new settings, or with the old ones if that fails, and wait for its replicas."""
         assert isinstance(self.control, Repairable)
         with self.session() as connection:
-            before, replicas = self.control.read(_AUTO_CONF, 0, 2**20).decode(), sql.followers(connection, 0)
+            before, replicas = (
+                self.control.read_file(_AUTO_CONF, 0, 2**20).decode(),
+                sql.streaming_replicas(connection, 0),
+            )
             sql.configure(connection, settings)
         self.stop()
         try:
@@ -296,7 +305,9 @@ class Node:
             raise
         finally:
             with contextlib.suppress(ClusterError, WaitTimeout), self.session() as connection:
-                wait_until(lambda: sql.followers(connection, 0) >= replicas, _RECONNECT_S, "replicas to reconnect")
+                wait_until(
+                    lambda: sql.streaming_replicas(connection, 0) >= replicas, _RECONNECT_S, "replicas to reconnect"
+                )
 
     def reload(self) -> None:
         """Reload the server's configuration files, with pg_reload_conf()."""
@@ -329,12 +340,12 @@ class Node:
         Raises ClusterError, without promoting, if the preflight checks find a problem; also raises WaitTimeout.
         """
         with self.session() as connection:
-            if problems := promotion.preflight(connection):
+            if problems := promotion.preflight_problems(connection):
                 raise ClusterError("; ".join(problems), node=self.name)
-            if required := standstill.ahead(self.control, connection):
-                remedy = standstill.ends_with(required, "lets it be promoted")
-                raise ClusterError(standstill.why(required, yet=False), node=self.name, remedy=remedy)
-            with announced(self, f"promote {self.name}"):
+            if required := replay_blockers.settings_too_low_for_pending_wal(self.control, connection):
+                remedy = replay_blockers.resume_remedy(required, "lets it be promoted")
+                raise ClusterError(replay_blockers.describe_pause(required, yet=False), node=self.name, remedy=remedy)
+            with announce_operation(self, f"promote {self.name}"):
                 promotion.promote(self, connection, deadline_s)
 
     def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
@@ -343,7 +354,7 @@ class Node:
         No restart is needed: since PostgreSQL 13, primary_conninfo takes effect on reload. Raises ClusterError if this
         node is not a replica, and WaitTimeout.
         """
-        with announced(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
+        with announce_operation(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
             if sql.role(connection) == "primary":
                 remedy = advice("rewind it or rebuild it as a replica first")
                 raise ClusterError("a primary cannot be repointed", remedy=remedy)
@@ -389,13 +400,13 @@ class Node:
             with to.session() as upstream:
                 self.wait_following(to, connection, deadline_s, upstream)
             return
-        check = Following(self.name, connection, source, to.addresses)
+        check = StreamingCheck(self.name, connection, source, to.addresses)
         diagnose_at = time.monotonic() + min(_DIAGNOSE_AFTER_S, deadline_s / 2)
 
         def is_streaming() -> bool:
-            if check.lasts():
+            if check.is_streaming():
                 return True
-            if time.monotonic() >= diagnose_at and (problem := check.never(to.name)):
+            if time.monotonic() >= diagnose_at and (problem := check.failure_reason(to.name)):
                 raise ClusterError(problem, node=self.name, log_tail=self.control.log_tail())
             return False
 
@@ -405,11 +416,11 @@ class Node:
 def replay_is_paused(node: Node) -> bool:
     """Return whether `node` is a reachable replica whose WAL replay is paused."""
     with contextlib.suppress(ClusterError), node.session() as connection:
-        return sql.role(connection) == "replica" and sql.replay_paused(connection)
+        return sql.role(connection) == "replica" and sql.is_replay_paused(connection)
     return False
 
 
-def why_detached(node: Node, others: Iterable[Node]) -> str | None:
+def detached_reason(node: Node, others: Iterable[Node]) -> str | None:
     """Return why `node` does not follow the primary, or would not if it were started; None if there is no reason.
 
     `others` are the nodes that are not the primary. A running node is queried; for a stopped one, its files are read.
@@ -424,30 +435,30 @@ def why_detached(node: Node, others: Iterable[Node]) -> str | None:
                     # Hidden from unprivileged users.
                     conninfo = sql.settings(connection, ["primary_conninfo"]).get("primary_conninfo")
         elif isinstance(control := node.control, Repairable):
-            if "standby.signal" not in control.names("."):
+            if "standby.signal" not in control.list_files("."):
                 return "it is stopped, and would start as a second primary"
-            conninfo = control.setting("primary_conninfo")
+            conninfo = control.read_setting("primary_conninfo")
     if conninfo == "":
         return f"it {phrase} no primary, as a failover leaves an old primary"
-    other = named_by(conninfo or "", others)
+    other = find_upstream(conninfo or "", others)
     return f"it {phrase} {other.name}, which is not the primary" if other else None
 
 
-def named_by(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
+def find_upstream(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
     """Return the node that `primary_conninfo` points to; None if it is none of `nodes`."""
     keywords = conninfo_to_dict(primary_conninfo)
     address = str(keywords.get("host")), str(keywords.get("port"))
     return next((node for node in nodes if address in {(host, str(port)) for host, port in node.addresses}), None)
 
 
-def why_never(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
+def streaming_failure_reasons(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
     """Return, by name, the reason for each replica that can never stream from `primary`. Raises ClusterError."""
     reasons = {}
     with primary.session() as source:
         for node in replicas:
             with contextlib.suppress(ClusterError), node.session() as connection:
-                check = Following(node.name, connection, source, primary.addresses)
-                if problem := check.never_for_sure(primary.name):
+                check = StreamingCheck(node.name, connection, source, primary.addresses)
+                if problem := check.confirmed_failure_reason(primary.name):
                     reasons[node.name] = problem
     return reasons
 

@@ -10,8 +10,8 @@ import psycopg
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import advice
-from labkit.clusters import sql, standstill
-from labkit.clusters.waiting import Waited, wait_until
+from labkit.clusters import replay_blockers, sql
+from labkit.clusters.waiting import NodeWithLog, wait_until
 from labkit.errors import ClusterError, WaitTimeout
 
 # At the end of recovery the server deletes standby.signal, and crashes if it cannot. Renaming a new file over the old
@@ -40,18 +40,18 @@ _SLOW_S = 1.0
 _REPLAY_PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() continues it"
 
 
-def preflight(connection: sql.Connection) -> list[str]:
+def preflight_problems(connection: sql.Connection) -> list[str]:
     """Return the problems that would make this replica's promotion fail or stall, one sentence each.
 
     The check runs a shell on the server's host, which every provider of labkit has.
     """
     if sql.role(connection) == "primary":
         return ["it is a primary already, there is nothing to promote"]
-    problems = [_REPLAY_PAUSED] if sql.replay_paused(connection) else []
-    return problems + _standby_signal(connection)
+    problems = [_REPLAY_PAUSED] if sql.is_replay_paused(connection) else []
+    return problems + _standby_signal_problems(connection)
 
 
-def _standby_signal(connection: sql.Connection) -> list[str]:
+def _standby_signal_problems(connection: sql.Connection) -> list[str]:
     try:
         connection.execute(f"COPY (SELECT) TO PROGRAM $shell${_STANDBY_SIGNAL_CHECK}$shell$")
     except psycopg.errors.ExternalRoutineException as error:
@@ -61,19 +61,19 @@ def _standby_signal(connection: sql.Connection) -> list[str]:
     return []
 
 
-def pass_over_timelines(connection: sql.Connection, newest: int) -> None:
+def skip_timelines(connection: sql.Connection, newest: int) -> None:
     """Make this replica choose a timeline ID above `newest` when promoted, even if it missed the latest timelines.
 
     PostgreSQL takes the next ID for which it has no history file. Two timelines with the same ID cannot be
     distinguished: pg_rewind would find nothing to do, and one server would follow the other while keeping its own
     diverged rows.
     """
-    for timeline in range(sql.timeline(connection) + 1, newest + 1):
+    for timeline in range(sql.newest_timeline(connection) + 1, newest + 1):
         history = f"pg_wal/{timeline:08X}.history"
         connection.execute(f"COPY (SELECT) TO PROGRAM 'cat > /dev/null; test -e {history} || touch {history}'")
 
 
-def promote(node: Waited, connection: sql.Connection, deadline_s: float = 30.0) -> None:
+def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 30.0) -> None:
     """Call pg_promote and wait until the node has left recovery. It is no error if it has just left already.
 
     This polls every millisecond, whereas pg_promote's own wait polls every 100 ms. Raises ClusterError with the log's
@@ -83,10 +83,10 @@ def promote(node: Waited, connection: sql.Connection, deadline_s: float = 30.0) 
         # Ignore "recovery is not in progress": an earlier request has completed since the caller checked.
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
             # A promotion does not end a replay pause that is caused by a setting lower than the old primary's.
-            if sql.replay_paused(connection):
-                required = standstill.too_low(node.control, connection)
-                remedy = standstill.ends_with(required, "lets it be promoted")
-                raise ClusterError(standstill.why(required), node=node.name, remedy=remedy)
+            if sql.is_replay_paused(connection):
+                required = replay_blockers.settings_too_low(node.control, connection)
+                remedy = replay_blockers.resume_remedy(required, "lets it be promoted")
+                raise ClusterError(replay_blockers.describe_pause(required), node=node.name, remedy=remedy)
             sql.begin_promotion(connection)
         _wait_for_end_of_recovery(node, connection, deadline_s)
     except psycopg.OperationalError as error:
@@ -100,7 +100,7 @@ def promote(node: Waited, connection: sql.Connection, deadline_s: float = 30.0) 
         ) from error
 
 
-def _wait_for_end_of_recovery(node: Waited, connection: sql.Connection, deadline_s: float) -> None:
+def _wait_for_end_of_recovery(node: NodeWithLog, connection: sql.Connection, deadline_s: float) -> None:
     """Wait for a promotion. Name the sessions that block it, in a warning and in the WaitTimeout."""
     check_at = time.monotonic() + _SLOW_S
 
@@ -108,7 +108,7 @@ def _wait_for_end_of_recovery(node: Waited, connection: sql.Connection, deadline
         nonlocal check_at
         if time.monotonic() >= check_at:
             check_at += _SLOW_S
-            if conflict := standstill.blocked_replay(connection, node.name):
+            if conflict := replay_blockers.find_recovery_conflict(connection, node.name):
                 log.warning("the promotion waits: %s", conflict)
                 check_at += deadline_s
         return sql.role(connection) == "primary"
@@ -116,7 +116,7 @@ def _wait_for_end_of_recovery(node: Waited, connection: sql.Connection, deadline
     try:
         wait_until(is_primary, deadline_s, "the end of recovery, which may still come", node, interval_s=0.001)
     except WaitTimeout as error:
-        if conflict := standstill.blocked_replay(connection, node.name):
+        if conflict := replay_blockers.find_recovery_conflict(connection, node.name):
             error.reason += f": {conflict.reason}"
             error.remedies = conflict.remedies
         raise

@@ -21,15 +21,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
-from labkit._internal import files, forks, paths
-from labkit._internal.progress import notice
+from labkit._internal import files, paths
+from labkit._internal.progress import print_notice
 from labkit._internal.remedies import advice
-from labkit.clusters import folders, providers
-from labkit.clusters.providers import declared
-from labkit.clusters.providers.declared import DECLARED, ProviderName
+from labkit.clusters import private_folders, providers
+from labkit.clusters.providers import declarations
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS, ProviderName
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
-TEMPORARY = "tmp-of-"
+TEMPORARY_PREFIX = "tmp-of-"
 _MIN_LOCK_WAIT_S = 0.2
 """The minimum wait for a lock, because a process that only checks the lock also holds it for a moment."""
 _GUARD_TIMEOUT_S = 300.0
@@ -38,17 +38,19 @@ _GUARD_SCRIPT = "trap '' HUP INT TERM; read -r _ || exec \"$@\""
 
 
 @contextlib.contextmanager
-def alone_on(provider: ProviderName, cluster: str, or_else: str = "end it", wait_s: float = 0.0) -> Iterator[None]:
+def reserve_cluster(
+    provider: ProviderName, cluster: str, or_else: str = "end it", wait_s: float = 0.0
+) -> Iterator[None]:
     """Keep all experiments off a cluster during the with-block. Attached servers are not reserved.
 
     Raises ClusterError if an experiment still uses the cluster after `wait_s`; the error suggests `or_else` as the
     alternative to waiting. Raises BadInput for an invalid name.
     """
-    if not DECLARED[provider].owns:
+    if not PROVIDER_DECLARATIONS[provider].owns_servers:
         yield
         return
     lock = _cluster_file(provider, cluster, "experiment.lock")
-    folders.private(lock.parent)
+    private_folders.make_private(lock.parent)
 
     def busy_error(process: str) -> ClusterError:
         still = f", after {wait_s:g} s of waiting" if wait_s else ""
@@ -58,15 +60,15 @@ def alone_on(provider: ProviderName, cluster: str, or_else: str = "end it", wait
         )
 
     if wait_s and files.is_locked(lock):
-        notice(f"an experiment uses cluster {cluster} now; waiting up to {wait_s:g} s for its end")
-    with files.locked(lock, busy_error, max(wait_s, _MIN_LOCK_WAIT_S)):
-        if noted(provider, cluster, "run"):
+        print_notice(f"an experiment uses cluster {cluster} now; waiting up to {wait_s:g} s for its end")
+    with files.hold_lock(lock, busy_error, max(wait_s, _MIN_LOCK_WAIT_S)):
+        if read_marker(provider, cluster, "run"):
             with _guard_lock(provider, cluster):  # wait for an active guard; a later one will find the cluster in use
                 pass
         yield
 
 
-def asked_wait_s() -> float:
+def configured_wait_s() -> float:
     """Return $LABKIT_WAIT_S, the time that an experiment waits for a cluster that is in use. Raises BadInput."""
     value = os.environ.get("LABKIT_WAIT_S") or "0"
     if not value.isdecimal():
@@ -75,13 +77,13 @@ def asked_wait_s() -> float:
 
 
 @contextlib.contextmanager
-def will_take_down(provider: ProviderName, run: str, *clusters: str, purge: bool = True) -> Iterator[None]:
+def guard_teardown(provider: ProviderName, run: str, *clusters: str, purge: bool = True) -> Iterator[None]:
     """Make sure that `clusters` are stopped, and deleted unless `purge` is false, if `run` dies in the with-block.
 
     Normally the run takes them down itself. If its process dies, a guard process does so once the pipe between the two
     closes. A marker file lets later commands clean up if the guard was killed too.
     """
-    if not DECLARED[provider].owns:
+    if not PROVIDER_DECLARATIONS[provider].owns_servers:
         yield
         return
     teardown = [sys.executable, "-m", __name__, provider, run, "purge" if purge else "stop", *clusters]
@@ -96,44 +98,44 @@ def will_take_down(provider: ProviderName, run: str, *clusters: str, purge: bool
     ) as guard:
         try:
             for cluster in clusters:
-                note(provider, cluster, "run", run)
+                write_marker(provider, cluster, "run", run)
             assert guard.stdin is not None
-            with forks.not_inherited(guard.stdin.fileno()):
+            with files.drop_on_fork(guard.stdin.fileno()):
                 yield
         finally:
             for cluster in clusters:
-                forget(provider, cluster, "run")
+                remove_markers(provider, cluster, "run")
             guard.communicate(b"\n")
 
 
-def left_by(provider: ProviderName, cluster: str) -> str:
+def abandoned_by(provider: ProviderName, cluster: str) -> str:
     """Return the run that was killed before it could take the cluster down; empty if there is none."""
-    run = noted(provider, cluster, "run")
+    run = read_marker(provider, cluster, "run")
     return "" if run and files.is_locked(_cluster_file(provider, cluster, "experiment.lock")) else run
 
 
-def keep(provider: ProviderName, cluster: str) -> None:
+def cancel_teardown(provider: ProviderName, cluster: str) -> None:
     """Cancel the teardown of a cluster that a killed run left behind, because it is being taken over or is gone."""
-    if left_by(provider, cluster):
+    if abandoned_by(provider, cluster):
         with _guard_lock(provider, cluster):
-            forget(provider, cluster, "run")
+            remove_markers(provider, cluster, "run")
 
 
-def hand_over(provider: ProviderName, cluster: str) -> None:
+def hand_over_to_user(provider: ProviderName, cluster: str) -> None:
     """Mark a cluster as belonging to the user, so that labkit never recreates it."""
-    forget(provider, cluster, "own", "unfinished")
+    remove_markers(provider, cluster, "own", "unfinished")
 
 
-Note = Literal["run", "unfinished", "own"]
+Marker = Literal["run", "unfinished", "own"]
 
 
-def note(provider: ProviderName, cluster: str, marker: Note, run: str) -> None:
-    if DECLARED[provider].owns:
-        folders.private(DECLARED[provider].root())
-        files.replace(_cluster_file(provider, cluster, marker), run, durable=False)
+def write_marker(provider: ProviderName, cluster: str, marker: Marker, run: str) -> None:
+    if PROVIDER_DECLARATIONS[provider].owns_servers:
+        private_folders.make_private(PROVIDER_DECLARATIONS[provider].root())
+        files.write_atomically(_cluster_file(provider, cluster, marker), run, durable=False)
 
 
-def noted(provider: ProviderName, cluster: str, marker: Note) -> str:
+def read_marker(provider: ProviderName, cluster: str, marker: Marker) -> str:
     """Return the run that a marker file names; empty if the marker does not exist."""
     try:
         return _cluster_file(provider, cluster, marker).read_text(encoding="utf-8")
@@ -141,29 +143,29 @@ def noted(provider: ProviderName, cluster: str, marker: Note) -> str:
         return ""
 
 
-def forget(provider: ProviderName, cluster: str, *markers: Note) -> None:
+def remove_markers(provider: ProviderName, cluster: str, *markers: Marker) -> None:
     for marker in markers:
         _cluster_file(provider, cluster, marker).unlink(missing_ok=True)
 
 
-def erase(provider: ProviderName, cluster: str) -> None:
+def remove_locks_and_markers(provider: ProviderName, cluster: str) -> None:
     """Remove the lock and marker files of a temporary cluster that has been deleted."""
-    for file in DECLARED[provider].root().glob(f".{cluster}.*"):
+    for file in PROVIDER_DECLARATIONS[provider].root().glob(f".{cluster}.*"):
         file.unlink(missing_ok=True)
 
 
 def take_down_abandoned(provider: ProviderName) -> None:
     """Delete temporary clusters whose guard was killed together with their run, as when a container stops."""
-    for file in DECLARED[provider].root().glob(f".{TEMPORARY}*.run"):
+    for file in PROVIDER_DECLARATIONS[provider].root().glob(f".{TEMPORARY_PREFIX}*.run"):
         cluster = file.stem.removeprefix(".")
-        if left_by(provider, cluster) == cluster:
+        if abandoned_by(provider, cluster) == cluster:
             _tear_down(provider, cluster, "purge", cluster)
 
 
 def _cluster_file(provider: ProviderName, cluster: str, suffix: str) -> Path:
-    if problems := declared.problems(cluster):  # an invalid name could point outside the folder
+    if problems := declarations.cluster_name_problems(cluster):  # an invalid name could point outside the folder
         raise BadInput(problems, subject="cluster's name")
-    return DECLARED[provider].root() / f".{cluster}.{suffix}"
+    return PROVIDER_DECLARATIONS[provider].root() / f".{cluster}.{suffix}"
 
 
 def _guard_lock(provider: ProviderName, cluster: str) -> contextlib.AbstractContextManager[None]:
@@ -171,21 +173,21 @@ def _guard_lock(provider: ProviderName, cluster: str) -> contextlib.AbstractCont
         awaited = f"process {process}, which takes down what a killed run has left of cluster {cluster}"
         return WaitTimeout(f"timed out after {_GUARD_TIMEOUT_S:g} s waiting for {awaited}")
 
-    return files.locked(_cluster_file(provider, cluster, "guard.lock"), timeout_error, _GUARD_TIMEOUT_S)
+    return files.hold_lock(_cluster_file(provider, cluster, "guard.lock"), timeout_error, _GUARD_TIMEOUT_S)
 
 
 def _tear_down(provider_name: str, run: str, action: str, *clusters: str) -> None:
-    provider = providers.provider(provider_name)
+    provider = providers.get_provider(provider_name)
     name = provider.declared.name
     for cluster in clusters:
         with contextlib.suppress(ClusterError), _guard_lock(name, cluster):
-            if left_by(name, cluster) == run:
+            if abandoned_by(name, cluster) == run:
                 provider.down(cluster, purge=action == "purge")
-                forget(name, cluster, "run")
+                remove_markers(name, cluster, "run")
                 if action == "purge":
-                    forget(name, cluster, "own", "unfinished")
+                    remove_markers(name, cluster, "own", "unfinished")
             if run == cluster and cluster not in provider.names():
-                erase(name, cluster)
+                remove_locks_and_markers(name, cluster)
 
 
 if __name__ == "__main__":

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import psutil
 
-CGROUPS = Path("/sys/fs/cgroup")
-MEMBER_OF = Path("/proc/self/cgroup")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+PROC_SELF_CGROUP = Path("/proc/self/cgroup")
 
 
 @dataclass(frozen=True)
-class Allowance:
+class ResourceLimits:
     """The resources that this process may use. None means no limit."""
 
     cores: float | None
@@ -26,7 +26,7 @@ class Allowance:
     """The maximum number of processes and threads."""
 
 
-def given() -> Allowance:
+def current_limits() -> ResourceLimits:
     """Return the strictest limit of each kind, including JupyterHub's CPU_LIMIT and MEM_LIMIT even if unenforced."""
     quotas = [_read_number(folder / "cpu.max", as_ratio=True) for folder in _cgroup_folders("cpu")]
     quotas += [
@@ -40,7 +40,7 @@ def given() -> Allowance:
         for name in ("memory.max", "memory.limit_in_bytes")
     ]
     tasks = _strictest(*(_read_number(folder / "pids.max") for folder in _cgroup_folders("pids")))
-    return Allowance(
+    return ResourceLimits(
         cores=cores if cores and cores < (psutil.cpu_count() or 1) else None,
         memory_bytes=int(_strictest(*memory, _jupyterhub_limit("MEM_LIMIT"), psutil.virtual_memory().total) or 0),
         tasks=int(tasks) if tasks else None,
@@ -50,11 +50,11 @@ def given() -> Allowance:
 def _cgroup_folders(controller: str) -> Iterator[Path]:
     """Yield the folders of this process's cgroup and its ancestors, for cgroup v1 and v2."""
     with contextlib.suppress(OSError):  # not on macOS
-        for line in MEMBER_OF.read_text(encoding="utf-8").splitlines():
+        for line in PROC_SELF_CGROUP.read_text(encoding="utf-8").splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers or controller in controllers.split(","):
                 group = Path(path.lstrip("/"))
-                yield from (CGROUPS / controllers / ancestor for ancestor in (group, *group.parents))
+                yield from (CGROUP_ROOT / controllers / ancestor for ancestor in (group, *group.parents))
 
 
 def _read_number(path: Path, *, as_ratio: bool = False) -> float | None:

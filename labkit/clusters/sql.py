@@ -22,7 +22,7 @@ from psycopg.sql import Literal as Quoted
 
 from labkit._internal.lsn import lsn_text, parse_lsn
 from labkit._internal.remedies import Remedy
-from labkit.clusters import environment, logins
+from labkit.clusters import connection_reuse, libpq_environment
 from labkit.errors import ClusterError
 
 Role = Literal["primary", "replica"]
@@ -108,7 +108,7 @@ def settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
     return {name: values[name] for name in wanted}
 
 
-def known_settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
+def read_settings_fast(connection: Connection, names: Iterable[str]) -> dict[str, str]:
     """Return settings like `settings`, but five times faster, for use during an outage.
 
     Every name must exist on all server versions and be visible to all users.
@@ -142,7 +142,7 @@ _QUOTED_LIST = re.compile(r"\w+_libraries|search_path|temp_tablespaces|unix_sock
 
 def reload(connection: Connection) -> None:
     """Call pg_reload_conf(). The server applies the new configuration shortly afterwards, not immediately."""
-    logins.outdate(connection)
+    connection_reuse.invalidate_connections(connection)
     connection.execute("SELECT pg_reload_conf()")
 
 
@@ -174,13 +174,13 @@ FROM pg_stat_replication ORDER BY application_name, pid
 """
 
 
-def replication(connection: Connection) -> list[dict[str, Any]]:
+def stat_replication(connection: Connection) -> list[dict[str, Any]]:
     """Return pg_stat_replication as dicts, with LSNs as text and lags in bytes and seconds (None while idle)."""
     with connection.cursor(row_factory=dict_row) as cursor:
         return cursor.execute(_REPLICATION).fetchall()
 
 
-def cascading(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
+def cascading_replica_lag(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
     """Return a replica's own pg_stat_replication, with the lag behind the primary's LSN.
 
     The lag in seconds is unknown: a replica measures only the last hop.
@@ -215,7 +215,7 @@ def inactive_slots(connection: Connection) -> list[InactiveSlot]:
         return cursor.execute(query).fetchall()
 
 
-def followers(connection: Connection, since: int) -> set[str]:
+def streaming_replicas(connection: Connection, since: int) -> set[str]:
     """Return the application_name of each streaming replica that has been sent WAL up to LSN `since`.
 
     The state `streaming` is not enough. A replica that can never follow also streams briefly and repeatedly: up to the
@@ -240,7 +240,7 @@ def create_slot(connection: Connection, name: str) -> None:
     )
 
 
-def slots(connection: Connection) -> list[str]:
+def physical_slots(connection: Connection) -> list[str]:
     """Return the names of the physical replication slots."""
     query = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' ORDER BY slot_name"
     return [str(row[0]) for row in connection.execute(query)]
@@ -263,13 +263,13 @@ def begin_promotion(connection: Connection) -> None:
     connection.execute("SELECT pg_promote(false)")
 
 
-def resume_replay(effect: str, node: str = "") -> Remedy:
+def resume_replay_remedy(effect: str, node: str = "") -> Remedy:
     """Return the remedy that calls pg_wal_replay_resume() on `node`, by default on the node that the error names."""
     where = {"node": node} if node else {}
     return Remedy("sql", effect, statement="SELECT pg_wal_replay_resume()", **where)
 
 
-def streaming_from(connection: Connection) -> tuple[str, int] | None:
+def upstream_address(connection: Connection) -> tuple[str, int] | None:
     """Return the host and port that this replica's WAL receiver streams from; None if it is not streaming."""
     row = connection.execute(
         "SELECT sender_host, sender_port FROM pg_stat_wal_receiver WHERE status = 'streaming'"
@@ -282,12 +282,12 @@ def system_identifier(connection: Connection) -> str:
     return str(_fetch_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
 
 
-def receives(connection: Connection) -> bool:
+def has_wal_receiver(connection: Connection) -> bool:
     """Return whether this server has a WAL receiver, in any state."""
     return connection.execute("SELECT FROM pg_stat_wal_receiver").fetchone() is not None
 
 
-def timeline(connection: Connection) -> int:
+def newest_timeline(connection: Connection) -> int:
     """Return the newest timeline for which this server has WAL.
 
     pg_control has the timeline of the last restartpoint, which may be older.
@@ -296,7 +296,7 @@ def timeline(connection: Connection) -> int:
     return int(_fetch_row(connection, query)[0], 16)
 
 
-def oldest_wal(connection: Connection) -> int:
+def oldest_wal_lsn(connection: Connection) -> int:
     """Return the LSN at which this server's oldest WAL segment begins."""
     query = """
         SELECT min(right(name, 16)), pg_size_bytes(current_setting('wal_segment_size'))
@@ -306,11 +306,11 @@ def oldest_wal(connection: Connection) -> int:
     return (int(segment[:8], 16) << 32) + int(segment[8:], 16) * int(segment_bytes)
 
 
-def replay_paused(connection: Connection) -> bool:
+def is_replay_paused(connection: Connection) -> bool:
     return bool(_fetch_row(connection, "SELECT pg_is_wal_replay_paused()")[0])
 
 
-def put_login(connection: Connection, name: str, password: str, attributes: LiteralString = "") -> None:
+def ensure_login_role(connection: Connection, name: str, password: str, attributes: LiteralString = "") -> None:
     """Create or alter a login role, so that it has this password and at least these attributes.
 
     The password is sent as a SCRAM verifier, so that it never appears in the server log or pg_stat_statements.
@@ -324,16 +324,16 @@ def put_login(connection: Connection, name: str, password: str, attributes: Lite
 
 def create_roles(connection: Connection, database: str, passwords: Mapping[str, str]) -> None:
     """Create the database and its roles: labkit_app may only read and write rows, labkit_replication only replicate."""
-    put_login(connection, "labkit_admin", passwords["labkit_admin"])
-    put_login(connection, "labkit_app", passwords["labkit_app"])
-    put_login(connection, "labkit_replication", passwords["labkit_replication"], "REPLICATION")
+    ensure_login_role(connection, "labkit_admin", passwords["labkit_admin"])
+    ensure_login_role(connection, "labkit_app", passwords["labkit_app"])
+    ensure_login_role(connection, "labkit_replication", passwords["labkit_replication"], "REPLICATION")
     identifier = Identifier(database)
     connection.execute(SQL("CREATE DATABASE {} TEMPLATE template0").format(identifier))
     connection.execute(SQL("REVOKE ALL ON DATABASE {} FROM PUBLIC").format(identifier))
     connection.execute(SQL("GRANT CONNECT ON DATABASE {} TO labkit_app").format(identifier))
 
 
-def grant_rows(connection: Connection) -> None:
+def grant_default_privileges(connection: Connection) -> None:
     """Let labkit_app read and write every table that the current user later creates in the schema `public`."""
     for statement in (
         # Up to version 14 every role may create objects in public.
@@ -345,7 +345,7 @@ def grant_rows(connection: Connection) -> None:
         connection.execute(statement)
 
 
-def grant_rows_everywhere(connection: Connection) -> None:
+def grant_on_existing_tables(connection: Connection) -> None:
     """Let labkit_app read and write every existing table of the current database, in any schema."""
     schemas = connection.execute(
         "SELECT nspname FROM pg_namespace WHERE nspname <> 'information_schema' AND NOT starts_with(nspname, 'pg_')"
@@ -359,7 +359,7 @@ def grant_rows_everywhere(connection: Connection) -> None:
             connection.execute(statement.format(Identifier(schema)))
 
 
-def answer(connection: Connection, query: bytes, timeout_s: float) -> str:
+def query_with_timeout(connection: Connection, query: bytes, timeout_s: float) -> str:
     """Run `query` and return its first value, waiting at most `timeout_s`, since a hung server never responds.
 
     After a failure the connection is unusable. Raises ClusterError, or psycopg.Error if the connection is broken.
@@ -367,7 +367,7 @@ def answer(connection: Connection, query: bytes, timeout_s: float) -> str:
     pgconn, value, deadline = connection.pgconn, None, time.monotonic() + timeout_s
     pgconn.send_query(query)
     # The end of the response needs the timeout too: a server may die after sending the row.
-    while answered(connection, deadline - time.monotonic()):
+    while wait_for_response(connection, deadline - time.monotonic()):
         result = pgconn.get_result()
         if result is None and value is not None:
             return value
@@ -378,21 +378,21 @@ def answer(connection: Connection, query: bytes, timeout_s: float) -> str:
     raise ClusterError(f"timed out after {timeout_s:g} s waiting for a response")
 
 
-def is_open(connection: Connection, timeout_s: float = 2.0) -> bool:
+def is_responsive(connection: Connection, timeout_s: float = 2.0) -> bool:
     """Return whether an existing connection still responds to a query; if it does not, close it."""
     with contextlib.suppress(psycopg.Error, ClusterError), contextlib.ExitStack() as on_failure:
         on_failure.callback(connection.close)
-        answer(connection, b"SELECT 1", timeout_s)
+        query_with_timeout(connection, b"SELECT 1", timeout_s)
         on_failure.pop_all()
     return not connection.closed
 
 
-def connect_within(conninfo: str, timeout_s: float, *, hide_service: bool = False) -> Connection:
+def connect_with_timeout(conninfo: str, timeout_s: float, *, hide_service: bool = False) -> Connection:
     """Open an autocommit connection with a sub-second timeout. Raises the same errors as psycopg.connect.
 
     psycopg.connect's own timeout is in whole seconds, and at least two.
     """
-    with environment.without_service() if hide_service else contextlib.nullcontext():
+    with libpq_environment.hide_pgservice() if hide_service else contextlib.nullcontext():
         pgconn, deadline = pq.PGconn.connect_start(conninfo.encode()), time.monotonic() + timeout_s
     state: int = pq.PollingStatus.WRITING
     with contextlib.ExitStack() as on_failure:
@@ -411,7 +411,7 @@ def connect_within(conninfo: str, timeout_s: float, *, hide_service: bool = Fals
     return connection
 
 
-def answered(connection: Connection, timeout_s: float) -> bool:
+def wait_for_response(connection: Connection, timeout_s: float) -> bool:
     """Wait up to `timeout_s` for the pending query's response; return whether it arrived.
 
     Raises psycopg.Error if the connection is broken.

@@ -6,14 +6,14 @@ import time
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
-from labkit.clusters.powers import NodeControl
+from labkit.clusters.capabilities import NodeControl
 from labkit.errors import WaitTimeout
 
 T = TypeVar("T")
 POLL_S = 0.01
 
 
-class Waited(Protocol):
+class NodeWithLog(Protocol):
     """The parts of a node that a timeout message needs: its name and its log."""
 
     @property
@@ -27,7 +27,7 @@ def wait_until(
     condition: Callable[[], T],
     deadline_s: float,
     what: str,
-    node: Waited | None = None,
+    node: NodeWithLog | None = None,
     interval_s: float = POLL_S,
 ) -> T:
     """Poll until `condition` returns a true value, and return that value.

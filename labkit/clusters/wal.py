@@ -5,17 +5,17 @@ from __future__ import annotations
 import re
 
 from labkit._internal.lsn import lsn_text
-from labkit.clusters.powers import Repairable
+from labkit.clusters.capabilities import Repairable
 
-PAGE, HEADER, LONG_HEADER = 8192, 24, 40
+PAGE_BYTES, HEADER_BYTES, LONG_HEADER_BYTES = 8192, 24, 40
 
 
 def header_bytes(page: int, segment_bytes: int) -> int:
     """Return the header size of the WAL page that begins at LSN `page`."""
-    return HEADER if page % segment_bytes else LONG_HEADER
+    return HEADER_BYTES if page % segment_bytes else LONG_HEADER_BYTES
 
 
-def written_to(insert_lsn: int) -> int:
+def last_record_end(insert_lsn: int) -> int:
     """Return the LSN at which the last record ends, given the LSN at which the next one will be inserted.
 
     After a full page, the insert LSN is past the next page's header, which replay does not reach until more is written.
@@ -24,15 +24,15 @@ def written_to(insert_lsn: int) -> int:
     complete record is that short, so such a record began on the previous page, and replay passes the start of this page
     only by replaying it.
     """
-    offset = insert_lsn % PAGE
-    return insert_lsn - offset if offset in (HEADER, LONG_HEADER) else insert_lsn
+    offset = insert_lsn % PAGE_BYTES
+    return insert_lsn - offset if offset in (HEADER_BYTES, LONG_HEADER_BYTES) else insert_lsn
 
 
 def is_segment(name: str) -> bool:
     return re.fullmatch("[0-9A-F]{24}", name) is not None
 
 
-def dump(control: Repairable, segment_bytes: int, timeline: int, limits: tuple[int, int], *options: str) -> str:
+def run_waldump(control: Repairable, segment_bytes: int, timeline: int, limits: tuple[int, int], *options: str) -> str:
     """Return pg_waldump's output for the WAL between two LSNs. Raises ClusterError.
 
     The first and last segment are passed explicitly. Otherwise pg_waldump reads the segment size from an arbitrary file

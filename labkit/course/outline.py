@@ -45,17 +45,17 @@ def labs() -> list[Path]:
     return [paths.notebooks() / paths.LABS / lab for lab in LABS]
 
 
-def question(notebook: str) -> str:
+def lesson_question(notebook: str) -> str:
     """Return the question that a lesson investigates, which is the first heading of its notebook."""
     return _markdown_cells(notebook)[0].splitlines()[0].removeprefix("# ")
 
 
-def name(notebook: str) -> str:
+def lesson_name(notebook: str) -> str:
     """Return a lesson's name without its number, which is also the name of its module in `lessons/`."""
     return Path(notebook).stem.partition("_")[2]
 
 
-def more(notebook: str) -> Path:
+def extra_sections_template(notebook: str) -> Path:
     """Return the template of the tables and figures that a lesson opens on request.
 
     It is the report of the lesson's experiment, unless the lesson has a shorter one of its own in `lessons/`.
@@ -64,12 +64,12 @@ def more(notebook: str) -> Path:
     from labkit.analysis.report.template import COMPARISON
     from labkit.experiments.catalogue import EXPERIMENTS
 
-    templates = {name(each.notebook): each.report_template for each in EXPERIMENTS.values()}
+    templates = {lesson_name(each.notebook): each.report_template for each in EXPERIMENTS.values()}
     templates["compare_runs"] = COMPARISON
-    return templates.get(name(notebook)) or Path(__file__).with_name("lessons") / f"{name(notebook)}.md"
+    return templates.get(lesson_name(notebook)) or Path(__file__).with_name("lessons") / f"{lesson_name(notebook)}.md"
 
 
-def defaults(notebook: Path) -> dict[str, Any]:
+def parameter_defaults(notebook: Path) -> dict[str, Any]:
     """Return the parameters that a notebook lists for papermill, with the values that a batch gets by default."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
     source = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))

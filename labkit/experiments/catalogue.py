@@ -11,23 +11,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args
 from weakref import WeakKeyDictionary
 
-from labkit.analysis.answers import html, text
+from labkit.analysis.answers import html, plain_text
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook import Output, display_outputs, html_output
-from labkit.analysis.report import findings as summaries
-from labkit.analysis.words import Sentences
+from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
+from labkit.analysis.formatting import Sentences
+from labkit.analysis.report import run_summary as summaries
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
-from labkit.experiments import collected, from_caller
-from labkit.experiments.declared import RUN_KINDS, Experiment, RunKind
+from labkit.experiments import notebook_results, sensitive_parameters
 from labkit.experiments.parameters import FailIf
-from labkit.results.checkers import evidence
+from labkit.experiments.spec import RUN_KINDS, Experiment, RunKind
+from labkit.results.checkers import completeness
 from labkit.results.schema import Scalar, Summary
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
-    from labkit.analysis.thresholds.results import Decisions
+    from labkit.analysis.thresholds.results import ThresholdReport
 
 T = TypeVar("T")
 _CACHE: WeakKeyDictionary[Run, dict[object, object]] = WeakKeyDictionary()
@@ -54,7 +54,7 @@ _ALL: list[Experiment] = [importlib.import_module(f"{__package__}.{each}.paramet
 EXPERIMENTS = {experiment.name: experiment for experiment in _ALL}
 
 
-def experiment(name: str) -> Experiment:
+def get_experiment(name: str) -> Experiment:
     """Return the experiment with this name. Raises BadInput with a close match or the list of experiments."""
     if name in EXPERIMENTS:
         return EXPERIMENTS[name]
@@ -63,25 +63,25 @@ def experiment(name: str) -> Experiment:
     raise BadInput(f"unknown experiment {name!r}; {hint}")
 
 
-def kind_of(run: Run) -> Experiment | RunKind:
+def kind_of_run(run: Run) -> Experiment | RunKind:
     """Return the declaration whose modules analyse this run. Raises BadInput if its experiment is unknown."""
-    return RUN_KINDS.get(run.experiment) or experiment(run.experiment)
+    return RUN_KINDS.get(run.experiment) or get_experiment(run.experiment)
 
 
-def answer(run: Run) -> Answer:
+def build_answer(run: Run) -> Answer:
     """Return a run's answer: the question, the conclusion, the supporting rows, warnings and follow-up questions.
 
     Raises RunUnreadable if no block of the run finished.
     """
-    if nothing := evidence.nothing_finished(run):
+    if nothing := completeness.no_results_error(run):
         raise nothing
-    kind = kind_of(run)
-    return summaries.completed(run, kind.findings, _cached(run, kind.answers.answer))
+    kind = kind_of_run(run)
+    return summaries.complete_answer(run, kind.findings, _cached(run, kind.answers.answer))
 
 
-def picture(run: Run) -> Chart | None:
+def answer_chart(run: Run) -> Chart | None:
     """Return the chart that illustrates a run's answer, or None if there is nothing to plot."""
-    return _cached(run, kind_of(run).answers.picture)
+    return _cached(run, kind_of_run(run).answers.picture)
 
 
 def _cached(run: Run, build: Callable[[Run], T]) -> T:
@@ -104,46 +104,46 @@ def verdicts(run: Run, fail_if: FailIf = "never") -> Sentences:
         raise BadInput(f"fail_if: {fail_if!r} is not among {', '.join(get_args(FailIf))}")
     run_answer = run.answer
     reasons = [f"is not valid: {'; '.join(run_answer.problems)}"] if run_answer.problems and fail_if != "never" else []
-    if fail_if == "disturbed" and summaries.disturbed(run):
+    if fail_if == "disturbed" and summaries.was_disturbed(run):
         reasons.append("was disturbed: other programs used CPU during the measurement")
     if reasons:
         error = RunError(f"run {run.id} {', and '.join(reasons)} (fail_if is {fail_if})")
         error.exit_code = 1
         raise error
-    return text.sentences(run_answer)
+    return plain_text.all_sentences(run_answer)
 
 
-def summary(run: Run) -> Summary:
+def build_summary(run: Run) -> Summary:
     """Return the machine-readable summary of a run."""
-    return summaries.summary(run, kind_of(run).findings, answer(run))
+    return summaries.build_summary(run, kind_of_run(run).findings, build_answer(run))
 
 
-def shown(run: Run) -> dict[str, Any]:
+def mime_bundle(run: Run) -> dict[str, Any]:
     """Return a run's notebook representations by MIME type: its answer, or its state while it has no answer."""
     state = _status_line(run)
     if run.state == "running":
         return {"text/plain": state}
     try:
-        run_answer, figure = answer(run), picture(run)
+        run_answer, figure = build_answer(run), answer_chart(run)
     except LabkitError:  # the cells that read the run will report the error
         return {"text/plain": state}
     return {
-        "text/plain": f"{text.text(run_answer)}\n\n{state}",
-        "text/html": html.in_notebook(run_answer, figure, state),
-        collected.FIGURES_MIME: collected.figures(run, run_answer, changed(run)),
+        "text/plain": f"{plain_text.render_summary(run_answer)}\n\n{state}",
+        "text/html": html.render_for_notebook(run_answer, figure, state),
+        notebook_results.FIGURES_MIME: notebook_results.figures_json(run, run_answer, changed_parameters(run)),
     }
 
 
-def display(run: Run, bundle: Mapping[str, Any]) -> None:
+def display_run(run: Run, bundle: Mapping[str, Any]) -> None:
     """Show a run in a notebook's cell, with text and images in place of the styled HTML of its MIME bundle."""
     if "text/html" not in bundle:  # the run has no answer
-        display_outputs([Output(bundle)])
+        display_outputs([CellOutput(bundle)])
         return
-    run_answer, figure = answer(run), picture(run)
-    question = Output({**bundle, **html_output(tag("em", run_answer.question)).data})
+    run_answer, figure = build_answer(run), answer_chart(run)
+    question = CellOutput({**bundle, **html_output(tag("em", run_answer.question)).data})
     images = figure.outputs() if figure else []
     display_outputs(
-        [question, html.summary_output(run_answer), *images, html.next_output(run_answer, _status_line(run))]
+        [question, html.summary_output(run_answer), *images, html.follow_ups_output(run_answer, _status_line(run))]
     )
 
 
@@ -151,25 +151,27 @@ def _status_line(run: Run) -> str:
     return f"run {run.id}{f' ({run.label})' * bool(run.label)}: {run.state}"
 
 
-def changed(run: Run) -> dict[str, Scalar]:
+def changed_parameters(run: Run) -> dict[str, Scalar]:
     """Return the run's parameters that differ from their defaults, omitting any that labkit no longer has."""
-    default_values = {} if run.experiment in RUN_KINDS else defaults(run.experiment)
+    default_values = {} if run.experiment in RUN_KINDS else default_parameters(run.experiment)
     given = {name: value for name, value in run.parameters.items() if name in default_values and name != "run_id"}
     # labkit never records shell commands, so one in run.json is untrusted. Mask it: users paste the rerun command.
-    given |= {name: from_caller.NOT_RECORDED for name in from_caller.COMMANDS if given.get(name)}
+    given |= {
+        name: sensitive_parameters.NOT_RECORDED for name in sensitive_parameters.COMMAND_PARAMETERS if given.get(name)
+    }
     return {name: value for name, value in given.items() if value != default_values[name]}
 
 
-def defaults(name: str) -> dict[str, Scalar]:
+def default_parameters(name: str) -> dict[str, Scalar]:
     """Return the default value of each parameter of an experiment."""
-    return {row["name"]: row["default"] for row in experiment(name).parameters.table()}
+    return {row["name"]: row["default"] for row in get_experiment(name).parameters.table()}
 
 
-def command(run: Run) -> str:
+def rerun_command(run: Run) -> str:
     """Return the shell command that repeats a run with the same parameters; empty for a load test or an import."""
     if run.experiment in RUN_KINDS:
         return ""
-    words = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in changed(run).items()]
+    words = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in changed_parameters(run).items()]
     return " ".join(["labkit run", run.experiment, *words, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])
 
 
@@ -177,12 +179,12 @@ def report_notebook(run: Run) -> dict[str, Any]:
     """Build the notebook of a run's report from its experiment's report.md, without executing it."""
     from labkit.analysis.report import template
 
-    kind = kind_of(run)
+    kind = kind_of_run(run)
     parameters = kind.parameters.table() if isinstance(kind, Experiment) else ()
-    return template.run_notebook(kind.report_template, kind.question, parameters)
+    return template.build_run_notebook(kind.report_template, kind.question, parameters)
 
 
-def report(run: Run, judged: Decisions | None = None) -> Path:
+def report(run: Run, judged: ThresholdReport | None = None) -> Path:
     """Render the report of a recorded run as one HTML page, and return the page's path.
 
     A notebook shows the path as a link. The threshold verdicts `judged` appear at the top of the page. The page is
@@ -197,36 +199,38 @@ def report(run: Run, judged: Decisions | None = None) -> Path:
 
     notebook = report_notebook(run)
     try:
-        if nothing := evidence.nothing_finished(run):
+        if nothing := completeness.no_results_error(run):
             raise nothing
         executed = pages.execute(notebook, {"run_id": run}, run.notebook)
-        return collected.LinkedPath(pages.publish(executed, run, summary(run), picture(run), command(run), judged))
+        return notebook_results.LinkedPath(
+            pages.publish(executed, run, build_summary(run), answer_chart(run), rerun_command(run), judged)
+        )
     except LabkitError as error:
-        if missing := evidence.problems(run):
+        if missing := completeness.find_problems(run):
             error.exit_code = RunDamaged.exit_code
             for problem in missing:
                 if problem != error.reason:
                     error.add_note(f"Not valid: {problem}.")
-            run.keep_summary(summaries.unknown(run, error.reason))
+            run.keep_summary(summaries.damaged_run_summary(run, error.reason))
             run.page.unlink(missing_ok=True)  # an older page would still show results that are now unknown
         raise
 
 
-def report_at(run: Run, html: Path) -> Path:
+def render_report_to(run: Run, html: Path) -> Path:
     """Render the same page as `report` to the file `html`, without writing to the run's directory.
 
     Raises BadInput if the file cannot be written, and the same errors as `report`.
     """
     from labkit.analysis.report import report as pages
 
-    if nothing := evidence.nothing_finished(run):
+    if nothing := completeness.no_results_error(run):
         raise nothing
     if html.is_dir():
         raise BadInput(f"path: {html} is a directory; name a file, such as {html / 'report.html'}")
     with tempfile.TemporaryDirectory() as folder:
         executed = pages.execute(report_notebook(run), {"run_id": run}, Path(folder) / "report.ipynb")
         try:
-            page = pages.export_run(executed.path, html, run, summary(run), picture(run), command(run))
+            page = pages.export_run(executed.path, html, run, build_summary(run), answer_chart(run), rerun_command(run))
         except OSError as error:
             raise BadInput(f"path: {html} cannot be written ({error.strerror}); name another file") from error
-    return collected.LinkedPath(page)
+    return notebook_results.LinkedPath(page)

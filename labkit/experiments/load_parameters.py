@@ -14,30 +14,35 @@ from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
 from labkit._internal.remedies import advice
 from labkit._internal.units import count
-from labkit.clusters.providers.declared import DECLARED
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
+from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
 from labkit.experiments.parameters import param
-from labkit.experiments.server_parameters import OnACluster
-from labkit.experiments.values import Several, joined, one_of
-from labkit.loadgen.dataset.locales import Locale
+from labkit.experiments.server_parameters import ClusterParameters
+from labkit.loadgen.dataset.rows import Locale
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE, Arm
-from labkit.loadgen.workloads import READS, SERVED
-from labkit.loadgen.workloads.script.mix import Mix, definitions, read_mix, read_setup
+from labkit.loadgen.workloads import READ_WORKLOADS, SERVICE_ENDPOINTS
+from labkit.loadgen.workloads.script.script_files import (
+    ScriptMix,
+    parse_variable_definitions,
+    read_script_mix,
+    read_setup,
+)
 from labkit.results.checkers import comparisons
 
 ReadArm = Annotated[Arm, one_of(PRIMARY_ONLY, REPLICAS, ALL_NODES, PRIMARY_ONLY_MORE, REPLICAS_MORE)]
-ReadWorkload = Annotated[str, one_of(*READS)]
-ServedWorkload = Annotated[str, one_of(*SERVED)]
-Users = Annotated[int, Field(ge=1)]
+ReadWorkload = Annotated[str, one_of(*READ_WORKLOADS)]
+ServedWorkload = Annotated[str, one_of(*SERVICE_ENDPOINTS)]
+UserCount = Annotated[int, Field(ge=1)]
 
-SCRIPTS = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
+SCRIPTS_HELP = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
 UNLIMITED_PACE = "up to as much as the servers can serve"
 SPARE_CONNECTIONS = 10  # for the sampler, replication and a reader
-OBSERVERS = 2
+OBSERVER_CONNECTIONS = 2
 """The maximum number of observer connections to a node, in addition to those of the sessions."""
 
 
-class TakesScripts(OnACluster):
+class ScriptParameters(ClusterParameters):
     """Parameters for running the user's own pgbench scripts, on any tables."""
 
     named: ClassVar[tuple[str, ...]] = ()
@@ -54,11 +59,11 @@ class TakesScripts(OnACluster):
     )
 
     @functools.cached_property
-    def own(self) -> Mix | None:
+    def own(self) -> ScriptMix | None:
         """The user's scripts, or None for a built-in workload. Raises BadInput listing every problem in them."""
         if self.workload in ("", *self.named):
             return None
-        return read_mix(self.workload, definitions(self.define), self.named)
+        return read_script_mix(self.workload, parse_variable_definitions(self.define), self.named)
 
     @property
     def pace(self) -> str:
@@ -97,12 +102,12 @@ class TakesScripts(OnACluster):
 
     def _script_problems(self) -> list[str]:
         """Return the problems in the scripts, their variables and the setup file."""
-        define_problems = _problems_from("define", lambda: definitions(self.define))
+        define_problems = _problems_from("define", lambda: parse_variable_definitions(self.define))
         setup_problems = _problems_from("setup", lambda: _check_setup(self.tables_from))
         return (define_problems or _problems_from("workload", lambda: self.own)) + setup_problems
 
 
-class ReadingUsers(OnACluster):
+class ReadLoadParameters(ClusterParameters):
     """Parameters of a read load on the users table."""
 
     users: int = param(1_000_000, "rows of the users table", low=100, high=100_000_000)
@@ -139,7 +144,7 @@ class ReadingUsers(OnACluster):
 
     def conflicts(self) -> list[str]:
         problems = (
-            super().conflicts() + too_few_replicas(self.replicas, self.measured) + self._confounded_arm_problems()
+            super().conflicts() + replica_count_problems(self.replicas, self.measured) + self._confounded_arm_problems()
         )
         # A recorded run needs no connection.
         return problems if self.run_id else problems + self._connection_problems()
@@ -150,7 +155,7 @@ class ReadingUsers(OnACluster):
             arm: ["primary"] * arm.primary + ["replica"] * (arm.nodes(self.replicas) - arm.primary)
             for arm in self.measured
         }
-        sides: comparisons.Sides = {
+        sides: comparisons.SettingsByArm = {
             str(arm): {
                 0: {
                     comparisons.NODES: ", ".join(names[arm]),
@@ -163,7 +168,7 @@ class ReadingUsers(OnACluster):
             f"arms: {comparison.arm} differs from {comparison.against} in {len(comparison.differs)} things "
             f"({comparison.in_words}), so a difference could not be attributed to one of them; "
             "name an arm between them too"
-            for comparison in comparisons.of_reads(sides)
+            for comparison in comparisons.compare_read_arms(sides)
             if len(comparison.differs) > 1
         ]
 
@@ -173,11 +178,13 @@ class ReadingUsers(OnACluster):
             for arm in self.measured
             if arm.nodes(self.replicas) and arm.connections(1, self.replicas)  # else replicas are missing
         }
-        problems = too_few_connections(self.connections, per_arm, self.generators)
+        problems = connection_count_problems(self.connections, per_arm, self.generators)
         per_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in per_arm.items()}
-        if not per_node or not DECLARED[self.provider].owns:  # attached servers are queried for their limit later
+        if (
+            not per_node or not PROVIDER_DECLARATIONS[self.provider].owns_servers
+        ):  # attached servers are queried for their limit later
             return problems
-        arm, allowed = max(per_node, key=per_node.__getitem__), max_connections()
+        arm, allowed = max(per_node, key=per_node.__getitem__), configured_max_connections()
         needed = per_node[arm] + SPARE_CONNECTIONS
         if needed > allowed:
             problems.append(
@@ -188,7 +195,7 @@ class ReadingUsers(OnACluster):
         return problems
 
 
-class InProcesses(ReadingUsers):
+class MultiProcessParameters(ReadLoadParameters):
     """Parameters of a read load that can be divided among several load generator processes."""
 
     processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
@@ -198,7 +205,7 @@ class InProcesses(ReadingUsers):
         return self.processes
 
 
-class Searching(ReadingUsers):
+class SearchParameters(ReadLoadParameters):
     """Parameters of a read load that may include searches by name."""
 
     hit_ratio: float = param(
@@ -206,7 +213,7 @@ class Searching(ReadingUsers):
     )
 
 
-class Repeated(ReadingUsers):
+class RepeatDisturbedParameters(ReadLoadParameters):
     """Parameters of a read load whose rounds are repeated if other programs disturbed them."""
 
     repeat_disturbed: int = param(
@@ -214,7 +221,7 @@ class Repeated(ReadingUsers):
     )
 
 
-class InRounds(Repeated):
+class InterventionParameters(RepeatDisturbedParameters):
     """Parameters of a read load whose measured rounds are followed by short rounds that find the bottleneck."""
 
     policy: Policy = param("round-robin", "how requests are balanced among an arm's nodes")
@@ -230,10 +237,10 @@ class InRounds(Repeated):
         return self.policy
 
 
-class OwnQueries(TakesScripts, ReadingUsers):
+class WorkloadOrScriptParameters(ScriptParameters, ReadLoadParameters):
     """Parameters of a load that is either a built-in read workload or the user's own scripts."""
 
-    named = tuple(READS)
+    named = tuple(READ_WORKLOADS)
 
     @property
     def asked(self) -> tuple[str, ...]:
@@ -248,17 +255,17 @@ class OwnQueries(TakesScripts, ReadingUsers):
         return self.own is None
 
 
-class OneWorkload(OwnQueries):
+class SingleWorkloadParameters(WorkloadOrScriptParameters):
     """Parameters of an experiment that measures a single workload."""
 
-    workload: str = param(GET_USER, f"the workload: {', '.join(READS)}, or your own: {SCRIPTS}")
+    workload: str = param(GET_USER, f"the workload: {', '.join(READ_WORKLOADS)}, or your own: {SCRIPTS_HELP}")
 
 
-class SeveralWorkloads(OwnQueries, Searching):
+class MultiWorkloadParameters(WorkloadOrScriptParameters, SearchParameters):
     """Parameters of an experiment that measures several workloads, one after another."""
 
-    workloads: Several[ReadWorkload] = param(joined((GET_USER, SEARCH_USERS)), "which loads to run")
-    workload: str = param("", f"your own load instead of workloads: {SCRIPTS}")
+    workloads: OneOrMore[ReadWorkload] = param(join_list((GET_USER, SEARCH_USERS)), "which loads to run")
+    workload: str = param("", f"your own load instead of workloads: {SCRIPTS_HELP}")
 
     @property
     def asked(self) -> tuple[str, ...]:
@@ -283,18 +290,18 @@ def _check_setup(tables_from: str) -> None:
         read_setup(tables_from)
 
 
-def too_few_replicas(replicas: int, arms: Iterable[Arm]) -> list[str]:
+def replica_count_problems(replicas: int, arms: Iterable[Arm]) -> list[str]:
     """Return a problem for each arm that needs more replicas than the cluster has."""
     return [
         f"replicas: 0 leaves the arm {arm} without a server; name another arm or add replicas"
         if not replicas and not arm.primary
-        else f"arms: {arm} needs {count(arm.least_replicas, 'replica')}, replicas is {replicas}"
+        else f"arms: {arm} needs {count(arm.min_replicas, 'replica')}, replicas is {replicas}"
         for arm in arms
-        if arm.least_replicas > replicas
+        if arm.min_replicas > replicas
     ]
 
 
-def too_few_connections(requested: int, per_arm: Mapping[Arm, tuple[int, int]], generators: int) -> list[str]:
+def connection_count_problems(requested: int, per_arm: Mapping[Arm, tuple[int, int]], generators: int) -> list[str]:
     """Return a problem for the arm that is shortest of connections, if any arm has too few.
 
     Every load generator needs a connection to each node, or its requests to that node would wait. `requested` is the
@@ -309,7 +316,7 @@ def too_few_connections(requested: int, per_arm: Mapping[Arm, tuple[int, int]], 
     return [f"connections: {requested} do not give {arm} {requirement}; use at least {minimum}"]
 
 
-def too_many_processes(processes: int, **shared: int) -> list[str]:
+def process_count_problems(processes: int, **shared: int) -> list[str]:
     """Return a problem for each value in `shared` that is too small to divide among the generators; 0 is ignored."""
     return [
         f"processes: {processes} load generators cannot share {name}: {limit}; use at most {limit}"
@@ -318,7 +325,7 @@ def too_many_processes(processes: int, **shared: int) -> list[str]:
     ]
 
 
-def max_connections() -> int:
+def configured_max_connections() -> int:
     """Return `max_connections` from labkit's postgresql.conf. Raises BadInput if the file does not set it."""
     file = paths.configs() / "postgresql" / "primary" / "postgresql.conf"
     match = re.search(r"^max_connections\s*=\s*(\d+)", file.read_text(encoding="utf-8"), re.MULTILINE)

@@ -6,14 +6,14 @@ import math
 from collections.abc import Iterator
 from typing import Annotated
 
-from labkit.experiments.load_parameters import UNLIMITED_PACE, InProcesses, too_many_processes
-from labkit.experiments.paired import Interleaving
-from labkit.experiments.parameters import Fit, param
-from labkit.experiments.values import Parsed, TextForm, Values, joined
-from labkit.loadgen.generator.arrivals import ArrivalKind, Arrivals, Closed, Open, Stage, parse_stages
+from labkit.experiments.load_parameters import UNLIMITED_PACE, MultiProcessParameters, process_count_problems
+from labkit.experiments.paired_rounds import InterleavingParameters
+from labkit.experiments.parameter_types import CommaSeparatedTuple, Parsed, TextForm, join_list
+from labkit.experiments.parameters import Adjustment, param
+from labkit.loadgen.generator.arrivals import ArrivalKind, Arrivals, ClosedLoop, OpenLoop, Stage, parse_stages
 
 
-class OfferedLoad(InProcesses, Interleaving):
+class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
     """Parameters of a closed-loop or open-loop load that is measured in rounds and interleaved turns."""
 
     vus: int = param(
@@ -27,7 +27,9 @@ class OfferedLoad(InProcesses, Interleaving):
     max_in_flight: int = param(
         10_000, "maximum requests in flight with a rate; further requests count as dropped", low=1, high=1e6
     )
-    stages: Parsed[Annotated[tuple[Stage, ...], TextForm(lambda text: Values(parse_stages(text)), joined)]] = param(
+    stages: Parsed[
+        Annotated[tuple[Stage, ...], TextForm(lambda text: CommaSeparatedTuple(parse_stages(text)), join_list)]
+    ] = param(
         "",
         "ramp of users or rate in each block, as value:seconds,…; 100:10,500:30 first ramps to 100 in 10 s; 0 s jumps",
     )
@@ -40,7 +42,7 @@ class OfferedLoad(InProcesses, Interleaving):
     def suits_turns(self) -> bool:
         return super().suits_turns and not (self.rate or self.think_s or self.stages)
 
-    def fitting(self) -> Iterator[Fit]:
+    def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.rate:
             yield "vus", 0, "as a rate is given"
@@ -57,7 +59,7 @@ class OfferedLoad(InProcesses, Interleaving):
         if self.rate and self.think_s:
             problems.append(f"think_s: {self.think_s:g} s, but a load at a fixed rate has no think time; set it to 0")
         divided = {"max_in_flight": self.max_in_flight} if self.rate else {"vus": self.vus}
-        problems += too_many_processes(self.processes, **divided)
+        problems += process_count_problems(self.processes, **divided)
         if self._stages_after_warmup_s > self.block_s:
             problems.append(
                 f"stages: they take {self._stages_after_warmup_s + self.warmup_s:g} s, but a block ends after "
@@ -81,8 +83,8 @@ class OfferedLoad(InProcesses, Interleaving):
         return sum(stage.seconds for stage in self.stages) - self.warmup_s
 
 
-def arrivals_of(p: OfferedLoad) -> Arrivals:
+def arrivals_of(p: OfferedLoadParameters) -> Arrivals:
     """Return the arrival process: users who wait for their responses, or requests at a rate."""
     if p.rate:
-        return Open(p.rate, p.arrival, p.max_in_flight, p.stages)
-    return Closed(p.vus, p.think_s, p.stages)
+        return OpenLoop(p.rate, p.arrival, p.max_in_flight, p.stages)
+    return ClosedLoop(p.vus, p.think_s, p.stages)

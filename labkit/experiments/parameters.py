@@ -28,18 +28,18 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
-from labkit._internal import documents
-from labkit._internal.masking import masked
+from labkit._internal import input_files
+from labkit._internal.masking import mask_secrets
 from labkit.errors import BadInput, RunError
-from labkit.experiments import cells, from_caller
-from labkit.experiments.values import TextForm, joined
+from labkit.experiments import notebook_parameters, sensitive_parameters
+from labkit.experiments.parameter_types import TextForm, join_list
 
 _TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
 FailIf = Literal["never", "invalid", "disturbed"]
 _RUN_REFERENCES = ("run_id", "resume")
 _NEUTRAL_PARAMETERS = ("cluster", "keep_cluster", "by_hand")
 """Parameters that do not affect the results, so a batch may pass them to every job, even with `run_id`."""
-Fit = tuple[str, object, str]
+Adjustment = tuple[str, object, str]
 """A parameter name, its adjusted value, and a reason that begins with "as". An empty reason suppresses the notice."""
 
 _NOTEBOOK_PARAMETERS: ContextVar[Parameters | None] = ContextVar("checked", default=None)
@@ -50,7 +50,7 @@ def param(default: Any, doc: str, *, low: float | None = None, high: float | Non
     return Field(default, description=doc, ge=low, le=high)
 
 
-def like(other: type[Parameters], name: str, default: Any, *, low: float | None = None) -> Any:
+def param_like(other: type[Parameters], name: str, default: Any, *, low: float | None = None) -> Any:
     """Declare a parameter with the description and limits of `other`'s parameter `name`, but with a new default."""
     field = other.model_fields[name]
     minimum, maximum = _bounds(field)
@@ -95,9 +95,9 @@ class Parameters(BaseModel):
         """
         if (checked := cls.checked_before()) is not None:
             return checked
-        given = cells.read(namespace, [row["name"] for row in cls.table()])
+        given = notebook_parameters.read_parameters(namespace, [row["name"] for row in cls.table()])
         values = given.values
-        from_caller.refuse(values, "a notebook's parameters")
+        sensitive_parameters.reject_if_set(values, "a notebook's parameters")
         if values.get("fail_if") not in (None, "never") and "fail_if" in given.injected - given.in_cell:
             raise BadInput("fail_if: this notebook does not have it, and would never fail; take a new copy of it")
         parameters = cls.model_validate(values, context=given.injected)
@@ -113,10 +113,10 @@ class Parameters(BaseModel):
         """If a cell names a recorded run, warn about each of `names` that was edited and differs from that run."""
         if any(getattr(self, name, "") for name in _RUN_REFERENCES if name not in injected):
             defaults = {(row["name"], row["default"]) for row in self.table()}
-            released = cells.RELEASED_DEFAULTS.get(getattr(self, "experiment", ""), {})
+            released = notebook_parameters.RELEASED_DEFAULTS.get(getattr(self, "experiment", ""), {})
             edited = self.as_dict().items() - defaults - released.items()
             for problem in _ignored_value_problems(self, {name for name, _ in edited} & names):
-                cells.warn(problem)
+                notebook_parameters.print_warning(problem)
 
     @contextlib.contextmanager
     def in_notebooks(self) -> Iterator[None]:
@@ -143,7 +143,7 @@ class Parameters(BaseModel):
             if why
         ]
 
-    def fitting(self) -> Iterator[Fit]:
+    def fitting(self) -> Iterator[Adjustment]:
         """Yield a compatible value, and a reason, for each parameter that conflicts with the others.
 
         Only a default is overridden, including one that a notebook spells out. Each adjustment applies immediately, so
@@ -176,7 +176,11 @@ class Parameters(BaseModel):
         If the parameters already name a recorded run, only the changes are checked against that run.
         """
         changes = {name: default for name, (default, _) in self._overridden_defaults.items()} | changes
-        unrecorded = {name: value for name, value in vars(self).items() if name in ("fail_if", *from_caller.NAMES)}
+        unrecorded = {
+            name: value
+            for name, value in vars(self).items()
+            if name in ("fail_if", *sensitive_parameters.CALLER_ONLY_PARAMETERS)
+        }
         values = self.as_dict() | unrecorded | changes
         if any(getattr(self, name, "") and name not in changes for name in _RUN_REFERENCES):
             return self.model_validate(values, context=frozenset(changes))
@@ -278,16 +282,16 @@ def _ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
 
 def read_yaml(path: Path) -> dict[str, Any]:
     """Read a flat mapping of parameters. Raises BadInput if the file is missing, malformed or nested."""
-    content = documents.read_yaml(path)
+    content = input_files.read_yaml(path)
     if content is None:
         return {}
     if not isinstance(content, dict):
         raise BadInput(f"{path} must hold `name: value` lines, not a {type(content).__name__}")
-    from_caller.refuse(content, f"a file ({path})")
+    sensitive_parameters.reject_if_set(content, f"a file ({path})")
     return {str(name): value for name, value in content.items()}
 
 
-def assignments(pairs: tuple[str, ...] | list[str]) -> dict[str, str]:
+def parse_assignments(pairs: tuple[str, ...] | list[str]) -> dict[str, str]:
     """Parse `name=value` arguments from the command line.
 
     Raises BadInput listing every argument without `=` and every repeated name. A repeat is an error, as in a YAML file,
@@ -303,12 +307,14 @@ def assignments(pairs: tuple[str, ...] | list[str]) -> dict[str, str]:
         if len(same) > 1 and all("=" in pair for pair in same)
     ]
     if bad:
-        raise BadInput([masked(problem) for problem in bad])
+        raise BadInput([mask_secrets(problem) for problem in bad])
     return dict(pair.split("=", 1) for pair in pairs)
 
 
 def _format_value(value: object) -> str:
-    return joined(value) if isinstance(value, tuple) else f"{value:g}" if isinstance(value, int | float) else str(value)
+    return (
+        join_list(value) if isinstance(value, tuple) else f"{value:g}" if isinstance(value, int | float) else str(value)
+    )
 
 
 def _is_coercible(kind: Any, value: object) -> bool:
@@ -334,7 +340,7 @@ def _error_messages(fields: Mapping[str, FieldInfo], error: ErrorDetails, values
     """Translate one pydantic error into messages that begin with the parameter's name."""
     name, *place = map(str, error["loc"])
     if error["type"] == "extra_forbidden":
-        return [cells.unknown(name, fields)]
+        return [notebook_parameters.unknown_parameter_message(name, fields)]
     cause = error.get("ctx", {}).get("error")
     if isinstance(cause, ValueError):
         return [f"{name}: {problem}" for problem in cause.args]

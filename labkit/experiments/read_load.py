@@ -7,36 +7,36 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit._internal.progress import Progress, notice, waiting
-from labkit.clusters import configuration
+from labkit._internal.progress import Progress, print_notice, show_waiting
+from labkit.clusters import config_snapshot
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declared import DECLARED
-from labkit.experiments import own_queries
-from labkit.experiments.load_parameters import ReadingUsers, Searching
-from labkit.experiments.room import serving_arms
-from labkit.experiments.run_sampling import AlsoSampled, sampled
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.experiments import user_scripts
+from labkit.experiments.capacity_checks import resolve_arms
+from labkit.experiments.load_parameters import ReadLoadParameters, SearchParameters
+from labkit.experiments.run_sampling import ExtraSampling, sample_all_metrics
 from labkit.loadgen import dataset
-from labkit.loadgen.generator.blocks import Blocks
-from labkit.loadgen.generator.live_view import view
-from labkit.loadgen.generator.shards import Generators
-from labkit.loadgen.routing import Serving
+from labkit.loadgen.generator.blocks import BlockRunner
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.live_view import create_view
+from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
-from labkit.loadgen.workloads import workload
+from labkit.loadgen.workloads import create_workload
 from labkit.loadgen.workloads.base import Workload
-from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.sampler import Sampler
-from labkit.results.checkers.comparisons import comparisons
+from labkit.results.checkers.comparisons import list_comparisons
 from labkit.results.store import Run
 
-CATCHUP_S = 60.0
+CATCHUP_TIMEOUT_S = 60.0
 _SEED_ROWS_PER_S = 60_000
 
 
 @dataclasses.dataclass(frozen=True)
-class ReadLoad(Blocks):
+class ReadLoad(BlockRunner):
     """A read load that is ready to run blocks, with each arm's nodes, the dataset, the workloads and the sampler."""
 
-    serving: Mapping[Arm, Serving]
+    serving: Mapping[Arm, ServingNodes]
     data: dataset.DatasetSpec
     loads: Mapping[str, Workload]
     sampler: Sampler
@@ -54,14 +54,14 @@ class ReadLoad(Blocks):
 
 
 @contextlib.contextmanager
-def reading(
-    p: ReadingUsers,
+def prepare_read_load(
+    p: ReadLoadParameters,
     run: Run,
     cluster: Cluster,
     seconds: float,
     executor: Executor | None = None,
-    beside: AlsoSampled | None = None,
-    made: Callable[[], Generators] | None = None,
+    beside: ExtraSampling | None = None,
+    made: Callable[[], GeneratorPool] | None = None,
     doing: str = "measuring",
 ) -> Iterator[ReadLoad]:
     """Check the connection counts, seed and warm the users table, and yield a `ReadLoad` while sampling metrics.
@@ -73,53 +73,53 @@ def reading(
     connections.
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
-    scripts, serving = own_queries.prepared(p, run, cluster, serving_arms(p, cluster))
-    hit_ratio = p.hit_ratio if isinstance(p, Searching) else 0.0
-    loads = {name: scripts or workload(name, data, hit_ratio=hit_ratio) for name in p.asked}
-    if scripts is None and not DECLARED[p.provider].owns:
+    scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_arms(p, cluster))
+    hit_ratio = p.hit_ratio if isinstance(p, SearchParameters) else 0.0
+    loads = {name: scripts or create_workload(name, data, hit_ratio=hit_ratio) for name in p.asked}
+    if scripts is None and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         primary = cluster.primary().name
-        notice(f"needs a table users of {p.users:,} rows on {primary}: it is created if missing, and left there")
+        print_notice(f"needs a table users of {p.users:,} rows on {primary}: it is created if missing, and left there")
     with (
-        contextlib.nullcontext() if scripts else own_queries.users_in_use(p, cluster, data),
-        made() if made else Generators(p.generators, executor) as generators,
+        contextlib.nullcontext() if scripts else user_scripts.lock_users_table(p, cluster, data),
+        made() if made else GeneratorPool(p.generators, executor) as generators,
     ):
         if scripts is None:
-            with waiting(f"filling a table with {p.users:,} rows", about_s=2 + p.users / _SEED_ROWS_PER_S):
+            with show_waiting(f"filling a table with {p.users:,} rows", about_s=2 + p.users / _SEED_ROWS_PER_S):
                 run.update(dataset=dataset.seed(cluster, data))
-                cluster.wait_for_catchup(CATCHUP_S)
+                cluster.wait_for_catchup(CATCHUP_TIMEOUT_S)
                 nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
-                dataset.read_once(nodes.values(), is_own=DECLARED[p.provider].owns)
+                dataset.warm_caches(nodes.values(), is_own=PROVIDER_DECLARATIONS[p.provider].owns_servers)
         bar = Progress(doing, seconds, "s")
-        with measuring(p, run, cluster, generators, bar, serving, data, loads, beside) as reads, bar:
+        with start_measurement(p, run, cluster, generators, bar, serving, data, loads, beside) as reads, bar:
             yield reads
 
 
 @contextlib.contextmanager
-def measuring(
-    p: ReadingUsers,
+def start_measurement(
+    p: ReadLoadParameters,
     run: Run,
     cluster: Cluster,
-    generators: Generators,
+    generators: GeneratorPool,
     bar: Progress,
-    serving: Mapping[Arm, Serving],
+    serving: Mapping[Arm, ServingNodes],
     data: dataset.DatasetSpec,
     loads: Mapping[str, Workload],
-    beside: AlsoSampled | None = None,
+    beside: ExtraSampling | None = None,
 ) -> Iterator[ReadLoad]:
     """Record the servers' settings, and yield a `ReadLoad` while sampling. On exit the run is marked `measured`."""
     running = [cluster.node(server.name) for server in run.record.nodes if server.role]
-    run.update(configured=configuration.configured(running))
-    scripts = next((load for load in loads.values() if isinstance(load, Scripted)), None)
+    run.update(configured=config_snapshot.read_configurations(running))
+    scripts = next((load for load in loads.values() if isinstance(load, ScriptWorkload)), None)
     pids = list(generators.pids)
-    with sampled(run, cluster, p.sample_interval_s, pids, beside) as sampler:
+    with sample_all_metrics(run, cluster, p.sample_interval_s, pids, beside) as sampler:
         if not pids:  # the generators were still starting
             generators.wait_ready()
             pids += generators.pids
-        options, live = (p.warmup_s, p.timeout_s, p.seed), view(run.path)
+        options, live = (p.warmup_s, p.timeout_s, p.seed), create_view(run.path)
         try:
             yield ReadLoad(run, generators, bar, *options, live, serving, data, loads, sampler, pids, scripts)
         finally:
             if live is not None:
                 live.close()
-    run.update(comparisons=comparisons(run.experiment, run.blocks))
+    run.update(comparisons=list_comparisons(run.experiment, run.blocks))
     run.mark("measured")

@@ -10,22 +10,22 @@ from labkit.clusters.cluster import Cluster
 from labkit.errors import ClusterError
 from labkit.metrics.probe import Probe
 from labkit.metrics.sampler import Sampler
-from labkit.results.checkers.host_cpu import GENERATOR, disturbed
-from labkit.results.schema import Follower
+from labkit.results.checkers.host_cpu import GENERATOR, find_disturbed_blocks
+from labkit.results.schema import ReplicationStatRow
 from labkit.results.store import Run
 
-BESIDE = "beside"
-ACCOUNT_INTERVAL_S = 0.1
+OTHER_RUN_PROCESSES = "beside"
+HOST_CPU_INTERVAL_S = 0.1
 """The interval between samples of the host's CPU usage, which must resolve fractions of a second."""
 
 
 @contextlib.contextmanager
-def sampled(
-    run: Run, cluster: Cluster, interval_s: float, generators: Sequence[int], beside: AlsoSampled | None = None
+def sample_all_metrics(
+    run: Run, cluster: Cluster, interval_s: float, generators: Sequence[int], beside: ExtraSampling | None = None
 ) -> Iterator[Sampler]:
     """Sample the servers, the host and the generators (given by pid). Record `pg_stat_replication` before and after."""
     run.update(replication=_replication_status(cluster))
-    extra = beside or AlsoSampled()
+    extra = beside or ExtraSampling()
     pids = {GENERATOR: generators, **extra.pids}
     with _sample_and_record_host_cpu(
         run, Sampler(cluster.nodes, run, interval_s, pids=pids, probes=extra.probes)
@@ -36,12 +36,12 @@ def sampled(
     )
 
 
-def accounted(
+def sample_host_cpu(
     run: Run,
     cluster: Cluster,
     generators: Sequence[int] = (),
     *,
-    interval_s: float = ACCOUNT_INTERVAL_S,
+    interval_s: float = HOST_CPU_INTERVAL_S,
     beside: Sequence[int] | None = None,
     block: int | None = None,
 ) -> contextlib.AbstractContextManager[Sampler]:
@@ -50,7 +50,7 @@ def accounted(
     `beside` holds the pids of the run's other processes, such as the servers of blocks that run concurrently. `block`
     then selects the one block to update.
     """
-    pids = {GENERATOR: generators} | ({} if beside is None else {BESIDE: beside})
+    pids = {GENERATOR: generators} | ({} if beside is None else {OTHER_RUN_PROCESSES: beside})
     return _sample_and_record_host_cpu(run, Sampler(cluster.nodes, run, interval_s, pids=pids, cpu_only=True), block)
 
 
@@ -61,38 +61,40 @@ def _sample_and_record_host_cpu(run: Run, sampler: Sampler, block: int | None = 
         try:
             yield sampler
         finally:
-            note_host_cpu(run, sampler, block)
+            record_host_cpu(run, sampler, block)
 
 
-def note_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None:
+def record_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None:
     """Record the host's CPU usage, and whether other programs disturbed the block, in all blocks or in block `only`."""
     sampler.sample_now()
-    account = sampler.account()
+    account = sampler.cpu_counters()
     if only is not None:
         for block in run.blocks:
             if block.block == only and (span := block.measured_ns):
-                used = account.of(*span)
-                judged = disturbed([(block, used)]) if used else {}
+                used = account.usage_between(*span)
+                judged = find_disturbed_blocks([(block, used)]) if used else {}
                 run.note_block(block.changed(host_cpu=used, disturbed=judged.get(only)))
         return
     blocks = [
-        block.changed(host_cpu=account.of(*block.measured_ns) or block.host_cpu)
+        block.changed(host_cpu=account.usage_between(*block.measured_ns) or block.host_cpu)
         if block.measured_ns and (block.host_cpu is None or block.host_cpu.others is None)
         else block
         for block in run.blocks
     ]
-    disturbed_by_block = disturbed([(block, block.host_cpu) for block in blocks if block.host_cpu is not None])
+    disturbed_by_block = find_disturbed_blocks(
+        [(block, block.host_cpu) for block in blocks if block.host_cpu is not None]
+    )
     run.update(blocks=[block.changed(disturbed=disturbed_by_block.get(block.block)) for block in blocks])
 
 
-def _replication_status(cluster: Cluster) -> list[Follower]:
+def _replication_status(cluster: Cluster) -> list[ReplicationStatRow]:
     with contextlib.suppress(ClusterError):  # a load test may run while the primary is down
-        return [Follower(**row) for row in cluster.replication()]
+        return [ReplicationStatRow(**row) for row in cluster.replication()]
     return []
 
 
 @dataclasses.dataclass(frozen=True)
-class AlsoSampled:
+class ExtraSampling:
     """Extra processes and probes to sample. `pids` is keyed by the node name under which the processes are reported.
 
     The pid lists may grow during sampling, and may shrink before a process exits.

@@ -15,19 +15,19 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from labkit._internal import interrupts, paths, quiet
-from labkit._internal.progress import notice, waiting
+from labkit._internal import background_tasks, interrupts, paths
+from labkit._internal.progress import print_notice, show_waiting
 from labkit._internal.remedies import advice
 from labkit._internal.units import count
-from labkit.clusters import folders, host_info, logins, providers, synchronize
+from labkit.clusters import connection_reuse, host_info, private_folders, providers, sync_replication
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declared import EMBEDDED
-from labkit.clusters.providers.embedded.prepared import Copies
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.declarations import EMBEDDED
+from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
-from labkit.experiments.recorded import recorded as recorded
-from labkit.experiments.room import check_allowance
-from labkit.experiments.server_parameters import OnACluster, OnServers
+from labkit.experiments.capacity_checks import check_resource_limits
+from labkit.experiments.recorded_run import open_recorded_run as open_recorded_run
+from labkit.experiments.server_parameters import ClusterParameters, ServerParameters
 from labkit.ha import leases, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results import layout
@@ -51,21 +51,21 @@ _RECORDED_SETTINGS = (
 )
 
 
-def _create_run(p: OnServers) -> Run:
+def _create_run(p: ServerParameters) -> Run:
     for message in p.adapted():
-        notice(message)
-    folders.private(paths.runs())
-    return RunStore(paths.runs()).create(p.experiment, p.as_dict(), **host_info.facts())
+        print_notice(message)
+    private_folders.make_private(paths.runs())
+    return RunStore(paths.runs()).create(p.experiment, p.as_dict(), **host_info.collect_facts())
 
 
 @contextlib.contextmanager
-def _run_lifecycle(p: OnServers, resumed: Run | None = None) -> Iterator[Run]:
+def _run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> Iterator[Run]:
     """Lock a new or resumed run, and on exit mark it complete, or failed with the reason.
 
     A new run is deleted if its servers or its input are rejected before the first block. Raises RunError if another
     process is executing the run.
     """
-    quiet.make()
+    background_tasks.stop_all()
     run = resumed or _create_run(p)
     with run.driven():
         if run.status != "started":
@@ -78,7 +78,7 @@ def _run_lifecycle(p: OnServers, resumed: Run | None = None) -> Iterator[Run]:
                 _discard_run(run)
                 raise
             interrupted = isinstance(error, KeyboardInterrupt)
-            run.mark("failed", interrupts.reason(error) if interrupted else f"{type(error).__name__}: {error}")
+            run.mark("failed", interrupts.describe(error) if interrupted else f"{type(error).__name__}: {error}")
             kept_note = f"What was measured is kept in {run.path} (status: failed)."
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
                 remedy = advice("free some space and run again")
@@ -102,19 +102,19 @@ def _discard_run(run: Run) -> None:
 
 
 @contextlib.contextmanager
-def on_cluster(p: OnACluster) -> Iterator[tuple[Run, Cluster]]:
+def run_on_cluster(p: ClusterParameters) -> Iterator[tuple[Run, Cluster]]:
     """Yield a new run and its running cluster. On exit, stop the cluster if this run started it and need not keep it.
 
     The run is marked complete, or failed with the reason, and the server logs are saved in it. SIGTERM ends the run
     first, and then this process.
     """
-    with interrupts.sigterm(), held(p) as run_and_cluster:
+    with interrupts.raise_on_sigterm(), hold_run_on_cluster(p) as run_and_cluster:
         yield run_and_cluster
 
 
 @contextlib.contextmanager
-def held(
-    p: OnACluster, *, by_hand: bool = False, beside: Callable[[], object] = lambda: None
+def hold_run_on_cluster(
+    p: ClusterParameters, *, by_hand: bool = False, beside: Callable[[], object] = lambda: None
 ) -> Iterator[tuple[Run, Cluster]]:
     """Yield a run and its cluster like `run_on_cluster`, but leave SIGTERM to the caller.
 
@@ -122,31 +122,33 @@ def held(
     overlap with the servers' startup.
     """
     _check_unmanaged(p)
-    check_allowance(p)
+    check_resource_limits(p)
     spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.makes_tables, seeds=p.seeds)
     with (
-        leases.reserved(p.provider, p.cluster),
+        leases.reserve_clusters(p.provider, p.cluster),
         _run_lifecycle(p) as run,
         contextlib.ExitStack() as progress,
         contextlib.ExitStack() as lease,
     ):
         with _startup_progress(p, p.replicas + 1):
             beside()
-            cluster = lease.enter_context(leases.lent(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand))
+            cluster = lease.enter_context(
+                leases.lease_cluster(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand)
+            )
         try:
             _record_cluster(run, p, cluster)
             yield run, cluster
         except LabkitError as error:
-            if isinstance(error, LoadError) or not providers.provider(p.provider).declared.owns:
+            if isinstance(error, LoadError) or not providers.get_provider(p.provider).declared.owns_servers:
                 _mention_stopped_nodes(error, run, cluster)
             raise
         finally:
-            with interrupts.shielded():
-                keep_logs(run, cluster)
-        progress.enter_context(waiting("tidying up", about_s=2 if p.provider == EMBEDDED.name else 5))
+            with interrupts.defer_sigterm():
+                save_logs(run, cluster)
+        progress.enter_context(show_waiting("tidying up", about_s=2 if p.provider == EMBEDDED.name else 5))
 
 
-def _check_unmanaged(p: OnServers) -> None:
+def _check_unmanaged(p: ServerParameters) -> None:
     """Raise BadInput if the experiment stops servers on a cluster whose HA manager would restart or promote nodes.
 
     Experiments that stop no server can use a managed cluster.
@@ -158,24 +160,24 @@ def _check_unmanaged(p: OnServers) -> None:
         raise BadInput(reason, remedy=advice("name another with the parameter `cluster`"))
 
 
-def _startup_progress(p: OnServers, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
-    if not providers.provider(p.provider).declared.owns:
-        return waiting("connecting to your servers", about_s=2)
+def _startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
+    if not providers.get_provider(p.provider).declared.owns_servers:
+        return show_waiting("connecting to your servers", about_s=2)
     # "Starting" covers both new servers and servers that an earlier run has left.
     doing = f"starting {count(servers, 'server')}" if servers else "creating new servers"
-    return waiting(doing, about_s=5 if p.provider == EMBEDDED.name else 15)
+    return show_waiting(doing, about_s=5 if p.provider == EMBEDDED.name else 15)
 
 
 @contextlib.contextmanager
-def on_others(p: OnServers, cluster: Cluster) -> Iterator[Run]:
+def run_on_existing_cluster(p: ServerParameters, cluster: Cluster) -> Iterator[Run]:
     """Yield a new run on a cluster that is already running and stays up. On exit, mark the run complete or failed."""
-    check_allowance(p)
-    with interrupts.sigterm(), _run_lifecycle(p) as run:
+    check_resource_limits(p)
+    with interrupts.raise_on_sigterm(), _run_lifecycle(p) as run:
         _record_cluster(run, p, cluster)
         yield run
 
 
-def cut_off(name: str, experiment: str) -> Run:
+def open_interrupted_run(name: str, experiment: str) -> Run:
     """Open an interrupted run in order to resume it. Raises BadInput, RunNotFound and RunUnreadable."""
     run = open_run(name, experiment)
     if run.experiment != experiment:
@@ -185,26 +187,26 @@ def cut_off(name: str, experiment: str) -> Run:
     return run
 
 
-def fresh_clusters(
-    p: OnServers, resumed: Run | None = None
+def run_on_fresh_clusters(
+    p: ServerParameters, resumed: Run | None = None
 ) -> contextlib.AbstractContextManager[tuple[Run, Callable[[int], Cluster]]]:
     """Yield a run and `recreate(replicas)`, like `run_on_custom_clusters` but with the provider's plain clusters.
 
     Embedded clusters are copied from one template cluster.
     """
     if p.provider == EMBEDDED.name:
-        copies = Copies(f"{p.cluster}-spare")
-        return made_clusters(p, copies.up, resumed, [copies.spare])
+        copies = TemplateCloner(f"{p.cluster}-spare")
+        return run_on_custom_clusters(p, copies.up, resumed, [copies.spare])
 
     def up(name: str, replicas: int) -> Cluster:
-        return providers.provider(p.provider).up(ClusterSpec(name, replicas))
+        return providers.get_provider(p.provider).up(ClusterSpec(name, replicas))
 
-    return made_clusters(p, up, resumed)
+    return run_on_custom_clusters(p, up, resumed)
 
 
 @contextlib.contextmanager
-def made_clusters(
-    p: OnServers, make: Callable[[str, T], C], resumed: Run | None = None, names: Sequence[str] = ()
+def run_on_custom_clusters(
+    p: ServerParameters, make: Callable[[str, T], C], resumed: Run | None = None, names: Sequence[str] = ()
 ) -> Iterator[tuple[Run, Callable[..., C]]]:
     """Yield a new run (or `resumed`) and a function `recreate` that replaces a cluster with a fresh one.
 
@@ -212,8 +214,8 @@ def made_clusters(
     `recreate(spec, name)` does the same for one of the extra `names`; each name belongs to one thread. On exit, the
     logs of the last clusters are saved and the clusters are removed.
     """
-    check_allowance(p)
-    provider = providers.provider(p.provider)
+    check_resource_limits(p)
+    provider = providers.get_provider(p.provider)
     last: dict[str, C] = {}
 
     def recreate(spec: T, name: str = p.cluster) -> C:
@@ -226,25 +228,25 @@ def made_clusters(
         return last[name]
 
     with (
-        interrupts.sigterm(),
-        leases.reserved(p.provider, p.cluster, *names),
+        interrupts.raise_on_sigterm(),
+        leases.reserve_clusters(p.provider, p.cluster, *names),
         _run_lifecycle(p, resumed) as run,
-        leases.disposable(p.provider, run.id, p.cluster, *names),
+        leases.disposable_clusters(p.provider, run.id, p.cluster, *names),
     ):
         try:
             yield run, recreate
         finally:
-            with interrupts.shielded():
+            with interrupts.defer_sigterm():
                 for name, cluster in last.items():
-                    keep_logs(run, cluster, "" if name == p.cluster else f"{name}-")
+                    save_logs(run, cluster, "" if name == p.cluster else f"{name}-")
 
 
-@logins.shared()
-def _record_cluster(run: Run, p: OnServers, cluster: Cluster) -> None:
+@connection_reuse.reuse_connections()
+def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
     run.update(
         provider=p.provider,
         cluster=cluster.name,
-        postgresql=Postgresql(version=cluster.version, binaries=host_info.place(cluster.binaries)),
+        postgresql=Postgresql(version=cluster.version, binaries=host_info.anonymize_paths(cluster.binaries)),
         nodes=[
             Server(name=name, role=role, settings=cluster.node(name).settings(_RECORDED_SETTINGS) if role else {})
             for name, role in cluster.roles().items()
@@ -261,7 +263,7 @@ def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> No
                 error.add_note(f"{where} responded at the start of the run, but is now down or unreachable.")
 
 
-def keep_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> None:
+def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> None:
     """Save the logs of the servers, the HA agents and the DCS in the run. `of` is a prefix for the log names."""
     for node in cluster.nodes:
         run.keep_log(f"{of}{node.name}", node.control.log_tail(lines))
@@ -272,10 +274,10 @@ def keep_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> 
 
 
 @contextlib.contextmanager
-def replication_restored(cluster: Cluster) -> Iterator[None]:
+def preserve_sync_replication(cluster: Cluster) -> Iterator[None]:
     """Restore the synchronous replication settings on exit, unless an error was raised or a node is down."""
     with cluster.primary().session() as connection:
-        before = synchronize.current(connection)
+        before = sync_replication.read_setting(connection)
     yield
     if all(node.control.running() for node in cluster.nodes):
         cluster.synchronous(before.mode, before.k, before.level)

@@ -7,19 +7,19 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
 from labkit._internal.replication import ASYNC, Replication
-from labkit.clusters.providers import names
-from labkit.clusters.providers.declared import ATTACH, Owned, ProviderName, lacking
+from labkit.clusters.providers import declarations
+from labkit.clusters.providers.declarations import ATTACH, Owned, ProviderName, missing_capabilities
 from labkit.errors import BadInput
+from labkit.experiments.parameter_types import one_of
 from labkit.experiments.parameters import Parameters, param
-from labkit.experiments.values import one_of
-from labkit.ha.failover.fault import FAULTS, NEEDS, PrimaryFault
+from labkit.ha.failover.fault_spec import FAULTS, REQUIRED_CAPABILITY, PrimaryFault
 
 AnyFault = Annotated[PrimaryFault, one_of(*FAULTS)]
-Mode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2")))]
+SyncMode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2")))]
 """The synchronous replication mode, as in `synchronous_standby_names`. `synchronous_commit` is a separate parameter."""
 
 
-class OnServers(Parameters):
+class ServerParameters(Parameters):
     """Parameters that select a recorded run to read, or the servers for a new run."""
 
     experiment: ClassVar[str]
@@ -34,11 +34,11 @@ class OnServers(Parameters):
         return {}
 
     def conflicts(self) -> list[str]:
-        named = [f"cluster: {problem}" for problem in names.problems(self.cluster)]
-        return named + lacking(self.provider, self.needs())
+        named = [f"cluster: {problem}" for problem in declarations.cluster_name_problems(self.cluster)]
+        return named + missing_capabilities(self.provider, self.needs())
 
 
-class OnACluster(OnServers):
+class ClusterParameters(ServerParameters):
     """Parameters of an experiment on one cluster, which may already exist and may be kept afterwards."""
 
     replicas: int = param(2, "streaming replicas beside the primary", low=0, high=8)
@@ -48,9 +48,9 @@ class OnACluster(OnServers):
     def build(cls, values: Mapping[str, Any]) -> Self:
         """Parse the scalars. For attached servers, `replicas` defaults to the number of replicas in LABKIT_ATTACH."""
         if values.get("provider") == ATTACH.name and values.get("replicas") is None:
-            from labkit.clusters.providers.attach.connection_strings import replicas_named  # imports psycopg
+            from labkit.clusters.providers.attach.connection_strings import replicas_parameter  # imports psycopg
 
-            values = {**values, **replicas_named(os.environ)}
+            values = {**values, **replicas_parameter(os.environ)}
         return super().build(values)
 
     @property
@@ -64,7 +64,7 @@ class OnACluster(OnServers):
         return False
 
 
-def impossible_modes(name: str, modes: Iterable[Replication], replicas: int) -> list[str]:
+def sync_mode_problems(name: str, modes: Iterable[Replication], replicas: int) -> list[str]:
     """Return a problem for each mode that waits for more replicas than exist. `name` is the parameter's name."""
     problems = []
     for mode in modes:
@@ -75,6 +75,6 @@ def impossible_modes(name: str, modes: Iterable[Replication], replicas: int) -> 
     return problems
 
 
-def powers_for(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
+def required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
     """Return the capabilities that the faults require, each with "`name`: fault" for the first fault that needs it."""
-    return {NEEDS.get(fault.does, Owned): f"{name}: {fault}" for fault in reversed(faults)}
+    return {REQUIRED_CAPABILITY.get(fault.does, Owned): f"{name}: {fault}" for fault in reversed(faults)}

@@ -9,21 +9,21 @@ from typing import Protocol, runtime_checkable
 
 from labkit._internal import names, paths
 from labkit._internal.remedies import Remedy, advice
-from labkit.clusters import folders, providers
+from labkit.clusters import private_folders, providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import checks
-from labkit.clusters.providers.declared import EMBEDDED, ProviderName
+from labkit.clusters.providers.declarations import EMBEDDED, ProviderName
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.state import ClusterState
-from labkit.clusters.providers.provisioning import ClusterSpec
-from labkit.clusters.reservation import alone_on, forget, hand_over, keep, noted
-from labkit.clusters.system import agents
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.reservation import cancel_teardown, hand_over_to_user, read_marker, remove_markers, reserve_cluster
+from labkit.clusters.system import background_agents
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import managers
-from labkit.ha.managers import record
-from labkit.ha.managers.declared import DECLARED, DEFAULT
+from labkit.ha.managers import manager_record as record
+from labkit.ha.managers.declarations import DEFAULT_PRESET, MANAGER_DECLARATIONS
 from labkit.ha.managers.managed_cluster import ManagedSpec
-from labkit.ha.managers.record import ManagerRecord
+from labkit.ha.managers.manager_record import ManagerRecord
 
 
 def up(
@@ -59,11 +59,11 @@ def up(
 
     Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot run servers or lacks the manager.
     """
-    source, manager_record = providers.provider(provider), None
-    if source.declared.owns:
+    source, manager_record = providers.get_provider(provider), None
+    if source.declared.owns_servers:
         checks.check_spec(ClusterSpec(name, replicas, base_port, settings or {}))
-        folders.private(source.declared.root())
-        keep(source.declared.name, name)
+        private_folders.make_private(source.declared.root())
+        cancel_teardown(source.declared.name, name)
     if provider == EMBEDDED.name:
         manager_record = record.read(name)
     if manager_record is None and manager is None:
@@ -75,7 +75,7 @@ def up(
         ]:
             raise BadInput(problems, remedy=advice("name one with `manager`"))
         cluster = source.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
-        hand_over(cluster.provider, name)
+        hand_over_to_user(cluster.provider, name)
         return cluster
     if provider != EMBEDDED.name:
         raise BadInput(f"manager: {manager} takes over clusters of provider {EMBEDDED.name}, not of {provider}")
@@ -84,13 +84,13 @@ def up(
         raise BadInput("base_port: a manager keeps the ports that a cluster has", remedy=remedy)
     if manager_record and manager not in (None, manager_record.manager):
         raise ClusterError(
-            f"cluster {name} has a manager already: {DECLARED[manager_record.manager].title}",
+            f"cluster {name} has a manager already: {MANAGER_DECLARATIONS[manager_record.manager].title}",
             remedy=[advice("take another name"), Remedy("recreate", "deletes its rows", name=name, manager=manager)],
         )
     if manager == "external":
-        from labkit.ha.managers import external, external_cluster
+        from labkit.ha.managers import external
 
-        return external_cluster.ExternalCluster(external.attached(name))
+        return external.ExternalCluster(external.attach_cluster(name))
     servers = state.read(paths.clusters(), name)
     spec = _current_spec(name, manager_record, servers)
     if preset is not None:
@@ -101,19 +101,19 @@ def up(
         spec = replace(spec, stores=stores)
     if settings is not None:
         spec = replace(spec, settings=dict(settings))
-    for agent in agents.found_in(servers.servers) if servers else []:
+    for agent in background_agents.find_agents(servers.servers) if servers else []:
         agent.resume()  # a paused agent counts as running, and would be waited for
     # Installing a manager restarts the servers, so no experiment may be using them. An existing manager needs no lock.
-    with contextlib.nullcontext() if manager_record else alone_on(EMBEDDED.name, name):
-        hand_over(EMBEDDED.name, name)
-        return managers.manager(manager_record.manager if manager_record else str(manager)).up(
+    with contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name):
+        hand_over_to_user(EMBEDDED.name, name)
+        return managers.get_manager(manager_record.manager if manager_record else str(manager)).up(
             replace(spec, replicas=replicas)
         )
 
 
 def _current_spec(name: str, manager_record: ManagerRecord | None, servers: ClusterState | None) -> ManagedSpec:
     """Return the current specification of a cluster, with the default preset if it has no manager."""
-    spec = ManagedSpec(name, settings=servers.settings if servers else {}, preset=DEFAULT)
+    spec = ManagedSpec(name, settings=servers.settings if servers else {}, preset=DEFAULT_PRESET)
     if manager_record is None:
         return spec
     return replace(
@@ -130,10 +130,10 @@ def find(name: str = "lab", *, provider: str = EMBEDDED.name) -> Cluster | None:
 
     Raises BadInput, ClusterError.
     """
-    existing = providers.provider(provider).find(name)
+    existing = providers.get_provider(provider).find(name)
     if existing is None or provider != EMBEDDED.name:
         return existing
-    return managers.found(name) or existing
+    return managers.find_managed_cluster(name) or existing
 
 
 def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = False) -> None:
@@ -143,20 +143,20 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
 
     Raises ClusterError while an experiment is using the cluster.
     """
-    source = providers.provider(provider)
+    source = providers.get_provider(provider)
     kind = source.declared.name
-    with alone_on(kind, name):
-        if not purge and noted(kind, name, "own") and started_by_hand(name, kind):
-            hand_over(kind, name)
+    with reserve_cluster(kind, name):
+        if not purge and read_marker(kind, name, "own") and was_started_by_user(name, kind):
+            hand_over_to_user(kind, name)
         source.down(name, purge=purge)
-        forget(kind, name, "run")
+        remove_markers(kind, name, "run")
         if purge:
-            hand_over(kind, name)
+            hand_over_to_user(kind, name)
 
 
-def started_by_hand(name: str, provider: ProviderName) -> bool:
+def was_started_by_user(name: str, provider: ProviderName) -> bool:
     """Return whether the cluster has running servers that no run will stop. The caller must have reserved it."""
-    existing = None if noted(provider, name, "run") else providers.provider(provider).find(name)
+    existing = None if read_marker(provider, name, "run") else providers.get_provider(provider).find(name)
     return existing is not None and any(node.control.running() for node in existing.nodes)
 
 
@@ -165,13 +165,13 @@ class _HasStopTime(Protocol):
     def ended_at(self) -> float: ...
 
 
-def last_used(name: str, provider: ProviderName) -> float:
+def last_used_at(name: str, provider: ProviderName) -> float:
     """Return when a stopped cluster was last used, in seconds since the epoch. Raises OSError, ClusterError.
 
     labkit writes to the cluster's lock file at every start and stop. For servers that a reboot ended, only the
     modification times of their own files show the last use.
     """
-    source = providers.provider(provider)
+    source = providers.get_provider(provider)
     written = [source.declared.root() / f".{name}.lock"]
     if provider == EMBEDDED.name and (servers := state.read(paths.clusters(), name)):
         for node in (node for node in servers.nodes if node.has_data):

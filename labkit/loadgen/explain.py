@@ -22,10 +22,10 @@ from psycopg import pq
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
-from labkit.results.schema.events import Explained
-from labkit.results.schema.explained import CONTROL_ROWS, FEWEST_TURNS, Executions
+from labkit.results.schema.events import StatementExplained
+from labkit.results.schema.explain_stats import CONTROL_ROWS, MIN_TURNS, StatementTimings
 
-TURNS = 60
+MAX_TURNS = 60
 _CONTROL_QUERY = (
     f"SELECT (SELECT count(*) FROM generate_series(1, {CONTROL_ROWS} + 0 * n)) FROM generate_series(1, {{}}) n"
 )
@@ -61,12 +61,12 @@ class ReplayConflict(ClusterError):
     """A recovery conflict: a replica cancelled or blocked a statement in order to replay WAL."""
 
 
-class StatementLocked(BadInput):
+class StatementLockTimeout(BadInput):
     """A statement hit lock_timeout."""
 
 
 @dataclasses.dataclass(frozen=True)
-class SentStatement:
+class BoundStatement:
     """An SQL statement with the values and type OIDs of its parameters $1, $2, …."""
 
     text: str
@@ -74,16 +74,16 @@ class SentStatement:
     types: Sequence[int] | None = None
 
 
-def in_turns(
+def compare_executions(
     primary: Node,
     replica: Node,
-    statement: SentStatement,
+    statement: BoundStatement,
     name: str,
     seconds: float,
     timeout_s: float,
     per_s: float = math.inf,
     overtime_s: float = 0.0,
-) -> Explained:
+) -> StatementExplained:
     """Run EXPLAIN ANALYZE up to `MAX_TURNS` times on each server as the application user, in the order A B, B A, ….
 
     Stop after `seconds`, or up to `overtime_s` later while there are too few turns for a confidence interval. Each
@@ -98,8 +98,8 @@ def in_turns(
     ):
         # Start on the replica, which rejects all writes: a read-only transaction still lets EXPLAIN create a table.
         sessions, is_warm, due = [on_replica, on_primary], False, 0.0
-        while on_replica.turns < TURNS:
-            end = deadline + overtime_s * (0 < on_replica.turns < FEWEST_TURNS)
+        while on_replica.turns < MAX_TURNS:
+            end = deadline + overtime_s * (0 < on_replica.turns < MIN_TURNS)
             is_late = max(due, time.monotonic()) > end
             if is_late and on_replica.turns:
                 break
@@ -123,10 +123,12 @@ def in_turns(
                 continue
             for session, turn in zip(order, measurements, strict=True):  # complete turns only, as times are paired
                 session.record_turn(*turn)
-        return Explained(statement=name, primary=on_primary.summarize(), replica=on_replica.summarize())
+        return StatementExplained(statement=name, primary=on_primary.summarize(), replica=on_replica.summarize())
 
 
-def crowded(nodes: Sequence[Node], sessions: int, seconds: float, timeout_s: float) -> list[tuple[float, ...]]:
+def time_concurrent_cpu_query(
+    nodes: Sequence[Node], sessions: int, seconds: float, timeout_s: float
+) -> list[tuple[float, ...]]:
     """Run the CPU-only control query in `sessions` concurrent sessions; return its mean time per node and turn.
 
     Concurrency reveals the number of cores: a single session is as fast on two cores as on sixteen. Raises the same
@@ -150,14 +152,14 @@ def crowded(nodes: Sequence[Node], sessions: int, seconds: float, timeout_s: flo
         return [tuple(took_ms) for took_ms in times]
 
 
-def pages_so_far(node: Node) -> tuple[int, int]:
+def read_buffer_counts(node: Node) -> tuple[int, int]:
     """Return the database's cumulative blks_hit and blks_read from pg_stat_database. Raises ClusterError."""
     with node.session(user="app") as connection:
         ((hit, read),) = connection.execute(_BUFFER_COUNTS)
     return hit, read
 
 
-def plan_text(node: Node, statement: SentStatement, timeout_s: float) -> str:
+def fetch_plan_text(node: Node, statement: BoundStatement, timeout_s: float) -> str:
     """Return the EXPLAIN ANALYZE output as psql would show it. Raises the same errors as `compare_executions`."""
     with _open_session(node, timeout_s) as session:
         session.explain(statement, _TEXT_OPTIONS)  # warm up: a new session also reads the catalogue
@@ -208,13 +210,13 @@ class _ExplainSession:
         """
         return max(1, round(min(self._min_ms, _MAX_CONTROL_MS) / self._min_control_ms))
 
-    def warm_up(self, statement: SentStatement) -> None:
+    def warm_up(self, statement: BoundStatement) -> None:
         """Run the statement and the control query once, without recording a turn."""
         first = self._explain_json(statement)
         self._first_read, self._min_ms = first["Plan"]["Shared Read Blocks"], first["Execution Time"]
         self._min_control_ms = self.time_control_query(1)
 
-    def measure_turn(self, statement: SentStatement, repeats: int) -> tuple[_PlanNode, float]:
+    def measure_turn(self, statement: BoundStatement, repeats: int) -> tuple[_PlanNode, float]:
         return self._explain_json(statement), self.time_control_query(repeats)
 
     def record_turn(self, execution: _PlanNode, control_ms: float) -> None:
@@ -224,19 +226,19 @@ class _ExplainSession:
         self._control_ms.append(control_ms)
 
     def time_control_query(self, repeats: int) -> float:
-        took_ms: float = self._explain_json(SentStatement(_CONTROL_QUERY.format(repeats)), _CONTROL_SETTINGS)[
+        took_ms: float = self._explain_json(BoundStatement(_CONTROL_QUERY.format(repeats)), _CONTROL_SETTINGS)[
             "Execution Time"
         ]
         return round(took_ms / repeats, 4)
 
-    def summarize(self) -> Executions:
+    def summarize(self) -> StatementTimings:
         def pages(*kinds: str) -> int:
             return statistics.median_low(int(sum(t["Plan"][f"{kind} Blocks"] for kind in kinds)) for t in self._turns)
 
         plans = [_format_plan(turn) for turn in self._turns]
         plan = statistics.mode(plans)  # a parallel worker may be missing once
         nodes = _walk_plan(self._turns[plans.index(plan)]["Plan"])
-        return Executions(
+        return StatementTimings(
             node=self._node_name,
             plan=plan,
             took_ms=tuple(turn["Execution Time"] for turn in self._turns),
@@ -252,13 +254,13 @@ class _ExplainSession:
             round_trip_ms=round(self._round_trip_ms, 3),
         )
 
-    def explain(self, statement: SentStatement, options: str, *settings: str) -> str:
+    def explain(self, statement: BoundStatement, options: str, *settings: str) -> str:
         try:
             with self._transaction(*settings):
                 return self._execute(dataclasses.replace(statement, text=f"EXPLAIN ({options}) {statement.text}"))
-        except StatementLocked as error:
+        except StatementLockTimeout as error:
             with self._transaction():
-                if self._is_replica and self._execute(SentStatement(_LOCKED_BY_REPLAY)) == "t":
+                if self._is_replica and self._execute(BoundStatement(_LOCKED_BY_REPLAY)) == "t":
                     raise ReplayConflict("it waits for a lock, while replay holds one", node=self._node_name) from error
             raise
 
@@ -273,17 +275,17 @@ class _ExplainSession:
                 raise ClusterError("it is no longer a replica", node=self._node_name)
             yield
             began = time.perf_counter()
-            self._execute(SentStatement("ROLLBACK"))
+            self._execute(BoundStatement("ROLLBACK"))
             self._round_trip_ms = min(self._round_trip_ms, 1e3 * (time.perf_counter() - began))
         except (BadInput, ReplayConflict):
             if self._connection.closed:  # some conflicts end the session
                 self._connection.close()
                 self._connection = self._node.connect("app")
             else:
-                self._execute(SentStatement("ROLLBACK"))
+                self._execute(BoundStatement("ROLLBACK"))
             raise
 
-    def _explain_json(self, statement: SentStatement, *settings: str) -> _PlanNode:
+    def _explain_json(self, statement: BoundStatement, *settings: str) -> _PlanNode:
         plans = json.loads(self.explain(statement, _JSON_OPTIONS, *settings))
         if len(plans) != 1 or not isinstance(plans[0], dict) or "Plan" not in plans[0]:
             raise BadInput(f"{self._node_name} has no single plan for the statement")
@@ -292,11 +294,11 @@ class _ExplainSession:
     def _count_all_visible_rows(self, scan: _PlanNode) -> int:
         names = [scan[key].encode() for key in ("Schema", "Relation Name")]
         with self._transaction():
-            share = float(self._execute(SentStatement(_ALL_VISIBLE_SHARE, names)))
+            share = float(self._execute(BoundStatement(_ALL_VISIBLE_SHARE, names)))
         rows: float = (scan["Actual Rows"] + scan.get("Rows Removed by Filter", 0)) * scan["Actual Loops"]
         return round(share * rows)
 
-    def _execute(self, statement: SentStatement) -> str:
+    def _execute(self, statement: BoundStatement) -> str:
         """Execute with the extended query protocol, which rejects a text that contains several statements."""
         text = statement.text.encode(errors="surrogateescape")
         self._connection.pgconn.send_query_params(text, statement.values, statement.types)
@@ -306,9 +308,9 @@ class _ExplainSession:
         """Wait for the pending query, and return the first column of its last result, one line per row."""
         pgconn, results = self._connection.pgconn, list[pq.abc.PGresult]()
         while pgconn.flush():  # a long statement is sent in several writes
-            sql.answered(self._connection, 0.01)
+            sql.wait_for_response(self._connection, 0.01)
         try:
-            while sql.answered(self._connection, self._timeout_s + _TIMEOUT_GRACE_S):
+            while sql.wait_for_response(self._connection, self._timeout_s + _TIMEOUT_GRACE_S):
                 if (result := pgconn.get_result()) is None:
                     return [self._decode_result(received) for received in results][-1]
                 results.append(result)
@@ -331,7 +333,7 @@ class _ExplainSession:
             raise ReplayConflict(message, node=self._node_name)
         if not state or state.startswith(_SERVER_FAILURES):
             raise ClusterError(message.strip(), node=self._node_name)
-        raise (StatementLocked if state == _LOCK_NOT_AVAILABLE else BadInput)(
+        raise (StatementLockTimeout if state == _LOCK_NOT_AVAILABLE else BadInput)(
             f"{self._node_name} refuses the statement: {message}"
         )
 

@@ -9,7 +9,7 @@ Reading = tuple[str, str, float]
 """Node, metric, value."""
 
 
-class Dated(list[Reading]):
+class TimestampedReadings(list[Reading]):
     """Readings that were taken earlier, at `at_ns` on the monotonic clock."""
 
     def __init__(self, readings: Iterable[Reading], at_ns: int) -> None:

@@ -17,31 +17,31 @@ from typing import Self
 import psutil
 import psycopg
 
+from labkit.clusters.capabilities import Measurable
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Measurable
 from labkit.errors import ClusterError
-from labkit.metrics.host import (
-    RELAY,
+from labkit.metrics.host_probes import (
+    DOCKER_PROXY,
+    CpuSpeedProbe,
     HostProbe,
-    KernelProbe,
-    LabProbe,
+    KernelThreadProbe,
+    LabkitCpuProbe,
     ProcessProbe,
-    SpeedProbe,
-    docker_proxies,
-    on_this_machine,
+    find_docker_proxies,
+    is_local_host,
 )
-from labkit.metrics.node import DiskProbe, UsageProbe, not_measurable
-from labkit.metrics.probe import Dated, Probe, Reading
+from labkit.metrics.node_probes import DiskProbe, UsageProbe, unmeasurable_metrics
+from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 from labkit.metrics.schedule import TickSchedule
-from labkit.metrics.server import ServerProbe
+from labkit.metrics.server_probe import ServerProbe
 from labkit.results.checkers.host_cpu import COUNTERS, CpuCounters
-from labkit.results.schema import Event, Sampling
+from labkit.results.schema import Event, SamplerOverhead
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFailed
 from labkit.results.store import Run
 
 DISK_INTERVAL_S = 10.0  # walking a data directory of 1300 files costs 5 ms, more than all other probes of a tick
-PATIENCE_S = 2.0  # a probe that takes longer counts as failed
-FLUSH_S = 60.0
+PROBE_TIMEOUT_S = 2.0  # a probe that takes longer counts as failed
+FLUSH_INTERVAL_S = 60.0
 _PROBE_ERRORS = (ClusterError, psycopg.Error, psutil.Error, OSError)
 
 _ProbeResult = tuple[int, "list[Reading] | Exception"]
@@ -84,16 +84,16 @@ class Sampler:
         """Node -> metric -> why it is absent from the samples of this run."""
         self._host = host = HostProbe()
         groups = dict(pids or {})
-        self._every_tick: list[Probe] = [host, SpeedProbe()]
+        self._every_tick: list[Probe] = [host, CpuSpeedProbe()]
         self._every_tick += [ProcessProbe(name, members) for name, members in groups.items()]
         if host.accounts:
-            self._every_tick.append(LabProbe(list(groups.values())))
-            self._every_tick += [KernelProbe()] if KernelProbe.can_see() else []
-        if proxies := docker_proxies({node.port for node in nodes}):
-            self._every_tick.append(ProcessProbe(RELAY, proxies))
+            self._every_tick.append(LabkitCpuProbe(list(groups.values())))
+            self._every_tick += [KernelThreadProbe()] if KernelThreadProbe.is_available() else []
+        if proxies := find_docker_proxies({node.port for node in nodes}):
+            self._every_tick.append(ProcessProbe(DOCKER_PROXY, proxies))
         # The CPU time of a local server that cannot be measured would be attributed to other programs.
         self._has_unmeasured_servers = any(
-            not isinstance(n.control, Measurable) and on_this_machine(n.host) for n in nodes
+            not isinstance(n.control, Measurable) and is_local_host(n.host) for n in nodes
         )
         self._disk_probes: list[Probe] = []
         for node in nodes:
@@ -103,7 +103,7 @@ class Sampler:
                 self._every_tick.append(UsageProbe(node.name, node.control, fresh=not cpu_only))
                 self._disk_probes += [] if cpu_only else [DiskProbe(node.name, node.control)]
             else:
-                self.not_measured[node.name] = not_measurable(node)
+                self.not_measured[node.name] = unmeasurable_metrics(node)
         self._every_tick += probes
         for probe in self._every_tick:
             if probe.not_measured:
@@ -145,19 +145,19 @@ class Sampler:
         self._sample_requests.append(taken)
         self._wake()
         if self._thread.is_alive():
-            taken.wait(2 * PATIENCE_S)
+            taken.wait(2 * PROBE_TIMEOUT_S)
 
     def align(self, from_ns: int, to_ns: int) -> None:
         """Sample at both boundaries of a block's measured part, and evenly in between. Times are monotonic."""
         self._block = from_ns / 1e9, to_ns / 1e9
         self._wake()
 
-    def sample_between(self) -> None:
+    def sample_between_loads(self) -> None:
         """Take an extra sample between two loads, so that no interval spans both, unless one was just taken."""
         if time.monotonic() - self._ticked_at > self.interval_s / 4:
             self.sample_now()
 
-    def account(self) -> CpuCounters:
+    def cpu_counters(self) -> CpuCounters:
         """Return the CPU time counters of the host, the servers and labkit's processes, as sampled so far."""
         with self._counters_lock:
             counters = {key: (list(times), list(values)) for key, (times, values) in self._counters.items()}
@@ -173,9 +173,9 @@ class Sampler:
         """Return the CPU time of the sampler's thread as a fraction of its elapsed time."""
         return self._cpu_s / self._duration_s if self._duration_s else 0.0
 
-    def summary(self) -> Sampling:
+    def summary(self) -> SamplerOverhead:
         """Return the sampler's counts of ticks and rows, and its CPU cost so far."""
-        return Sampling(
+        return SamplerOverhead(
             interval_s=self.interval_s,
             ticks=self.ticks,
             missed=self.missed,
@@ -252,15 +252,17 @@ class Sampler:
         awaited = [
             task for probe, (_, task) in self._in_flight.items() if waits_for_all or probe not in self._disk_probes
         ]
-        await asyncio.wait(awaited, timeout=PATIENCE_S if waits_for_all else min(PATIENCE_S, 0.8 * self.interval_s))
+        await asyncio.wait(
+            awaited, timeout=PROBE_TIMEOUT_S if waits_for_all else min(PROBE_TIMEOUT_S, 0.8 * self.interval_s)
+        )
         for probe, (started_at, task) in list(self._in_flight.items()):
             if task.done():
                 del self._in_flight[probe]
                 self._store_result(probe, *task.result())
-            elif time.monotonic() - started_at >= PATIENCE_S:
-                # analysis/frames/outages.py matches these words in stored runs.
-                self._report_failure(probe, f"no answer within {PATIENCE_S:g} s")
-        if time.monotonic() - self._flushed_at >= FLUSH_S:
+            elif time.monotonic() - started_at >= PROBE_TIMEOUT_S:
+                # analysis/frames/node_outages.py matches these words in stored runs.
+                self._report_failure(probe, f"no answer within {PROBE_TIMEOUT_S:g} s")
+        if time.monotonic() - self._flushed_at >= FLUSH_INTERVAL_S:
             self._flush()
 
     async def _read_probe(self, probe: Probe) -> _ProbeResult:
@@ -268,7 +270,7 @@ class Sampler:
             readings = await probe.read()
         except _PROBE_ERRORS as error:
             return self._run.now_ns(), error
-        if not isinstance(readings, Dated):
+        if not isinstance(readings, TimestampedReadings):
             return self._run.now_ns(), readings
         with self._counters_lock:
             self._delayed_nodes.add(probe.node)

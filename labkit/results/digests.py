@@ -8,52 +8,52 @@ from pathlib import Path
 
 from labkit._internal.remedies import advice
 from labkit.errors import RunDamaged
-from labkit.results.schema import Lines
+from labkit.results.schema import LinesDigest
 
 ALGORITHM = "sha256"  # hashlib's fastest with CPU support, and comparable with `sha256sum` output
-OTHER = f"is not what was recorded, by its {ALGORITHM}"
+MISMATCH = f"is not what was recorded, by its {ALGORITHM}"
 
 
-def of_file(file: Path) -> str:
+def hash_file(file: Path) -> str:
     """Return the digest of a file, reading it in chunks. Raises RunDamaged."""
     try:
         with file.open("rb") as opened:
             return f"{ALGORITHM}:{hashlib.file_digest(opened, ALGORITHM).hexdigest()}"
     except OSError as error:
-        raise damaged(file, f"cannot be read: {error.strerror}") from error
+        raise damage_error(file, f"cannot be read: {error.strerror}") from error
 
 
-def of_text(text: str) -> str:
+def hash_text(text: str) -> str:
     """Return the digest of a text in UTF-8, which equals the digest of its file."""
     return _digest(text.encode())
 
 
-def of_lines(file: Path) -> Lines:
+def hash_lines(file: Path) -> LinesDigest:
     """Return the length and digest of a file's complete lines. A missing file counts as empty. Raises RunDamaged."""
     content = _read_bytes(file)
     complete = content[: content.rfind(b"\n") + 1]
-    return Lines(bytes=len(complete), digest=_digest(complete))
+    return LinesDigest(bytes=len(complete), digest=_digest(complete))
 
 
-def compare_lines(file: Path, known: Lines, *, ended: bool) -> None:
+def verify_lines(file: Path, known: LinesDigest, *, ended: bool) -> None:
     """Raise RunDamaged if the recorded lines have changed, or if lines were added after the run `ended`."""
     content = _read_bytes(file)
     if known.bytes and not file.exists():
-        raise damaged(file, "is missing")
+        raise damage_error(file, "is missing")
     if len(content) < known.bytes or _digest(content[: known.bytes]) != known.digest:
-        raise damaged(file, OTHER)
+        raise damage_error(file, MISMATCH)
     if ended and len(content) > known.bytes:
-        raise damaged(file, "holds more than was recorded")
+        raise damage_error(file, "holds more than was recorded")
 
 
-def of_record(content: str | bytes) -> str:
+def hash_record(content: str | bytes) -> str:
     """Return the digest of the content of run.json, ignoring its formatting and its own `seal` field."""
     fields = json.loads(content)
     fields.pop("seal", None)
     return _digest(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())
 
 
-def damaged(file: Path, how: str, helps: str = "restore it from a copy of the run") -> RunDamaged:
+def damage_error(file: Path, how: str, helps: str = "restore it from a copy of the run") -> RunDamaged:
     """Build the RunDamaged error for a file; `how` describes the damage."""
     return RunDamaged(f"{file} {how}; whatever depends on it is unknown", remedy=advice(helps))
 
@@ -62,7 +62,7 @@ def _read_bytes(file: Path) -> bytes:
     try:
         return file.read_bytes() if file.exists() else b""
     except OSError as error:
-        raise damaged(file, f"cannot be read: {error.strerror}") from error
+        raise damage_error(file, f"cannot be read: {error.strerror}") from error
 
 
 def _digest(content: bytes) -> str:

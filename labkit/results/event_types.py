@@ -4,34 +4,38 @@ from __future__ import annotations
 
 from typing import Any
 
-from labkit.results import steps
+from labkit.results import failover_steps
 from labkit.results.schema import Event, events, trial_events
 
 _DECLARED_TYPES = {
-    each.named(): each
+    each.default_kind(): each
     for each in vars(events).values()
     if isinstance(each, type) and issubclass(each, Event) and not each.model_fields["kind"].is_required()
 }
 """Kind -> class, for the classes that declare a default `kind`."""
 
 
-def known() -> dict[str, type[Event]]:
+def types_by_kind() -> dict[str, type[Event]]:
     """Return the class of every known event kind."""
-    failures: dict[str, type[Event]] = {step.failed: trial_events.StepFailed for step in steps.TRIAL}
-    return _DECLARED_TYPES | failures | {moment.named(): moment for moment in steps.moments() if not moment.fact}
+    failures: dict[str, type[Event]] = {step.failed: trial_events.StepFailed for step in failover_steps.TRIAL}
+    return (
+        _DECLARED_TYPES
+        | failures
+        | {moment.default_kind(): moment for moment in failover_steps.event_classes() if not moment.fact}
+    )
 
 
-def event_of(kind: str) -> type[Event]:
+def type_for_kind(kind: str) -> type[Event]:
     """Return the class for an event kind. An unknown kind gets the base class Event, which keeps all fields."""
-    return known().get(kind, Event)
+    return types_by_kind().get(kind, Event)
 
 
-def event(kind: str, **details: Any) -> Event:
+def build_event(kind: str, **details: Any) -> Event:
     """Build an event whose kind is known only at run time.
 
     Raises pydantic.ValidationError, and TypeError for a field that the event's class does not declare.
     """
-    event_type = event_of(kind)
+    event_type = type_for_kind(kind)
     built = event_type.model_validate({"kind": kind, **details})
     if built.model_extra and event_type not in (Event, trial_events.StepFailed):
         raise TypeError(f"an event of kind {kind} has no {', '.join(built.model_extra)}; see {event_type.__name__}")

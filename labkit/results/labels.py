@@ -10,28 +10,31 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from labkit._internal import paths
-from labkit._internal.wording import printable
+from labkit._internal.error_text import escape_controls
 from labkit.errors import BadInput, RunUnreadable
-from labkit.results import foreign, layout
+from labkit.results import layout, sanitize
 
 if TYPE_CHECKING:
-    from labkit.results.schema import Facts
+    from labkit.results.schema import RunFields
 
-LONGEST_LABEL, LONGEST_NOTE = 40, 2000
+MAX_LABEL_LENGTH, MAX_NOTE_LENGTH = 40, 2000
 PREVIOUS = "previous"
 
 _CURRENT: ContextVar[tuple[str, str]] = ContextVar("labels", default=("", ""))
 
 
-def problems(label: object, note: object = "") -> list[str]:
+def find_problems(label: object, note: object = "") -> list[str]:
     """Return one sentence for each problem with a label and a note. Both may be empty."""
     messages = []
-    for name, text, max_length, keep in (("label", label, LONGEST_LABEL, ""), ("note", note, LONGEST_NOTE, "\n\t")):
+    for name, text, max_length, keep in (
+        ("label", label, MAX_LABEL_LENGTH, ""),
+        ("note", note, MAX_NOTE_LENGTH, "\n\t"),
+    ):
         if not isinstance(text, str):
             messages.append(f"{name}: {text!r} is not a string")
         elif len(text.strip()) > max_length:
             messages.append(f"{name}: it has {len(text.strip()):,} characters, and may have {max_length:,}")
-        elif printable(text.strip(), keep) != text.strip():
+        elif escape_controls(text.strip(), keep) != text.strip():
             messages.append(f"{name}: {text!r:.60} holds a control character")
     if isinstance(label, str) and _names_a_run(label.strip()):
         messages.append(f"label: {label!r} already names a run; choose another")
@@ -44,11 +47,11 @@ def _names_a_run(label: str) -> bool:
     if label == PREVIOUS or last == layout.LATEST:
         return True
     return bool(label) and any(
-        last == run.name or label == run.name.rpartition("-")[2] for run in layout.runs(paths.runs())
+        last == run.name or label == run.name.rpartition("-")[2] for run in layout.list_runs(paths.runs())
     )
 
 
-def ignored(parameters: Mapping[str, object], label: str, note: str) -> list[str]:
+def find_ignored(parameters: Mapping[str, object], label: str, note: str) -> list[str]:
     """Return a problem for each label or note that would be ignored because the parameters name a recorded run."""
     selectors = [name for name in ("run_id", "resume") if parameters.get(name)]
     named = [name for name, text in (("label", label), ("note", note)) if text]
@@ -58,9 +61,9 @@ def ignored(parameters: Mapping[str, object], label: str, note: str) -> list[str
 
 
 @contextlib.contextmanager
-def given(label: str = "", note: str = "") -> Iterator[None]:
+def label_new_runs(label: str = "", note: str = "") -> Iterator[None]:
     """Give this label and note to the runs that this thread creates inside the with-block. Raises BadInput."""
-    if wrong := problems(label, note):
+    if wrong := find_problems(label, note):
         raise BadInput(wrong)
     outer_label, outer_note = _CURRENT.get()  # `labkit run` may have labelled the run that a notebook creates
     token = _CURRENT.set((label.strip() or outer_label, note.strip() or outer_note))
@@ -70,10 +73,10 @@ def given(label: str = "", note: str = "") -> Iterator[None]:
         _CURRENT.reset(token)
 
 
-def facts() -> Facts:
+def current_fields() -> RunFields:
     """Return the label and note set by `label_new_runs`, as fields for run.json."""
     label, note = _CURRENT.get()
-    fields: Facts = {"label": label} if label else {}
+    fields: RunFields = {"label": label} if label else {}
     if note:
         fields["note"] = note
     return fields
@@ -82,15 +85,15 @@ def facts() -> Facts:
 def _start_time_if_labelled(path: Path, label: str) -> str:
     """Return a run's start time; "" if it lacks the label or is unreadable. This is faster than opening the run."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError, RunUnreadable):
-        foreign.check_entry(file := path / layout.RECORD)
+        sanitize.check_entry(file := path / layout.RECORD)
         if b'"label"' in (content := file.read_bytes()) and (record := json.loads(content))["label"] == label:
             return str(record["epoch"]["utc"])
     return ""
 
 
-def runs(root: Path, label: str, experiment: str | None = None) -> list[Path]:
+def find_runs(root: Path, label: str, experiment: str | None = None) -> list[Path]:
     """Return the runs under `root` that have the label, oldest first, optionally of one experiment only."""
-    folders = [path for path in layout.runs(root) if experiment in (None, path.parent.name)] if label else []
+    folders = [path for path in layout.list_runs(root) if experiment in (None, path.parent.name)] if label else []
     started = {path: when for path in folders if (when := _start_time_if_labelled(path, label))}
     # Directory names have a resolution of one second, and several imports can happen within one.
     return sorted(started, key=lambda path: (path.name.partition("-")[0], started[path]))

@@ -13,7 +13,7 @@ Table = Literal[
     "ops", "timings", "scripts", "writes", "survivors", "ghosts", "positions", "sessions", "snapshots", "samples"
 ]
 """The name of a table of a run. Each table is a folder of Parquet files, called parts."""
-OF_BLOCKS: tuple[Table, ...] = tuple(table for table in get_args(Table) if table != "samples")
+BLOCK_TABLES: tuple[Table, ...] = tuple(table for table in get_args(Table) if table != "samples")
 """The tables whose parts belong to one block each."""
 
 View = Literal["promoted", "other", "old"]
@@ -23,7 +23,7 @@ RECORD, EVENTS = "run.json", "events.jsonl"
 LOGS, LEDGERS, DERIVED = "logs", "ledger", "derived"
 NOTEBOOK, PAGE, SUMMARY = "notebook.ipynb", "report.html", "summary.json"
 RESERVE = ".reserve"  # reserves space for run.json, so that a run that filled the disk can be marked failed
-DRIVEN = ".driven"  # locked by the process that executes the run
+LOCK_FILE = ".driven"  # locked by the process that executes the run
 LATEST = "latest"
 
 NOTEBOOK_SUFFIX, PAGE_SUFFIX = ".ipynb", ".html"
@@ -32,28 +32,28 @@ _PART, _PARTIAL, _LEDGER, _ROUTE = ".parquet", ".partial", ".ledger", ".route"
 _BLOCK = "block-"
 
 
-def runs(root: Path) -> list[Path]:
+def list_runs(root: Path) -> list[Path]:
     """Return all run directories under `root`, oldest first."""
     folders = (record.parent for record in root.glob(f"*/*/{RECORD}") if not record.parent.is_symlink())
     return sorted(folders, key=lambda path: path.name)
 
 
-def of_block(block: int, view: View | None = None) -> str:
+def block_prefix(block: int, view: View | None = None) -> str:
     """Return the file name prefix of a block, or of one view of its read-back rows."""
     return f"{_BLOCK}{block:05d}" + (f"-{view}" if view else "")
 
 
-def beginning(block: int | str | None, view: View | None = None) -> str:
+def optional_prefix(block: int | str | None, view: View | None = None) -> str:
     """Return the file name prefix of a block; "" for None. A string is taken as the prefix itself."""
-    return "" if block is None else block if isinstance(block, str) else of_block(block, view)
+    return "" if block is None else block if isinstance(block, str) else block_prefix(block, view)
 
 
-def part(folder: Path, table: Table, name: str) -> Path:
+def part_path(folder: Path, table: Table, name: str) -> Path:
     """Return the path of a table's part."""
     return folder / table / f"{name}{_PART}"
 
 
-def parts(folder: Path, table: Table, begins: str = "") -> list[Path]:
+def list_parts(folder: Path, table: Table, begins: str = "") -> list[Path]:
     """Return the finished parts of a table whose names start with `begins`, sorted."""
     with contextlib.suppress(FileNotFoundError):
         # Called for each block on thousands of files: building a Path for each would take four times as long.
@@ -62,17 +62,17 @@ def parts(folder: Path, table: Table, begins: str = "") -> list[Path]:
     return []
 
 
-def tables(folder: Path) -> list[Table]:
+def list_tables(folder: Path) -> list[Table]:
     """Return the tables that have at least one part."""
-    return [table for table in get_args(Table) if parts(folder, table)]
+    return [table for table in get_args(Table) if list_parts(folder, table)]
 
 
-def partial(path: Path) -> Path:
+def partial_path(path: Path) -> Path:
     """Return the temporary path of a part that is still being written."""
     return path.with_suffix(_PARTIAL)
 
 
-def shard(path: Path, number: int) -> Path:
+def shard_path(path: Path, number: int) -> Path:
     """Return the path of one load generator's file, where several generators write the same part."""
     return path.with_stem(f"{path.stem}-{number}")
 
@@ -83,50 +83,50 @@ def is_shard(part: Path, of: Path) -> bool:
     return part.parent == of.parent and of_load and part.stem.removeprefix(f"{of.stem}-").isdecimal()
 
 
-def ledger(folder: Path, block: int) -> Path:
+def ledger_path(folder: Path, block: int) -> Path:
     """Return the path of the writers' ledger for a block in progress."""
-    return folder / LEDGERS / f"{of_block(block)}{_LEDGER}"
+    return folder / LEDGERS / f"{block_prefix(block)}{_LEDGER}"
 
 
-def ledgers(folder: Path, begins: str = "") -> list[Path]:
+def list_ledgers(folder: Path, begins: str = "") -> list[Path]:
     """Return the remaining ledger files whose names start with `begins`, sorted."""
     return sorted((folder / LEDGERS).glob(f"{begins}*{_LEDGER}"))
 
 
-def route(folder: Path, block: int) -> Path:
+def route_path(folder: Path, block: int) -> Path:
     """Return the path of the file that tells a block's writers which node to use."""
-    return folder / LEDGERS / f"{of_block(block)}{_ROUTE}"
+    return folder / LEDGERS / f"{block_prefix(block)}{_ROUTE}"
 
 
-def block_of(path: Path) -> int | None:
+def block_number(path: Path) -> int | None:
     """Return the block number in the name of a ledger or part; None if the name has none."""
     number = path.stem.removeprefix(_BLOCK).split("-")[0]
     return int(number) if number.isdecimal() and path.stem.startswith(_BLOCK) else None
 
 
-def blocks_in(folder: Path) -> list[Path]:
+def list_block_files(folder: Path) -> list[Path]:
     """Return the files of all blocks, finished or not: table parts, ledgers and route files."""
-    return [file for name in (*OF_BLOCKS, LEDGERS) for file in sorted((folder / name).glob(f"{_BLOCK}*"))]
+    return [file for name in (*BLOCK_TABLES, LEDGERS) for file in sorted((folder / name).glob(f"{_BLOCK}*"))]
 
 
-def live(folder: Path, block: int) -> Path:
+def live_stats_path(folder: Path, block: int) -> Path:
     """Return the file to which a block's load generators write live statistics for a notebook."""
     return folder / f".live-{block:04d}.jsonl"
 
 
-def stop(folder: Path) -> Path:
+def new_stop_path(folder: Path) -> Path:
     """Return a new path whose creation tells a load generator to stop."""
     path = folder / f".stop-{time.monotonic_ns():x}"
     path.unlink(missing_ok=True)
     return path
 
 
-def log(folder: Path, server: str) -> Path:
+def log_path(folder: Path, server: str) -> Path:
     """Return the path of a server's saved log."""
     return folder / LOGS / f"{server}.log"
 
 
-def comparison(derived: Path, others: Sequence[str]) -> Path:
+def comparison_path(derived: Path, others: Sequence[str]) -> Path:
     """Return the path, without a suffix, of the notebook and HTML page that compare this run with others."""
     more = f"-and-{len(others) - 1}-more" if len(others) > 1 else ""
     return derived / f"compared-with-{others[0]}{more}"

@@ -55,14 +55,14 @@ class Ledger:
         self._sync_thread = threading.Thread(target=self._sync_periodically, name="labkit-ledger", daemon=True)
         self._sync_thread.start()
 
-    def intend(self, key: int, rows: int, node: int, now: int) -> None:
+    def record_intent(self, key: int, rows: int, node: int, now: int) -> None:
         """Record that a transaction with `rows` rows, starting at `key`, is about to be sent to a node."""
         if self._transactions == self._max_transactions:
             self._rotate()
         self._transactions += 1
         os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, b"", node, INTENT))
 
-    def settle(self, key: int, rows: int, node: int, now: int, outcome: int, sqlstate: str = "") -> None:
+    def record_outcome(self, key: int, rows: int, node: int, now: int, outcome: int, sqlstate: str = "") -> None:
         """Record the outcome of a transaction."""
         os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, sqlstate.encode(), node, outcome))
 
@@ -110,7 +110,7 @@ class LedgerTail:
         self._file: int | None = None
         self._nodes: list[str] | None = None
 
-    def fresh(self) -> list[LedgerEntry]:
+    def read_new(self) -> list[LedgerEntry]:
         """Return the complete records added since the last call, in order. Raises RunUnreadable."""
         try:
             current_inode = self._path.stat().st_ino  # check before reading: a replaced file gets no more records
@@ -122,7 +122,7 @@ class LedgerTail:
         entries = self._read(self._file)
         if os.fstat(self._file).st_ino != current_inode:
             self.close()
-            entries += self.fresh()
+            entries += self.read_new()
         return entries
 
     def close(self) -> None:
@@ -199,7 +199,7 @@ def _count_occurrences(keys: Keys, wanted: Keys) -> Keys:
     return times
 
 
-def noted(path: Path) -> int:
+def count_records(path: Path) -> int:
     """Return the number of records (intents and outcomes) in the file; 0 if it does not exist yet."""
     try:
         return len(_read_records(path)[0])
@@ -207,7 +207,7 @@ def noted(path: Path) -> int:
         return 0
 
 
-def acknowledged(path: Path, node: str | None, since: int = 0) -> int:
+def count_acknowledged(path: Path, node: str | None, since: int = 0) -> int:
     """Count the transactions acknowledged by `node` (None: any) after the first `since` records; 0 without a file."""
     try:
         new, nodes = _read_records(path, since)
@@ -231,7 +231,7 @@ def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], lis
     return np.frombuffer(content, dtype=_DTYPE, count=len(content) // _DTYPE.itemsize), json.loads(names)
 
 
-def settle_file(path: Path, run: Run, block: int) -> int:
+def move_to_table(path: Path, run: Run, block: int) -> int:
     """Move a finished ledger into the run's `writes` table. Return the number of transactions with no outcome."""
     columns, open_ended = read(path)
     with run.writer("writes", block) as writer:
@@ -240,12 +240,12 @@ def settle_file(path: Path, run: Run, block: int) -> int:
     return open_ended
 
 
-def is_kept(run: Run) -> bool:
+def has_writes(run: Run) -> bool:
     """Return whether the run has a record of its writes, in the `writes` table or in a leftover ledger."""
-    return run.has("writes") or bool(layout.ledgers(run.path))
+    return run.has("writes") or bool(layout.list_ledgers(run.path))
 
 
-def written(run: Run, block: int | None = None) -> pd.DataFrame:
+def read_writes(run: Run, block: int | None = None) -> pd.DataFrame:
     """Return the `writes` table, or one block of it, including ledgers left behind when labkit was killed.
 
     Raises RunUnreadable if there is neither a table nor a ledger.
@@ -253,13 +253,13 @@ def written(run: Run, block: int | None = None) -> pd.DataFrame:
     import pandas as pd  # imported late: load generators do not need it
 
     frames = [run.table("writes", block=block)] if run.has("writes", block) else []
-    for path in layout.ledgers(run.path, layout.beginning(block)):
+    for path in layout.list_ledgers(run.path, layout.optional_prefix(block)):
         columns, _ = read(path)
         plain = {
             name: pd.Categorical.from_codes(value[0], value[1]) if isinstance(value, tuple) else value
             for name, value in columns.items()
         }
-        frames.append(pd.DataFrame({"block": layout.block_of(path), **plain}))
+        frames.append(pd.DataFrame({"block": layout.block_number(path), **plain}))
     if not frames:
         what = "ledger of writes" if block is None else f"ledger of trial {block}"
         raise RunUnreadable(f"{run.id} holds no {what}, so there is nothing to audit")

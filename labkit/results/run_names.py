@@ -11,38 +11,40 @@ from labkit._internal.remedies import Remedy, advice
 from labkit.errors import RunNotFound, RunUnreadable
 from labkit.results import labels, layout
 
-FIRST = "read-scaling"
+SUGGESTED_EXPERIMENT = "read-scaling"
 """The experiment that error messages suggest when none is named."""
 _MAX_LISTED = 5
 
 
-def ids(root: Path, experiment: str | None = None) -> list[str]:
+def list_ids(root: Path, experiment: str | None = None) -> list[str]:
     """Return the ids of all runs under `root`, or of one experiment's runs, oldest first."""
-    return [f"{p.parent.name}/{p.name}" for p in layout.runs(root) if experiment in (None, p.parent.name)]
+    return [f"{p.parent.name}/{p.name}" for p in layout.list_runs(root) if experiment in (None, p.parent.name)]
 
 
 def find(root: Path, name: str | Path, experiment: str | None = None, *, parts: bool = True) -> Path | None:
     """Implement `RunStore.find`. With `parts=False`, only a full id, its directory name or its short id matches."""
     text = str(name)
-    for path in filter(paths.is_in_reach, (Path(text).expanduser(), root / text)):
+    for path in filter(paths.is_accessible, (Path(text).expanduser(), root / text)):
         if (path / layout.RECORD).exists():
             return path.resolve()
-    if text != layout.LATEST and (labelled := labels.runs(root, text, experiment)):
+    if text != layout.LATEST and (labelled := labels.find_runs(root, text, experiment)):
         return labelled[-1].resolve()
-    for path in filter(paths.is_in_reach, (Path(text).expanduser(), root / text)):
+    for path in filter(paths.is_accessible, (Path(text).expanduser(), root / text)):
         if path.is_dir() and text not in ("", "."):
             raise RunUnreadable(f"{path} is a directory without run.json, so it is not a run")
     if (from_project := paths.home() / text / layout.RECORD).exists():
         return from_project.parent
     if text == layout.LATEST or text.endswith(f"/{layout.LATEST}"):
-        run_ids = ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
+        run_ids = list_ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
         return root / run_ids[-1] if run_ids else None
-    matches = [run_id for run_id in ids(root) if text and (text in run_id if parts else _matches_exactly(run_id, text))]
+    matches = [
+        run_id for run_id in list_ids(root) if text and (text in run_id if parts else _matches_exactly(run_id, text))
+    ]
     in_experiment = [run_id for run_id in matches if run_id.split("/")[0] == experiment]
     if len(candidates := in_experiment or matches) == 1:
         return root / candidates[0]
     if matches:
-        raise RunNotFound(f"more than one run matches {text!r} in {root}; these do:{listed(matches)}")
+        raise RunNotFound(f"more than one run matches {text!r} in {root}; these do:{format_ids(matches)}")
     return None
 
 
@@ -50,7 +52,7 @@ def _matches_exactly(run_id: str, text: str) -> bool:
     return text in (run_id, run_id.rpartition("/")[2], run_id.rpartition("-")[2])
 
 
-def meant(name: str, experiment: str | None = None) -> str | None:
+def implied_experiment(name: str, experiment: str | None = None) -> str | None:
     """Return `experiment` if given, else the experiment that the run name starts with, else None."""
     from labkit.results.schema import BLOCKS  # imported late: it loads pydantic, which `labkit runs` avoids
 
@@ -58,7 +60,7 @@ def meant(name: str, experiment: str | None = None) -> str | None:
     return experiment or (prefix if prefix in BLOCKS else None)
 
 
-def not_found(
+def not_found_error(
     name: str, root: Path, experiment: str | None, own: Sequence[str], samples: Sequence[str] = ()
 ) -> RunNotFound:
     """Build the error for an unknown run name, listing the candidates.
@@ -67,24 +69,25 @@ def not_found(
     """
     of = f" of {experiment}" if experiment else ""
     if own:
-        message = f"there is no run {name!r} in {root}; the newest{of}:{listed(own[-_MAX_LISTED:])}"
+        message = f"there is no run {name!r} in {root}; the newest{of}:{format_ids(own[-_MAX_LISTED:])}"
         return RunNotFound(
-            message + (f"\nand among the samples:{listed(samples)}" if samples else ""), remedy=as_text(name)
+            message + (f"\nand among the samples:{format_ids(samples)}" if samples else ""),
+            remedy=numeric_id_remedies(name),
         )
-    remedies = [*as_text(name), Remedy("run", "makes one", experiment=experiment or FIRST)]
+    remedies = [*numeric_id_remedies(name), Remedy("run", "makes one", experiment=experiment or SUGGESTED_EXPERIMENT)]
     if not samples:
         return RunNotFound(f"there is no run {name!r} in {root}, nor any other{of}", remedy=remedies)
-    message = f"there is no run {name!r}; among the samples{of}:{listed(samples)}"
+    message = f"there is no run {name!r}; among the samples{of}:{format_ids(samples)}"
     return RunNotFound(f"{message}\nand in {root} there is none{of}", remedy=remedies)
 
 
-def as_text(name: str) -> list[Remedy]:
+def numeric_id_remedies(name: str) -> list[Remedy]:
     """Return the remedy for a name that may be a run id converted to a number, as 230e76 is to 2.3e+78."""
     if not re.fullmatch(r"\d+(?:\.\d+)?(?:e\+\d+)?|inf", name):
         return []
     return [advice("if the id was read as a number, pass it as text: `-r run_id ID` in papermill, in quotes in YAML")]
 
 
-def listed(ids: Sequence[str]) -> str:
+def format_ids(ids: Sequence[str]) -> str:
     """Format run ids as indented lines."""
     return "".join(f"\n  {each}" for each in ids)

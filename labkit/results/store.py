@@ -24,12 +24,12 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, advice
 from labkit._internal.units import count
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
-from labkit.results import digests, foreign, labels, layout, reading, run_names
-from labkit.results.answered import RUN_MIME as RUN_MIME
-from labkit.results.answered import Answered
+from labkit.results import digests, json_files, labels, layout, run_names, sanitize
+from labkit.results.analysis_methods import RUN_MIME as RUN_MIME
+from labkit.results.analysis_methods import AnalysisMixin
+from labkit.results.json_files import EventLog, P, RecordFile
 from labkit.results.layout import Table, View
-from labkit.results.parts import PartWriter, Tables
-from labkit.results.reading import EventLog, P, RecordFile
+from labkit.results.parquet import PartWriter, Tables
 from labkit.results.schema import (
     BLOCKS,
     SCHEMA_VERSION,
@@ -37,13 +37,13 @@ from labkit.results.schema import (
     Block,
     Epoch,
     Event,
-    Facts,
+    RunFields,
     RunRecord,
     Scalar,
     State,
     Status,
     Summary,
-    record_of,
+    record_class,
 )
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ B = TypeVar("B", bound=Block)
 E = TypeVar("E", bound=Event)
 
 
-class Run(Answered, deprecation.Members):
+class Run(AnalysisMixin, deprecation.Members):
     """One run of any experiment. Start with `answer`, `passed`, `table()`, `requests()`, `per_second()`, `report()`.
 
     `record` is the content of run.json; `update`, `note_block` and `mark` change it, in the file too. `tables` reads
@@ -93,7 +93,7 @@ class Run(Answered, deprecation.Members):
 
     def parameter(self, name: str, kind: type[P]) -> P:
         """Return one parameter. Raises RunUnreadable if it is missing, or not of the type `kind`."""
-        return reading.parameter(self.path / layout.RECORD, self.record, name, kind)
+        return json_files.read_parameter(self.path / layout.RECORD, self.record, name, kind)
 
     @property
     def blocks(self) -> tuple[Block, ...]:
@@ -111,7 +111,7 @@ class Run(Answered, deprecation.Members):
     @property
     def derived(self) -> Path:
         """The folder for files that can be regenerated, such as the report. It is created on first use."""
-        foreign.check_entry(folder := self.path / layout.DERIVED)
+        sanitize.check_entry(folder := self.path / layout.DERIVED)
         folder.mkdir(exist_ok=True)
         return folder
 
@@ -126,9 +126,9 @@ class Run(Answered, deprecation.Members):
         """Return the nanoseconds since the run's epoch, on the monotonic clock. Valid only while the run executes."""
         return time.monotonic_ns() - self.epoch_ns
 
-    def update(self, **facts: Unpack[Facts]) -> None:
+    def update(self, **facts: Unpack[RunFields]) -> None:
         """Set fields of run.json, including custom ones. Raises TypeError for a field that may not be set this way."""
-        if forbidden := (facts.keys() & RunRecord.model_fields.keys()) - Facts.__annotations__.keys():
+        if forbidden := (facts.keys() & RunRecord.model_fields.keys()) - RunFields.__annotations__.keys():
             raise TypeError(f"{', '.join(sorted(forbidden))}: cannot be set with Run.update()")
         for name, value in facts.items():
             setattr(self.record, name, value)  # pydantic validates the assignment
@@ -160,7 +160,7 @@ class Run(Answered, deprecation.Members):
         if status in ("complete", "failed"):
             (self.path / layout.RESERVE).unlink(missing_ok=True)
         self._update_digests()
-        self.record.status, self.record.problem = status, problem and foreign.place(problem)
+        self.record.status, self.record.problem = status, problem and sanitize.anonymize_paths(problem)
         self._write()
         _log_status(self.record)
 
@@ -168,8 +168,8 @@ class Run(Answered, deprecation.Members):
         """Compute the digests of newly finished files. This reads them, so it is done only between loads."""
         with self._lock:
             if self.record.digests is not None:
-                self.record.digests = self.tables.sealed()
-                self.record.events = self._log.sealed()
+                self.record.digests = self.tables.collect_digests()
+                self.record.events = self._log.current_digest()
 
     def _write(self) -> None:
         with self._lock:
@@ -180,19 +180,19 @@ class Run(Answered, deprecation.Members):
         """Lock the run for this process, until the with-block or the process ends. Raises RunError if it is locked."""
         remedy = advice("wait until it ends, or stop it")
         busy = RunError(f"{self.id} is running in another process", remedy=remedy)
-        with files.locked(self.path / layout.DRIVEN, lambda _: busy):
+        with files.hold_lock(self.path / layout.LOCK_FILE, lambda _: busy):
             try:
-                reading.mend(self.path / layout.EVENTS)
+                json_files.repair_torn_line(self.path / layout.EVENTS)
                 yield
             finally:
-                (self.path / layout.DRIVEN).unlink(missing_ok=True)
+                (self.path / layout.LOCK_FILE).unlink(missing_ok=True)
 
     @property
     def state(self) -> State:
         """The run's state. An unfinished run is `running` while a process holds its lock, and `cut off` otherwise."""
         if self.status == "complete" or self.status == "failed":
             return self.status
-        return "running" if files.is_locked(self.path / layout.DRIVEN) else "cut off"
+        return "running" if files.is_locked(self.path / layout.LOCK_FILE) else "cut off"
 
     def note(self, event: Event) -> None:
         """Append an event to events.jsonl, stamped with the run's clock."""
@@ -260,11 +260,11 @@ class Run(Answered, deprecation.Members):
         Raises RunUnreadable if a recorded block has no `writes` data, and RunDamaged if a file is damaged.
         """
         finished = {recorded.block for recorded in self.blocks}
-        written = {file: layout.block_of(file) for file in layout.blocks_in(self.path)}
+        written = {file: layout.block_number(file) for file in layout.list_block_files(self.path)}
         unfinished = [file for file, owner in written.items() if owner not in finished and block in (None, owner)]
         with self._lock:
             if self.record.digests is not None:
-                self.record.digests = self.tables.sealed(without=unfinished)
+                self.record.digests = self.tables.collect_digests(without=unfinished)
                 self._write()  # before deleting: a missing part that still has a digest counts as damage
             for file in unfinished:
                 file.unlink()
@@ -277,17 +277,17 @@ class Run(Answered, deprecation.Members):
 
     def keep_log(self, server: str, text: str) -> None:
         """Save a server's log in the run directory."""
-        (file := layout.log(self.path, server)).parent.mkdir(exist_ok=True)
+        (file := layout.log_path(self.path, server)).parent.mkdir(exist_ok=True)
         file.write_text(text, encoding="utf-8")
 
     def keep_summary(self, summary: Summary) -> None:
         """Save the machine-readable summary as summary.json, next to the report."""
         text = json.dumps(summary.as_json(), indent=1, ensure_ascii=False)
-        files.replace(self.derived / layout.SUMMARY, text, durable=False)
+        files.write_atomically(self.derived / layout.SUMMARY, text, durable=False)
 
     def summary(self) -> Summary | None:
         """Return the saved summary; None if no report has been made yet. Raises RunUnreadable."""
-        return reading.summary(self.path / layout.DERIVED / layout.SUMMARY)
+        return json_files.read_summary(self.path / layout.DERIVED / layout.SUMMARY)
 
     @property
     def notebook(self) -> Path:
@@ -301,7 +301,7 @@ class Run(Answered, deprecation.Members):
 
     def comparison(self, others: Sequence[Run]) -> tuple[Path, Path]:
         """Return the paths of the notebook and HTML page that compare this run with others. They may not exist yet."""
-        path = layout.comparison(self.derived, [other.path.name for other in others])
+        path = layout.comparison_path(self.derived, [other.path.name for other in others])
         return path.with_suffix(layout.NOTEBOOK_SUFFIX), path.with_suffix(layout.PAGE_SUFFIX)
 
 
@@ -311,7 +311,7 @@ class RunStore:
     def __init__(self, root: Path) -> None:
         self.root = Path(root)
 
-    def create(self, experiment: str, parameters: Mapping[str, Any], **facts: Unpack[Facts]) -> Run:
+    def create(self, experiment: str, parameters: Mapping[str, Any], **facts: Unpack[RunFields]) -> Run:
         """Create a run directory with status `started`, and point the `latest` symlink to it."""
         wall, folder = dt.datetime.now(dt.UTC), self.root / experiment
         # The leading letter keeps papermill and YAML from reading the short id as a number, as they do 230e76.
@@ -320,7 +320,7 @@ class RunStore:
         path.mkdir(mode=0o700)  # parameters, logs and rows are private to the owner
         (path / layout.RESERVE).write_bytes(bytes(_RESERVE_BYTES))
         epoch = Epoch(utc=wall.isoformat(timespec="milliseconds"), monotonic_ns=time.monotonic_ns())
-        record = record_of(experiment)(
+        record = record_class(experiment)(
             schema=SCHEMA_VERSION,
             experiment=experiment,
             status="started",
@@ -331,7 +331,7 @@ class RunStore:
             digests={},
         )
         run = Run(path, record)
-        run.update(**(labels.facts() | facts))
+        run.update(**(labels.current_fields() | facts))
         log.info("%s: started, and recorded in %s", experiment, path)
         link, new_link = folder / layout.LATEST, folder / f".latest-{path.name}"
         with contextlib.suppress(OSError):  # a file system without symlinks only lacks `latest`
@@ -341,20 +341,20 @@ class RunStore:
 
     def paths(self) -> Iterator[Path]:
         """Iterate over the run directories, oldest first."""
-        return iter(layout.runs(self.root))
+        return iter(layout.list_runs(self.root))
 
     def latest(self, experiment: str | None = None) -> Run:
         """Open the newest run, optionally of one experiment. Raises RunNotFound."""
         folders = [p for p in self.paths() if experiment in (None, p.parent.name)]
         if not folders:
             what = f"run of {experiment}" if experiment else "run"
-            remedy = Remedy("run", "makes one", experiment=experiment or run_names.FIRST)
+            remedy = Remedy("run", "makes one", experiment=experiment or run_names.SUGGESTED_EXPERIMENT)
             raise RunNotFound(f"no {what} in {self.root}", remedy=remedy)
         return read_run(folders[-1])
 
     def ids(self, experiment: str | None = None) -> list[str]:
         """Return the ids of all runs, or of one experiment's runs, oldest first."""
-        return run_names.ids(self.root, experiment)
+        return run_names.list_ids(self.root, experiment)
 
     def open(self, name: str | Path, experiment: str | None = None) -> Run:
         """Open a run by id, unique part of an id, directory, or `latest`, optionally within one experiment.
@@ -364,8 +364,8 @@ class RunStore:
         """
         if (path := self.find(name, experiment)) is not None:
             return read_run(path)
-        kind = run_names.meant(str(name), experiment)
-        raise run_names.not_found(str(name), self.root, kind, self.ids(kind))
+        kind = run_names.implied_experiment(str(name), experiment)
+        raise run_names.not_found_error(str(name), self.root, kind, self.ids(kind))
 
     def find(self, name: str | Path, experiment: str | None = None) -> Path | None:
         """Return the directory of the run that `open` would open; None if there is none.
@@ -377,8 +377,8 @@ class RunStore:
 
 def read_run(path: Path) -> Run:
     """Open the run in a directory. Raises RunUnreadable for a damaged or too new run.json, or a symlink in the run."""
-    foreign.check_folder(path)
-    return Run(path, reading.record(path / layout.RECORD))
+    sanitize.check_folder(path)
+    return Run(path, json_files.read_record(path / layout.RECORD))
 
 
 def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
@@ -391,8 +391,8 @@ def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
     for store in (own, samples):
         if (path := store.find(name, experiment)) is not None:
             return read_run(path)
-    kind = run_names.meant(str(name), experiment)
-    raise run_names.not_found(str(name), own.root, kind, own.ids(kind), samples.ids(kind))
+    kind = run_names.implied_experiment(str(name), experiment)
+    raise run_names.not_found_error(str(name), own.root, kind, own.ids(kind), samples.ids(kind))
 
 
 def runs() -> list[Path]:
@@ -400,16 +400,16 @@ def runs() -> list[Path]:
     return list(RunStore(paths.runs()).paths())
 
 
-def keep_script(run: Run, name: str, text: str) -> None:
+def save_script(run: Run, name: str, text: str) -> None:
     """Save a script among the run's logs, and its digest in run.json, before it is executed.
 
     Raises RunError if the run already has a different script of that name.
     """
-    run.update(scripts={**run.record.scripts, name: digests.of_text(text)})
+    run.update(scripts={**run.record.scripts, name: digests.hash_text(text)})
     run.keep_log(name, text)
 
 
-def script_text(run: Run, name: str) -> str:
+def read_script(run: Run, name: str) -> str:
     """Return the text of a script as it was executed.
 
     Raises RunDamaged if the saved text is missing or changed, and RunError if the run has no digest of it.
@@ -417,13 +417,13 @@ def script_text(run: Run, name: str) -> str:
     if name not in run.record.scripts:
         remedy = Remedy("run", "makes a run that does", experiment=run.experiment)
         raise RunError(f"{run.id} does not prove the text of {name}", remedy=remedy)
-    file = layout.log(run.path, name)
-    if digests.of_file(file) != run.record.scripts[name]:
-        raise digests.damaged(file, digests.OTHER)
+    file = layout.log_path(run.path, name)
+    if digests.hash_file(file) != run.record.scripts[name]:
+        raise digests.damage_error(file, digests.MISMATCH)
     return file.read_text(encoding="utf-8")
 
 
-def _log_update(record: RunRecord[Any], fields: Facts) -> None:
+def _log_update(record: RunRecord[Any], fields: RunFields) -> None:
     """Log that the servers are up or that the dataset is loaded, if the updated fields show it."""
     if nodes := fields.get("nodes"):
         log.info("%s: servers are up: %s", record.experiment, ", ".join(f"{n.name} ({n.role})" for n in nodes))
@@ -443,7 +443,7 @@ class _LazyEventText:
     event: Event
 
     def __str__(self) -> str:
-        return "; ".join(self.event.says().splitlines()) or self.event.kind.replace("_", " ")
+        return "; ".join(self.event.describe().splitlines()) or self.event.kind.replace("_", " ")
 
 
 def _log_block(record: RunRecord[Any], block: Block) -> None:

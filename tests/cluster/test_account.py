@@ -17,7 +17,7 @@ from labkit._internal import paths
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import account, binaries, processes, procfs
 from labkit.errors import ClusterError, ProviderUnavailable
 
@@ -34,7 +34,7 @@ def private_checkout(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     private.mkdir(mode=0o700)
     (top / "aside").mkdir(mode=0o755)
     monkeypatch.setenv("LABKIT_DATA", str(private / "checkout" / "data"))
-    monkeypatch.setattr(account, "ASIDE", top / "aside")
+    monkeypatch.setattr(account, "FALLBACK_ROOT", top / "aside")
     with from_scratch():
         yield private
     EmbeddedProvider().down("lab", purge=True)
@@ -48,18 +48,18 @@ def test_servers_below_a_private_folder_live_elsewhere(private_checkout: Path) -
     assert made.roles() == {"pg1": "primary", "pg2": "replica"}
     recorded = state.read(paths.clusters(), "lab")
     assert recorded is not None
-    assert recorded.servers.is_relative_to(account.ASIDE)
+    assert recorded.servers.is_relative_to(account.FALLBACK_ROOT)
     for node in made.nodes:
         assert isinstance(node.control, EmbeddedServer)
-        process = processes.postmaster(node.control.state.data)
+        process = processes.find_postmaster(node.control.state.data)
         assert process is not None
         assert process.uids().effective != 0
-        assert str(node.control.describe()["data_directory"]).startswith(str(account.ASIDE))
+        assert str(node.control.describe()["data_directory"]).startswith(str(account.FALLBACK_ROOT))
         assert stat.S_IMODE(node.control.state.data.stat().st_mode) == 0o700
 
     # No permission was widened, and no other user can write or list what was made.
     assert stat.S_IMODE(private_checkout.stat().st_mode) == 0o700
-    assert stat.S_IMODE(account.aside().stat().st_mode) == 0o711
+    assert stat.S_IMODE(account.fallback_folder().stat().st_mode) == 0o711
     assert stat.S_IMODE(recorded.servers.stat().st_mode) == 0o711
 
     provider.down("lab")
@@ -85,7 +85,7 @@ def test_binaries_below_a_private_folder_are_copied_once(
 
     made = EmbeddedProvider().up(ClusterSpec("lab", 1))
     copy = Path(made.binaries)
-    assert copy.is_relative_to(account.aside())
+    assert copy.is_relative_to(account.fallback_folder())
     control = made.node("pg1").control
     assert isinstance(control, EmbeddedServer)
     pid = control.pid()
@@ -106,7 +106,7 @@ def test_other_binaries_that_cannot_be_reached_are_an_error(
     found = binaries.find()
     hidden = private_checkout / "bin"
     hidden.mkdir()
-    for program in binaries.PROGRAMS:
+    for program in binaries.REQUIRED_PROGRAMS:
         (hidden / program).symlink_to(found.folder / program)
     monkeypatch.setenv("LABKIT_PG_BIN", str(hidden))
     with pytest.raises(ProviderUnavailable, match=r"cannot reach .*/bin"):
@@ -116,13 +116,13 @@ def test_other_binaries_that_cannot_be_reached_are_an_error(
 @root
 def test_the_user_is_chosen_by_name_and_never_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_PG_USER", "nobody")
-    assert account.choose().name == "nobody"
+    assert account.choose_server_account().name == "nobody"
     monkeypatch.setenv("LABKIT_PG_USER", "root")
     with pytest.raises(ProviderUnavailable, match="LABKIT_PG_USER=root is root"):
-        account.choose()
+        account.choose_server_account()
     monkeypatch.setenv("LABKIT_PG_USER", "no-such-user")
     with pytest.raises(ProviderUnavailable, match="no user no-such-user"):
-        account.choose()
+        account.choose_server_account()
 
 
 @root
@@ -135,10 +135,12 @@ def test_servers_run_as_the_user_that_was_asked_for(private_checkout: Path, monk
 
 
 @root
-@pytest.mark.skipif(not procfs.HERE, reason="only Linux has setpriv")
+@pytest.mark.skipif(not procfs.AVAILABLE, reason="only Linux has setpriv")
 def test_a_program_has_the_same_rights_with_setpriv_and_without(monkeypatch: pytest.MonkeyPatch) -> None:
     def rights() -> list[str]:
-        said = processes.run(["/bin/cat", "/proc/self/status"], account.choose(), Path("/")).stdout.splitlines()
+        said = processes.run(
+            ["/bin/cat", "/proc/self/status"], account.choose_server_account(), Path("/")
+        ).stdout.splitlines()
         return [line for line in said if line.startswith(("Uid", "Gid", "Groups", "Cap", "NoNewPrivs", "SigIgn"))]
 
     found = rights()
@@ -149,8 +151,8 @@ def test_a_program_has_the_same_rights_with_setpriv_and_without(monkeypatch: pyt
 @root
 def test_nothing_runs_as_root_with_libraries_of_the_users_folder(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/lib:")
-    user = account.choose()
-    assert user.starting(["/bin/sh"]) == {"args": ["/bin/sh"], **user.process_options}
+    user = account.choose_server_account()
+    assert user.subprocess_arguments(["/bin/sh"]) == {"args": ["/bin/sh"], **user.process_options}
 
 
 @root
@@ -158,17 +160,17 @@ def test_a_program_that_the_user_cannot_start_is_an_error_and_no_exit_status(pri
     hidden = shutil.copy("/bin/sh", private_checkout)
     for program, error in ((hidden, PermissionError), ("/no/such/program", FileNotFoundError)):
         with pytest.raises(error):
-            processes.run([program], account.choose(), Path("/"))
+            processes.run([program], account.choose_server_account(), Path("/"))
 
 
 def test_a_place_aside_that_others_can_write_to_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(account, "ASIDE", tmp_path)
+    monkeypatch.setattr(account, "FALLBACK_ROOT", tmp_path)
     folder = tmp_path / f"labkit-{os.geteuid()}"
     folder.mkdir()
     folder.chmod(0o777)
     with pytest.raises(ClusterError, match=folder.name):
-        account.aside()
+        account.fallback_folder()
     folder.rmdir()
     folder.symlink_to(tmp_path)
     with pytest.raises(ClusterError, match=folder.name):
-        account.aside()
+        account.fallback_folder()

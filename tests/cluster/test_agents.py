@@ -8,15 +8,15 @@ from pathlib import Path
 import psutil
 import pytest
 
-from labkit.clusters.system import account, agents
-from labkit.clusters.system.agents import Agent
+from labkit.clusters.system import account, background_agents
+from labkit.clusters.system.background_agents import Agent
 from labkit.clusters.waiting import wait_until
 
 
 def started(folder: Path) -> tuple[Agent, psutil.Process, psutil.Process]:
     """An agent with a child, as pg_autoctl and Patroni have."""
     agent = Agent("agent", folder)
-    agent.start(["sh", "-c", "sleep 600 & wait"], account.own())
+    agent.start(["sh", "-c", "sleep 600 & wait"], account.current_account())
     process = agent.process()
     assert process is not None
     child = wait_until(process.children, 30, "its child")
@@ -33,16 +33,18 @@ def test_a_child_whose_agent_was_killed_ends_with_the_others(tmp_path: Path) -> 
     process.kill()
     wait_until(lambda: not agent.running(), 30, "its end")
     assert alive(child)
-    agents.end_all(tmp_path)
+    background_agents.kill_all(tmp_path)
     assert not alive(child)
 
 
 def test_a_program_that_a_killed_lab_has_not_noted_is_found(tmp_path: Path) -> None:
     agent, process, child = started(tmp_path)
-    noted = json.loads(agent.note.read_text(encoding="utf-8"))
-    agent.note.write_text(json.dumps({key: noted[key] for key in noted.keys() - {"pid", "created"}}), encoding="utf-8")
+    noted = json.loads(agent.record_file.read_text(encoding="utf-8"))
+    agent.record_file.write_text(
+        json.dumps({key: noted[key] for key in noted.keys() - {"pid", "created"}}), encoding="utf-8"
+    )
     assert not agent.running()
-    agents.end_all(tmp_path)
+    background_agents.kill_all(tmp_path)
     assert not alive(process)
     assert not alive(child)
 
@@ -52,5 +54,5 @@ def test_a_corrected_clock_makes_no_other_program_of_it(tmp_path: Path, monkeypa
     boot_time = psutil.boot_time()
     monkeypatch.setattr("psutil._psplatform.boot_time", lambda: boot_time + 1)
     assert agent.running()
-    agents.end_all(tmp_path)
+    background_agents.kill_all(tmp_path)
     assert not alive(child)

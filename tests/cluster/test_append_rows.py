@@ -13,10 +13,10 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LoadError, WaitTimeout
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.shards import Generators
-from labkit.loadgen.generator.spec import Clients
-from labkit.loadgen.generator.writing import WriteLoad
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.spec import ClientSpec
+from labkit.loadgen.generator.write_load import WriteLoad
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results import ledger
 from labkit.results.schema import WRITE_OUTCOMES
@@ -31,19 +31,19 @@ def run(tmp_path: Path) -> Run:
 
 
 @pytest.fixture
-def generators() -> Iterator[Generators]:
-    with Generators() as made:
+def generators() -> Iterator[GeneratorPool]:
+    with GeneratorPool() as made:
         yield made
 
 
 @pytest.fixture
-def begin(cluster: Cluster, run: Run, generators: Generators) -> Iterator[Begin]:
+def begin(cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator[Begin]:
     """`begin(rows_per_tx=…, writers=…)` on the shared cluster."""
 
     def start(rows_per_tx: int = 1, **options: float) -> WriteLoad:
         workload = AppendRows(rows_per_tx)
-        writing.prepare(cluster, workload)
-        load = writing.begin(cluster, run, generators, workload, **options)  # type: ignore[arg-type]
+        write_load.create_table(cluster, workload)
+        load = write_load.start_writers(cluster, run, generators, workload, **options)  # type: ignore[arg-type]
         load.wait_acknowledged(deadline_s=40)
         return load
 
@@ -109,7 +109,7 @@ def _outcomes(load: WriteLoad) -> set[int]:
 
 
 def test_a_killed_lab_loses_no_intent_and_its_reader_says_what_it_does_not_know(
-    cluster: Cluster, generators: Generators, begin: Begin
+    cluster: Cluster, generators: GeneratorPool, begin: Begin
 ) -> None:
     load = begin(writers=4, timeout_s=5)
     assert load.spec.ledger is not None
@@ -149,7 +149,7 @@ def test_a_change_of_route_is_followed_at_once(cluster: Cluster, run: Run, begin
     assert set(writes.loc[writes["outcome"] == "ok", "node"]) == {"pg1"}
 
 
-def test_a_load_that_was_not_stopped_ends_with_its_generators(begin: Begin, generators: Generators) -> None:
+def test_a_load_that_was_not_stopped_ends_with_its_generators(begin: Begin, generators: GeneratorPool) -> None:
     load = begin(writers=2, timeout_s=5)
     generators.close()
     assert load.future.result(timeout=10).interrupted
@@ -173,15 +173,15 @@ def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
     while it waits for a replica, or succeeds: by turns, and for every kind of writer."""
     cluster, workload = make_cluster(replicas=0), AppendRows()
     primary = cluster.primary()
-    writing.prepare(cluster, workload)
+    write_load.create_table(cluster, workload)
     end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-    with Generators() as generators, primary.session() as connection:
+    with GeneratorPool() as generators, primary.session() as connection:
         connection.execute(_AT_COMMIT)
         primary.configure({"synchronous_commit": "local", "synchronous_standby_names": "absent"})
         found = []
-        for writers in (1, Clients(1), Clients(1, through=primary.conninfo("app"))):
+        for writers in (1, ClientSpec(1), ClientSpec(1, through=primary.conninfo("app"))):
             run = RunStore(tmp_path).create("managed-failover", {})
-            with writing.begin(cluster, run, generators, workload, writers=writers, think_s=0.01):
+            with write_load.start_writers(cluster, run, generators, workload, writers=writers, think_s=0.01):
                 wait_until(lambda: connection.execute(end).fetchall(), 60, "a commit that waits")
                 wait_until(lambda: connection.execute(end).fetchall(), 60, "another")
             found.append(list(run.table("writes").sort_values("key")["outcome"][:4]))

@@ -15,17 +15,24 @@ from fix_cluster import write_wal
 from psycopg.sql import SQL, Literal
 
 import labkit
-from labkit.clusters import sql, stalls
+from labkit.clusters import sql, stall_diagnosis
+from labkit.clusters.capabilities import (
+    CpuLimitable,
+    Isolatable,
+    Killable,
+    Measurable,
+    Repairable,
+    SupportsReplicaRebuild,
+)
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Isolatable, Killable, Limitable, Measurable, Repairable, ReplicaKeeper
 from labkit.clusters.providers.attach.provider import AttachProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover.steps import FailoverSteps
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import DatasetSpec
-from labkit.metrics.node import DISK_METRICS, USAGE_METRICS
+from labkit.metrics.node_probes import DISK_METRICS, USAGE_METRICS
 from labkit.results.store import Run
 
 HOSTS = ("127.0.0.1", "localhost")
@@ -148,9 +155,9 @@ def test_what_it_does_not_own_it_does_not_change(attached: Cluster, owned: Clust
     ):
         with pytest.raises(ClusterError, match=r"(pg1|pg2|lab) is attached"):
             refused()
-    for power in (Killable, Limitable, Isolatable, Measurable, Repairable):
+    for power in (Killable, CpuLimitable, Isolatable, Measurable, Repairable):
         assert not isinstance(replica.control, power)
-    assert not isinstance(AttachProvider(), ReplicaKeeper)
+    assert not isinstance(AttachProvider(), SupportsReplicaRebuild)
     assert processes(owned) == before
     assert owned.roles() == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
     assert owned.primary().settings(["synchronous_standby_names"]) == {"synchronous_standby_names": ""}
@@ -337,7 +344,7 @@ def test_a_replica_that_is_fed_by_other_means_than_streaming_is_its_owner_s_busi
 
 def test_waits_that_would_not_end_are_refused_with_their_cause(owned: Cluster, attached: Cluster) -> None:
     primary, late = owned.primary(), owned.node("pg3")
-    stalls.check_commits(attached.primary())
+    stall_diagnosis.check_sync_replicas(attached.primary())
     waiting = {"synchronous_standby_names": "gone", "synchronous_commit": "on"}
     changes = {primary: waiting, late: {"recovery_min_apply_delay": "5min"}}
     try:
@@ -345,7 +352,7 @@ def test_waits_that_would_not_end_are_refused_with_their_cause(owned: Cluster, a
             node.configure(settings)
             wait_until(lambda node=node, settings=settings: node.settings(settings) == settings, 30, "the setting")
         with pytest.raises(ClusterError, match=r"no commit.*'gone'"):
-            stalls.check_commits(attached.primary())
+            stall_diagnosis.check_sync_replicas(attached.primary())
         with pytest.raises(ClusterError, match=rf"(?s)300 s late.*{late.port} out of LABKIT_ATTACH"):
             attached.wait_for_catchup(60)
     finally:

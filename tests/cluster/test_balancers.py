@@ -31,20 +31,20 @@ from fix_programs import needs
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import paths
+from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Killable
 from labkit.clusters.providers.attach.provider import AttachProvider
-from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import program_versions
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
 from labkit.ha.failover import FailoverSteps, rejoining
-from labkit.ha.managers import requirements
-from labkit.loadgen.routing.balancers import balancer, workplace
-from labkit.loadgen.routing.balancers.declared import ADMIN
+from labkit.loadgen.routing.balancers import balancer, workdir
 from labkit.loadgen.routing.balancers.known import BALANCERS, haproxy
-from labkit.loadgen.routing.balancers.runner import Running
+from labkit.loadgen.routing.balancers.runner import RunningBalancer
+from labkit.loadgen.routing.balancers.spec import ADMIN_SOCKET
 
 NAMES = tuple(BALANCERS)
 pytestmark = needs(*NAMES)
@@ -54,7 +54,7 @@ CLIENTS = 20
 
 
 @pytest.fixture(scope="module")
-def fronted(lab_data: Path, prepared: Prepared) -> Iterator[Cluster]:
+def fronted(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
     assert paths.clusters().is_relative_to(lab_data)
     prepared.copy(paths.clusters(), "fronted")
     yield EmbeddedProvider().up(ClusterSpec("fronted"))
@@ -62,7 +62,7 @@ def fronted(lab_data: Path, prepared: Prepared) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def fronts(fronted: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mapping[str, Running]]:
+def fronts(fronted: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mapping[str, RunningBalancer]]:
     """One of each in its first mode, which takes no reads to a replica that is far behind, where it can tell."""
     logs = tmp_path_factory.mktemp("logs")
     with ExitStack() as running:
@@ -97,7 +97,7 @@ def wait_leads_to(cluster: Cluster, conninfo: str, *wanted: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_reads_are_spread_over_the_replicas(fronted: Cluster, fronts: Mapping[str, Running], name: str) -> None:
+def test_reads_are_spread_over_the_replicas(fronted: Cluster, fronts: Mapping[str, RunningBalancer], name: str) -> None:
     running = fronts[name]
     wait_leads_to(fronted, running.read(), "pg2", "pg3")
     held = running.connections()
@@ -108,14 +108,14 @@ def test_reads_are_spread_over_the_replicas(fronted: Cluster, fronts: Mapping[st
         psycopg.connect(make_conninfo(running.read(), password="guessed"))
 
 
-def test_haproxy_takes_replicas_in_turn(fronted: Cluster, fronts: Mapping[str, Running]) -> None:
+def test_haproxy_takes_replicas_in_turn(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
     """Envoy does so in each of its threads."""
     found = Counter(node_behind(fronted, fronts["haproxy"].read()) for _ in range(10))
     assert found == {"pg2": 5, "pg3": 5}
 
 
 @pytest.mark.parametrize("name", KNOW_ROLES)
-def test_both_endpoints_serve_as_many_clients_as_was_said(fronts: Mapping[str, Running], name: str) -> None:
+def test_both_endpoints_serve_as_many_clients_as_was_said(fronts: Mapping[str, RunningBalancer], name: str) -> None:
     both = [fronts[name].read(), fronts[name].write()]
     with ExitStack() as held:
         for conninfo in both * CLIENTS:
@@ -131,11 +131,11 @@ def health_port() -> int:
     return min(port for each in beside for port in listening(each))
 
 
-def test_a_neighbour_reaches_only_their_endpoints(fronts: Mapping[str, Running], neighbour: User) -> None:
+def test_a_neighbour_reaches_only_their_endpoints(fronts: Mapping[str, RunningBalancer], neighbour: User) -> None:
     for name, running in fronts.items():
         assert len(listening(psutil.Process(running.pids[0]))) == (2 if name in ("haproxy", "envoy") else 1), name
     for name in ("haproxy", "envoy"):
-        admin = Path(psutil.Process(fronts[name].pids[0]).cwd(), ADMIN)
+        admin = Path(psutil.Process(fronts[name].pids[0]).cwd(), ADMIN_SOCKET)
         assert admin.stat().st_mode & 0o777 == 0o600
         assert neighbour.run("test", "-w", admin).returncode == 1
 
@@ -148,7 +148,7 @@ input("connected\\n")
 
 
 def test_silent_connections_of_a_neighbour_hold_up_no_health_check(
-    fronts: Mapping[str, Running], neighbour: User
+    fronts: Mapping[str, RunningBalancer], neighbour: User
 ) -> None:
     assert fronts
     port = health_port()
@@ -161,7 +161,7 @@ def test_silent_connections_of_a_neighbour_hold_up_no_health_check(
         silent.communicate("\n")
 
 
-def test_slow_callers_hold_up_no_health_check_and_are_dropped(fronts: Mapping[str, Running]) -> None:
+def test_slow_callers_hold_up_no_health_check_and_are_dropped(fronts: Mapping[str, RunningBalancer]) -> None:
     port = health_port()
     with ExitStack() as held:
         oldest, *_, slow, asks = (
@@ -196,26 +196,26 @@ def test_one_bad_answer_takes_no_node_from_envoy(
             yield
 
     mocks: list[http.server.HTTPServer] = []
-    monkeypatch.setattr(workplace, "attended", attended)
+    monkeypatch.setattr(workdir, "run_sidecar", attended)
     with balancer("envoy").start(fronted, tmp_path, "leastconn") as running:
         whole = {endpoint: ["pg1", "pg2", "pg3"] for endpoint in ("read", "write")}
-        wait_until(lambda: running.leads_to() == whole, 20, "Envoy to lead to all")
+        wait_until(lambda: running.active_backends() == whole, 20, "Envoy to lead to all")
         answers += [503, 200, 200, 200]
 
         def answered() -> bool:
-            assert running.leads_to() == whole
+            assert running.active_backends() == whole
             return not answers
 
         wait_until(answered, 20, "four checks", interval_s=0.05)
 
 
-def test_pgbouncer_knows_no_primary(fronts: Mapping[str, Running]) -> None:
+def test_pgbouncer_knows_no_primary(fronts: Mapping[str, RunningBalancer]) -> None:
     with pytest.raises(ClusterError, match=r"not know.*primary"):
         fronts["pgbouncer"].write()
 
 
 def test_servers_are_not_attached_through_a_pool(
-    fronts: Mapping[str, Running], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    fronts: Mapping[str, RunningBalancer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What labkit sets for its own connections would reach those of others."""
     (file := tmp_path / "servers.yaml").write_text(json.dumps([fronts["pgbouncer"].read()]))
@@ -224,7 +224,7 @@ def test_servers_are_not_attached_through_a_pool(
         AttachProvider().up(ClusterSpec("others", 0, makes_tables=False))
 
 
-def test_a_killed_replica_is_left_out_until_it_is_back(fronted: Cluster, fronts: Mapping[str, Running]) -> None:
+def test_a_killed_replica_is_left_out_until_it_is_back(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
     """PgBouncer goes on to lead to it, and says so to whoever is led there. Who takes its port gets no password."""
     stays, goes = fronted.replicas()
     assert isinstance(goes.control, Killable)
@@ -242,7 +242,7 @@ def test_a_killed_replica_is_left_out_until_it_is_back(fronted: Cluster, fronts:
         wait_leads_to(fronted, running.read(), stays.name, goes.name)
 
 
-def test_a_replica_that_is_far_behind_gets_no_reads(fronted: Cluster, fronts: Mapping[str, Running]) -> None:
+def test_a_replica_that_is_far_behind_gets_no_reads(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
     """Pgpool-II then reads from the primary."""
     primary, (near, far) = fronted.primary(), fronted.replicas()
     with far.session() as connection:
@@ -255,7 +255,7 @@ def test_a_replica_that_is_far_behind_gets_no_reads(fronted: Cluster, fronts: Ma
     wait_leads_to(fronted, fronts["haproxy"].read(), near.name, far.name)
 
 
-def test_those_that_know_roles_follow_a_failover(fronted: Cluster, fronts: Mapping[str, Running]) -> None:
+def test_those_that_know_roles_follow_a_failover(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
     old = fronted.primary()
     with psycopg.connect(fronts["haproxy"].write(), autocommit=True) as stays:
         old.control.stop("fast")
@@ -275,7 +275,7 @@ def test_those_that_know_roles_follow_a_failover(fronted: Cluster, fronts: Mappi
 
 
 def test_what_cannot_be_started_is_said_at_once(
-    fronted: Cluster, fronts: Mapping[str, Running], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    fronted: Cluster, fronts: Mapping[str, RunningBalancer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert fronts
     with pytest.raises(BadInput, match=r"'traefik'.*haproxy.*pgpool"):
@@ -288,19 +288,19 @@ def test_what_cannot_be_started_is_said_at_once(
         with taken_port() as port, pytest.raises(ClusterError, match=f"port {port} is taken"):
             balancer(name).start(fronted, tmp_path, balancer(name).modes[-1], base_port=port)
     with monkeypatch.context() as wrong:
-        wrong.setattr(haproxy, "_TEXT", f"{haproxy._TEXT}    retriez 2\n")
+        wrong.setattr(haproxy, "_CONFIG_TEMPLATE", f"{haproxy._CONFIG_TEMPLATE}    retriez 2\n")
         with pytest.raises(ClusterError, match=r"(?s)haproxy has ended.*unknown keyword 'retriez'"):
             balancer("haproxy").start(fronted, tmp_path, "leastconn")
     with monkeypatch.context() as old:
         (program := tmp_path / "pgbouncer").write_text("#!/bin/sh\necho PgBouncer 1.15.0\n")
         program.chmod(0o755)
-        old.setattr(workplace, "program", lambda _: str(program))
+        old.setattr(workdir, "find_executable", lambda _: str(program))
         with pytest.raises(ProviderUnavailable, match=r"too old, 1\.16 or later"):
             balancer("pgbouncer").check()
-        old.setattr(requirements, "version", lambda *_, **__: "1.18.0")
+        old.setattr(program_versions, "check_version", lambda *_, **__: "1.18.0")
         with pytest.raises(ProviderUnavailable, match=r"1\.18\.0.*prepared statements"):
             balancer("pgbouncer").check("transaction")
-    monkeypatch.setattr(workplace, "program", lambda _: None)
+    monkeypatch.setattr(workdir, "find_executable", lambda _: None)
     for name in NAMES:
         with pytest.raises(ProviderUnavailable, match=rf"is not installed.*{name}"):
             balancer(name).check()

@@ -39,25 +39,25 @@ with stage.on_cluster(labkit.Failover.build({JOB.as_dict()!r})) as (run, cluster
 
 
 def split_and_interrupted() -> None:
-    with pytest.raises(KeyboardInterrupt), run_setup.on_cluster(JOB) as (_, cluster):  # noqa: PT012
+    with pytest.raises(KeyboardInterrupt), run_setup.run_on_cluster(JOB) as (_, cluster):  # noqa: PT012
         cluster.node("pg2").promote()
         raise KeyboardInterrupt
 
 
 def test_the_servers_of_a_killed_job_end_and_the_next_job_runs(capsys: pytest.CaptureFixture[str]) -> None:
-    with run_setup.on_cluster(JOB):
+    with run_setup.run_on_cluster(JOB):
         pass
     with subprocess.Popen([sys.executable, "-c", SPLITS], stdout=subprocess.PIPE, start_new_session=True) as job:
         assert job.stdout is not None
         assert job.stdout.readline() == b"two primaries\n"
         os.killpg(job.pid, signal.SIGKILL)
-    wait_until(lambda: not processes.within(paths.clusters() / "night"), 60, "the end of the servers")
-    with run_setup.on_cluster(JOB) as (_, cluster):
+    wait_until(lambda: not processes.find_in_folder(paths.clusters() / "night"), 60, "the end of the servers")
+    with run_setup.run_on_cluster(JOB) as (_, cluster):
         assert cluster.roles() == {"pg1": "primary", "pg2": "replica"}
         insert(cluster.primary())
-    with pytest.raises(Declined), run_setup.on_cluster(JOB):
+    with pytest.raises(Declined), run_setup.run_on_cluster(JOB):
         raise Declined("setup: a syntax error")
-    with pytest.raises(LoadError) as failed, run_setup.on_cluster(JOB) as (_, cluster):  # noqa: PT012
+    with pytest.raises(LoadError) as failed, run_setup.run_on_cluster(JOB) as (_, cluster):  # noqa: PT012
         cluster.node("pg2").control.stop()
         raise LoadError("Connection refused")
     assert re.match(r"pg2 \(.*\) answered", failed.value.notes[0])
@@ -66,13 +66,13 @@ def test_the_servers_of_a_killed_job_end_and_the_next_job_runs(capsys: pytest.Ca
 
 
 def test_a_cluster_that_the_user_has_had_is_never_replaced() -> None:
-    with run_setup.on_cluster(JOB):
+    with run_setup.run_on_cluster(JOB):
         pass
     insert(labkit.up("night", 1).primary(), 3)
     labkit.down("night")
     split_and_interrupted()
     recorded = RunStore(paths.runs()).ids()
-    with pytest.raises(ClusterError, match="primary's data") as refused, run_setup.on_cluster(JOB):
+    with pytest.raises(ClusterError, match="primary's data") as refused, run_setup.run_on_cluster(JOB):
         pass
     assert not refused.value.notes
     with pytest.raises(ClusterError, match="data of yours"):
@@ -84,7 +84,7 @@ def test_a_cluster_that_the_user_has_had_is_never_replaced() -> None:
     cluster.node("pg1").wait_ready()
     assert rows(cluster.node("pg1")) == 3
 
-    with pytest.raises(BadInput), run_setup.on_cluster(JOB.model_copy(update={"cluster": "other"})):
+    with pytest.raises(BadInput), run_setup.run_on_cluster(JOB.model_copy(update={"cluster": "other"})):
         raise BadInput("too many connections")
     assert RunStore(paths.runs()).ids() == recorded, "a start that was refused records nothing"
     assert (paths.runs() / JOB.experiment / "latest").resolve() == RunStore(paths.runs()).latest(JOB.experiment).path
@@ -92,13 +92,13 @@ def test_a_cluster_that_the_user_has_had_is_never_replaced() -> None:
 
 def test_a_second_job_waits_if_asked_to_and_old_clusters_are_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_WAIT_S", "an hour")
-    with pytest.raises(BadInput, match="LABKIT_WAIT_S"), run_setup.on_cluster(JOB):
+    with pytest.raises(BadInput, match="LABKIT_WAIT_S"), run_setup.run_on_cluster(JOB):
         pass
     monkeypatch.setenv("LABKIT_WAIT_S", "60")
-    first = reservation.alone_on("embedded", "night")
+    first = reservation.reserve_cluster("embedded", "night")
     first.__enter__()
-    monkeypatch.setattr(reservation, "notice", lambda _: threading.Timer(0.5, first.__exit__, [None] * 3).start())
-    with run_setup.on_cluster(JOB) as (_, cluster):
+    monkeypatch.setattr(reservation, "print_notice", lambda _: threading.Timer(0.5, first.__exit__, [None] * 3).start())
+    with run_setup.run_on_cluster(JOB) as (_, cluster):
         stopped = Path(str(cluster.primary().control.describe()["data_directory"])).parents[1]
 
     old = ("down", "--of-runs", "--older-than", "7d", "--purge", "--json")

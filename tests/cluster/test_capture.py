@@ -251,5 +251,5 @@ def test_logged_values_stay_together_and_a_scan_picks_its_value_once(shop: Shop,
 
 def test_a_window_has_only_the_calls_within_it(shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.sell(2)
-    monkeypatch.setattr("labkit.loadgen.capture.capturing.sleep", lambda _: shop.sell(1))
+    monkeypatch.setattr("labkit.loadgen.capture.workload_builder.sleep", lambda _: shop.sell(1))
     assert is_the_mix(capture(shop.uri("watcher"), tmp_path / "w", "--seconds", 60))

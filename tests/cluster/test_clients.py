@@ -16,15 +16,15 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LoadError
 from labkit.ha.failover import readback
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
-from labkit.loadgen.generator.shards import Generators
-from labkit.loadgen.generator.spec import Clients, Target
-from labkit.loadgen.generator.writing import WriteLoad
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.spec import ClientSpec, Target
+from labkit.loadgen.generator.write_load import WriteLoad
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results import ledger
-from labkit.results.checkers.acknowledged import longest_outage, split_brain
+from labkit.results.checkers.outages import longest_outage, split_brain
 from labkit.results.store import Run, RunStore
 
 WRITERS = 6
@@ -39,14 +39,14 @@ Begin = Callable[..., WriteLoad]
 
 
 @pytest.fixture
-def begin(own_cluster: Cluster, run: Run, generators: Generators) -> Iterator[Begin]:
+def begin(own_cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator[Begin]:
     """`begin(lifetime_s=…)`: writers under way, on a cluster to do anything to."""
-    writing.prepare(own_cluster, AppendRows())
+    write_load.create_table(own_cluster, AppendRows())
     with contextlib.ExitStack() as ending:
 
         def made(**options: float) -> WriteLoad:
-            clients = Clients(WRITERS, **options)
-            load = writing.begin(own_cluster, run, generators, AppendRows(), writers=clients, timeout_s=5)
+            clients = ClientSpec(WRITERS, **options)
+            load = write_load.start_writers(own_cluster, run, generators, AppendRows(), writers=clients, timeout_s=5)
             ending.enter_context(load)
             load.wait_acknowledged(100, deadline_s=20)
             return load
@@ -61,8 +61,8 @@ def acknowledged(run: Run) -> pd.DataFrame:
 
 def wait_acknowledged_by(load: WriteLoad, node: str, transactions: int = 50) -> None:
     assert load.spec.ledger is not None
-    path, before = load.spec.ledger, ledger.noted(load.spec.ledger)
-    wait_until(lambda: ledger.acknowledged(path, node, before) >= transactions, 30, f"writes on {node}")
+    path, before = load.spec.ledger, ledger.count_records(load.spec.ledger)
+    wait_until(lambda: ledger.count_acknowledged(path, node, before) >= transactions, 30, f"writes on {node}")
 
 
 def test_connections_are_opened_anew_as_pools_do_and_no_transaction_is_lost_by_it(
@@ -84,7 +84,7 @@ def test_connections_are_opened_anew_as_pools_do_and_no_transaction_is_lost_by_i
     writes = run.table("writes")
     assert set(writes["outcome"]) == {"ok"}
     assert set(writes["node"]) == {"pg1"}
-    keys, _ = readback.promoted(own_cluster.primary())
+    keys, _ = readback.read_primary_rows(own_cluster.primary())
     assert sorted(keys) == sorted(writes["key"])
 
 
@@ -117,7 +117,7 @@ def test_two_primaries_share_the_writers_and_the_ledger_shows_it(own_cluster: Cl
     for node in (new, old, new):
         wait_acknowledged_by(load, node.name)
     load.stop()
-    keys, _ = readback.promoted(new)
+    keys, _ = readback.read_primary_rows(new)
     found = split_brain(run.table("writes"), np.asarray(keys))
     assert found is not None
     assert found.from_ns > promoted_ns
@@ -129,7 +129,9 @@ def test_without_a_primary_it_is_said_what_every_host_answers(cluster: Cluster, 
     with taken_port() as deaf:
         replicas = [Target(node.name, node.conninfo("app"), 0) for node in cluster.replicas()]
         silent = Target("pg4", f"{replicas[0].conninfo} port={deaf}", 0)
-        spec = a_spec(AppendRows(), [*replicas, silent], Closed(2), tmp_path, clients=Clients(2, connect_timeout_s=2))
+        spec = a_spec(
+            AppendRows(), [*replicas, silent], ClosedLoop(2), tmp_path, clients=ClientSpec(2, connect_timeout_s=2)
+        )
         with pytest.raises(LoadError) as refused:
             run_load(spec)
     assert str(refused.value).count("session is read-only") >= 2

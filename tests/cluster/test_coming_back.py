@@ -10,12 +10,12 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, write_wal
 
-from labkit.clusters import history, sql
+from labkit.clusters import sql, timeline_history
+from labkit.clusters.capabilities import Repairable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Repairable
-from labkit.ha.failover import FailoverSteps, faults, ghosts, readback
-from labkit.loadgen.generator import writing
+from labkit.ha.failover import FailoverSteps, faults, readback, unreplicated_rows
+from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRows
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -27,7 +27,7 @@ def commit(primary: Node, patience_s: float = 10.0) -> None:
         connection.execute("SET synchronous_commit = local")
         connection.execute("CREATE TABLE IF NOT EXISTS after (id int)")
         connection.execute("SET synchronous_commit = on")
-        sql.answer(connection, b"INSERT INTO after VALUES (1) RETURNING id", patience_s)
+        sql.query_with_timeout(connection, b"INSERT INTO after VALUES (1) RETURNING id", patience_s)
 
 
 def recycle_wal(primary: Node) -> None:
@@ -47,7 +47,7 @@ def test_what_the_old_primary_alone_has_is_found_counted_and_kept(
     monkeypatch.setenv("TZ", "Asia/Tokyo")
     cluster = make_cluster(replicas=1)
     old, new = cluster.node("pg1"), cluster.node("pg2")
-    writing.prepare(cluster, AppendRows())
+    write_load.create_table(cluster, AppendRows())
     faults.stop_receiving(new)
     began = datetime.now(UTC)
     with old.session() as connection:
@@ -59,8 +59,10 @@ def test_what_the_old_primary_alone_has_is_found_counted_and_kept(
         failover.run()
 
     with new.session() as connection:
-        forked_at = history.of_server(connection).forks[2].at
-    found = ghosts.find(old, ghosts.own_rows(old), readback.promoted(new)[0], forked_at)
+        forked_at = timeline_history.read_from_server(connection).forks[2].at
+    found = unreplicated_rows.find(
+        old, unreplicated_rows.read_old_primary(old), readback.read_primary_rows(new)[0], forked_at
+    )
     assert sorted(found.keys.tolist()) == [0, 1, 2]
     for utc in found.commit_utc:
         assert began <= datetime.strptime(utc, "%Y-%m-%d %H:%M:%S.%f UTC").replace(tzinfo=UTC) <= datetime.now(UTC)
@@ -157,7 +159,7 @@ def test_a_node_whose_rebuild_was_cut_off_stays_in_the_cluster_at_its_address(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("labkit.clusters.providers.embedded.creation.begin", interrupted)
+        patch.setattr("labkit.clusters.providers.embedded.creation.start_program", interrupted)
         assert on_own("replicas", "rebuild", "pg2").exit_code == 130
     assert "`labkit rejoin pg2 --name own`" in on_own("status").output
     assert "(pg_basebackup); replication is ANY 1, on" in on_own("rejoin", "pg2").output

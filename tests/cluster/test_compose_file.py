@@ -45,7 +45,7 @@ def passwords(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def ports() -> list[int]:
     """Of the nine nodes, of the balancers, and of the service."""
-    return local_ports.free_ports(10 + len(BALANCERS), 0, [])
+    return local_ports.find_free_ports(10 + len(BALANCERS), 0, [])
 
 
 @pytest.fixture(scope="module")

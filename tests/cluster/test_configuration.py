@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.configuration import configured
+from labkit.clusters.config_snapshot import read_configurations
 from labkit.clusters.waiting import wait_until
-from labkit.results.schema import Tuned
+from labkit.results.schema import NonDefaultSetting
 
 
 def test_settings_and_indexes_are_noted_without_secrets_and_without_waiting_for_a_lock(cluster: Cluster) -> None:
@@ -19,11 +19,11 @@ def test_settings_and_indexes_are_noted_without_secrets_and_without_waiting_for_
             wait_until(lambda: primary.settings(["work_mem"]) == {"work_mem": "64MB"}, 30, "the reload")
             with connection.transaction():
                 connection.execute("LOCK TABLE noted")
-                found = configured(cluster.nodes)
+                found = read_configurations(cluster.nodes)
         finally:
             primary.configure({"work_mem": None, "archive_command": None})
             connection.execute("DROP TABLE noted")
-    assert found[primary.name].settings["work_mem"] == Tuned(value="64MB", default="4MB")
+    assert found[primary.name].settings["work_mem"] == NonDefaultSetting(value="64MB", default="4MB")
     assert (found[primary.name].indexes or {})["public.by_day"] == "noted (day desc, total included) partial"
     assert "public.two\\nlines" in (found[primary.name].indexes or {})
     assert "hunter2" not in repr(found)

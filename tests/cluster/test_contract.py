@@ -12,9 +12,9 @@ import pytest
 from fix_cluster import insert, paused, rows, taken_port
 
 from labkit._internal import paths
+from labkit.clusters.capabilities import Killable, Measurable, SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Killable, Measurable, ReplicaKeeper
-from labkit.clusters.providers.provisioning import ClusterSpec, Provider
+from labkit.clusters.providers.interface import ClusterSpec, Provider
 from labkit.errors import BadInput, ClusterError
 
 MB = 2**20
@@ -147,7 +147,7 @@ def test_a_cluster_s_life(each_provider: Provider, make_each: Callable[..., Clus
     with cluster.primary().connect() as connection:
         assert connection.execute("SELECT count(*) FROM kept").fetchone() == (0,)
 
-    assert isinstance(each_provider, ReplicaKeeper)
+    assert isinstance(each_provider, SupportsReplicaRebuild)
     with pytest.raises(ClusterError, match="primary itself"):
         each_provider.rebuild(cluster.name, "pg1")
     cluster.node("pg1").control.stop("immediate")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from fix_programs import needs
 
-from labkit.clusters.providers import provider
+from labkit.clusters.providers import get_provider
 from labkit.errors import BadInput
 from labkit.experiments.cpu_budget import figures
 from labkit.experiments.cpu_budget import findings as speedup
@@ -36,7 +36,7 @@ def test_limited_containers_are_measured_on_every_arm(docker_engine: str, lab_da
     try:
         run = cpu_budget(CpuBudget.build(small | {"provider": "docker", "cluster": name, "budgets": "limited"}))
     finally:
-        provider("docker").down(name, purge=True)
+        get_provider("docker").down(name, purge=True)
     found = speedup.speedup(run)
     assert set(found["workload"]) == {"select-only, 0.1 CPU each"}
     assert list(found["arm"]) == [

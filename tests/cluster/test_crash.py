@@ -20,7 +20,7 @@ from fix_cluster import server as control
 
 from labkit._internal import paths
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.system import one_moment, processes
+from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 
@@ -70,7 +70,7 @@ def cut_off(labkit: Labkit, moment: str, number: signal.Signals) -> subprocess.P
 
 
 def programs() -> list[psutil.Process]:
-    return processes.within(paths.clusters() / "own")
+    return processes.find_in_folder(paths.clusters() / "own")
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
@@ -84,8 +84,8 @@ def test_up_after_an_up_that_was_killed(labkit: Labkit, make_cluster: MakeCluste
     members = {
         member.pid
         for node in made.nodes
-        if (postmaster := processes.postmaster(control(made, node.name).state.data))
-        for member in processes.tree(postmaster)
+        if (postmaster := processes.find_postmaster(control(made, node.name).state.data))
+        for member in processes.process_tree(postmaster)
     }
     assert {process.pid for process in programs() if process.is_running()} <= members
 
@@ -108,8 +108,8 @@ def test_the_shell_that_initdb_has_started_is_ended_with_it(tmp_path: Path) -> N
         if psutil.Process(initdb.pid).name() != "initdb":
             shell.kill()
             pytest.skip("this system names a process after the target of its link")
-        assert processes.end_within(tmp_path)
-        processes.wait_gone([shell], 5, "initdb's shell")
+        assert processes.kill_in_folder(tmp_path)
+        processes.wait_for_exit([shell], 5, "initdb's shell")
 
 
 def test_a_replica_that_was_being_added_when_killed_is_added_again(
@@ -166,9 +166,9 @@ def test_kill_tree_ends_every_process_at_once_and_the_server_recovers(make_clust
         connection.execute("CREATE TABLE kept AS SELECT 1 AS id")
     made.wait_for_catchup(20)  # with synchronous_commit off, the newest commit may be lost in a crash
     idle = [node.connect() for _ in range(5)]
-    postmaster = processes.postmaster(server.state.data)
+    postmaster = processes.find_postmaster(server.state.data)
     assert postmaster is not None
-    members = processes.tree(postmaster)
+    members = processes.process_tree(postmaster)
     assert len(members) > 8
     server.kill()
     assert [member.pid for member in members if psutil.pid_exists(member.pid) and not zombie(member)] == []
@@ -240,11 +240,11 @@ def test_up_wakes_a_paused_server_and_starts_a_killed_one_and_down_stops_paused_
     made = make_cluster(replicas=1)
     server = control(made, "pg2")
     server.pause()
-    postmaster = processes.postmaster(server.state.data)
+    postmaster = processes.find_postmaster(server.state.data)
     assert postmaster is not None
     standing = (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)  # a backend that was ending: nobody collects it now
     wait_until(
-        lambda: all(member.status() in standing for member in processes.tree(postmaster)),
+        lambda: all(member.status() in standing for member in processes.process_tree(postmaster)),
         20,
         "the whole tree to be stopped",
     )
@@ -267,7 +267,7 @@ def test_up_wakes_a_paused_server_and_starts_a_killed_one_and_down_stops_paused_
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can be told which signal a pipe sends")
 def test_one_system_call_ends_them_all(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     server = control(make_cluster(replicas=0), "pg1")
-    members = processes.tree(psutil.Process(server.pid()))
-    monkeypatch.setattr(one_moment, "_in_turn", lambda *_: None)
+    members = processes.process_tree(psutil.Process(server.pid()))
+    monkeypatch.setattr(processes, "_signal_sequentially", lambda *_: None)
     server.kill()
     assert all(zombie(member) for member in members)

@@ -4,13 +4,13 @@ import psycopg
 import pytest
 
 from labkit._internal.progress import Progress
-from labkit.clusters import in_use
+from labkit.clusters import table_ownership
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, Declined
-from labkit.experiments import own_queries
+from labkit.experiments import user_scripts
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import seeding
-from labkit.loadgen.generator import writing
+from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRows
 
 SPEC = dataset.DatasetSpec(users=5_000, locale="ru_RU", seed=11)
@@ -45,7 +45,7 @@ def seeded(cluster):
 
 
 def test_every_node_holds_exactly_the_rows_of_the_spec(seeded):
-    expected = [line.split("\t") for line in b"".join(dataset.copy_text(SPEC)).decode().splitlines()]
+    expected = [line.split("\t") for line in b"".join(dataset.generate_copy_text(SPEC)).decode().splitlines()]
     for node in seeded.nodes:
         with node.connect("app") as connection, connection.cursor().copy("COPY users TO STDOUT") as copy:
             found = [line.split("\t") for line in b"".join(copy).decode().splitlines()]
@@ -61,7 +61,7 @@ def test_the_id_of_user_number_i_can_be_computed_in_sql(seeded):
 def test_a_prefix_search_on_both_names_uses_the_index_and_finds_them(cluster, locale):
     spec = dataset.DatasetSpec(20_000, locale, 11)
     dataset.seed(cluster, spec)
-    names = dataset.names(spec)
+    names = dataset.generate_names(spec)
     first, second = (name[:3] + "%" for name in names.of(4711))
     everybody = (names.of(i) for i in range(spec.users))
     hits = sum(f.startswith(first[:-1]) and s.startswith(second[:-1]) for f, s in everybody)
@@ -108,7 +108,7 @@ def test_no_node_is_the_first_to_read_its_rows_under_load(seeded):
             return [row[0] for row in connection.execute(read)]
 
     before = {node.name: counts(node) for node in seeded.nodes}
-    dataset.read_once(seeded.nodes)
+    dataset.warm_caches(seeded.nodes)
     for node in seeded.nodes:
         whole = [count + SPEC.users for count in before[node.name]]
         wait_until(lambda node=node, whole=whole: counts(node) == whole, 20, "the counts of what was read", node)
@@ -194,17 +194,17 @@ def test_tables_that_were_made_by_hand_are_not_replaced_and_unmarked_ones_of_lab
         with pytest.raises(Declined, match="`users` was not"):
             dataset.seed(seeded, SPEC)
         with pytest.raises(Declined, match="`appended` was not"):
-            writing.prepare(seeded, AppendRows())
+            write_load.create_table(seeded, AppendRows())
         connection.execute("DROP TABLE users, appended; ALTER TABLE aside RENAME TO users")
         connection.execute("COMMENT ON TABLE users IS NULL; COMMENT ON TABLE labkit_dataset IS NULL")
         connection.execute(";".join(AppendRows().schema))
     assert not dataset.seed(seeded, dataset.DatasetSpec(users=10)).already_there
-    writing.prepare(seeded, AppendRows())
+    write_load.create_table(seeded, AppendRows())
 
 
 def test_users_that_a_job_reads_are_shared_but_not_replaced(seeded):
-    with in_use.using([seeded.primary()], "users", SPEC.fingerprint):
-        with in_use.using([seeded.primary()], "users", SPEC.fingerprint):
+    with table_ownership.reserve_table([seeded.primary()], "users", SPEC.fingerprint):
+        with table_ownership.reserve_table([seeded.primary()], "users", SPEC.fingerprint):
             assert dataset.seed(seeded, SPEC).already_there
         with pytest.raises(Declined, match=r"another job.*users"):
             dataset.seed(seeded, dataset.DatasetSpec(users=10))
@@ -214,6 +214,6 @@ def test_users_that_a_job_reads_are_shared_but_not_replaced(seeded):
 
 def test_a_users_table_of_an_earlier_setup_is_replaced(seeded, tmp_path):
     (tmp_path / "own.sql").write_text("DROP TABLE users; CREATE TABLE users (email text);")
-    own_queries.set_up(str(tmp_path / "own.sql"), seeded)
+    user_scripts.create_tables(str(tmp_path / "own.sql"), seeded)
     assert not dataset.seed(seeded, SPEC).already_there
     assert one(seeded.primary(), "SELECT count(*) FROM users") == (SPEC.users,)

@@ -8,12 +8,12 @@ from fix_load import DATA, a_spec, targets
 from load_conditions import running_load
 
 import labkit
-from labkit.analysis.frames.outages import outages
+from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.statistics.bottleneck import bottleneck
 from labkit.clusters.waiting import wait_until
 from labkit.experiments.read_load import ReadLoad
-from labkit.loadgen.generator import records, route
-from labkit.loadgen.generator.arrivals import Closed, Open
+from labkit.loadgen.generator import records, target_selection
+from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.results.schema.events import ProbeFailed
 
@@ -46,12 +46,13 @@ def refused_after(ops, victim):
 
 
 @pytest.mark.parametrize(
-    ("when", "how", "routed"), [(Closed(20), "kill", False), (Open(200), "stop", False), (Closed(20), "stop", True)]
+    ("when", "how", "routed"),
+    [(ClosedLoop(20), "kill", False), (OpenLoop(200), "stop", False), (ClosedLoop(20), "stop", True)],
 )
 def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded, victim, tmp_path, when, how, routed):
     spec = a_spec(GetUser(DATA), targets(seeded.replicas()), when, tmp_path / "run")
     if routed:
-        route.point(tmp_path / "route", *(target.name for target in spec.targets))
+        target_selection.write_route_file(tmp_path / "route", *(target.name for target in spec.targets))
         spec = replace(spec, route=tmp_path / "route")
     with running_load(spec) as load:
         getattr(victim.control, how)()
@@ -63,7 +64,7 @@ def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded,
 
 
 def test_users_pause_when_every_request_is_refused_and_go_on_when_the_node_is_back(victim, tmp_path):
-    with running_load(a_spec(GetUser(DATA), targets([victim]), Closed(20), tmp_path / "run")) as load:
+    with running_load(a_spec(GetUser(DATA), targets([victim]), ClosedLoop(20), tmp_path / "run")) as load:
         victim.control.kill()
         load.wait_for_errors(160, records.CANNOT_CONNECT)  # the first 100 cause no pause
         victim.control.start()
@@ -89,7 +90,7 @@ def test_users_pause_when_every_request_is_refused_and_go_on_when_the_node_is_ba
 def test_a_run_fails_although_its_requests_avoid_the_dead_replica(
     own_cluster, steady, monkeypatch, experiment, options
 ):
-    drive, pg3, killed = ReadLoad.drive, own_cluster.node("pg3"), []
+    drive, pg3, killed = ReadLoad.run_block, own_cluster.node("pg3"), []
 
     def drive_with_one_outage(reads, planned):
         def kill(from_ns):
@@ -106,9 +107,9 @@ def test_a_run_fails_although_its_requests_avoid_the_dead_replica(
             pg3.start()
         return block
 
-    monkeypatch.setattr(ReadLoad, "drive", drive_with_one_outage)
+    monkeypatch.setattr(ReadLoad, "run_block", drive_with_one_outage)
     run = labkit.run(experiment, **ONE_ROUND | options)
-    (outage,) = outages(run)
+    (outage,) = find_outages(run)
     assert (outage.node, outage.is_injected) == ("pg3", False)
     assert 0 < outage.down_s <= outage.load_s
     assert not run.passed
@@ -128,14 +129,14 @@ def test_only_an_injected_outage_passes(own_cluster, tmp_path):
         pg3.kill()
         wait_for_outage(injected.run, pg3)
         pg3.start()
-    assert [(each.node, each.is_injected) for each in outages(injected.run)] == [("pg3", True)]
+    assert [(each.node, each.is_injected) for each in find_outages(injected.run)] == [("pg3", True)]
     assert injected.run.passed, injected.run.problem
-    assert injected.run.answer.says.startswith(str(outages(injected.run)[0]))
+    assert injected.run.answer.says.startswith(str(find_outages(injected.run)[0]))
     with load() as both:
         pg3.kill()
         pg2.control.kill()  # not announced, like a crash
         wait_for_outage(both.run, pg2, pg3)
-    assert {each.node: each.is_injected for each in outages(both.run)} == {"pg2": False, "pg3": True}
+    assert {each.node: each.is_injected for each in find_outages(both.run)} == {"pg2": False, "pg3": True}
     assert [problem.split()[0] for problem in both.run.answer.problems] == ["pg2"]
     page = both.run.report(tmp_path / "report.html").read_text(encoding="utf-8")
     assert both.run.answer.problems[0] in " ".join(page.split())
@@ -153,7 +154,7 @@ def test_a_node_that_hangs_is_down_although_no_request_fails(seeded, victim):
         finally:
             victim.control.resume()
     assert not load.run.blocks[0].sqlstates
-    assert [outage.node for outage in outages(load.run)] == [victim.name]
+    assert [outage.node for outage in find_outages(load.run)] == [victim.name]
     assert not load.run.passed
 
 
@@ -166,5 +167,5 @@ def test_neither_a_node_without_load_nor_a_lost_sampler_session_is_an_outage(see
         wait_until(
             lambda: "probe_recovered" in set(load.run.events().kind), 20, "the sampler to reconnect", interval_s=0.1
         )
-    assert outages(load.run) == []
+    assert find_outages(load.run) == []
     assert load.run.passed, load.run.problem

@@ -15,11 +15,11 @@ from steady_generator import merge_despite_delay
 
 from labkit.experiments.read_scaling.drive import read_scaling
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.loadgen.generator.arrivals import Closed
-from labkit.loadgen.generator.clocks import Clock, host_id
-from labkit.loadgen.generator.shards import _LEAD_NS, Generators, run_elsewhere
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.clock_offsets import ClockOffset, host_id
+from labkit.loadgen.generator.generator_pool import _REMOTE_START_DELAY_NS, GeneratorPool, run_remote_shard
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.parts import Tables
+from labkit.results.parquet import Tables
 
 
 @pytest.fixture
@@ -40,12 +40,14 @@ def test_two_workers_of_a_distributed_engine_make_one_run(
     dask_executor: Executor, load: LoadSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All records come back, and every user was there."""
-    monkeypatch.setattr("labkit.loadgen.generator.blocks.merge", merge_despite_delay)
-    uneven = replace(load, arrivals=Closed(7, think_s=0.1), targets=with_connections(load, 5))
-    with Generators(2, dask_executor) as generators:
+    monkeypatch.setattr("labkit.loadgen.generator.blocks.merge_shard_results", merge_despite_delay)
+    uneven = replace(load, arrivals=ClosedLoop(7, think_s=0.1), targets=with_connections(load, 5))
+    with GeneratorPool(2, dask_executor) as generators:
         submitted_ns = time.monotonic_ns() - load.epoch_ns
         shards = generators.load(uneven)
-    assert all(shard.from_ns >= submitted_ns + _LEAD_NS for shard in shards), "each waits for the common start"
+    assert all(shard.from_ns >= submitted_ns + _REMOTE_START_DELAY_NS for shard in shards), (
+        "each waits for the common start"
+    )
     ops = Tables(load.part.parent.parent).table("ops")
     whole = merge_despite_delay(shards)
     assert len(shards) == 2
@@ -76,7 +78,9 @@ def test_times_of_a_distant_clock_are_translated(load: LoadSpec) -> None:
     hour_ns = 3_600_000_000_000
     ahead = replace(load, epoch_ns=load.epoch_ns + hour_ns, start_ns=time.monotonic_ns() + hour_ns + 1_000_000_000)
     with ThreadPoolExecutor(1) as executor:
-        result, part = executor.submit(run_elsewhere, ahead, {host_id(): Clock(-hour_ns, 1234)}).result(timeout=30)
+        result, part = executor.submit(run_remote_shard, ahead, {host_id(): ClockOffset(-hour_ns, 1234)}).result(
+            timeout=30
+        )
     load.part.parent.mkdir(parents=True)
     load.part.write_bytes(part)
     ops = Tables(load.part.parent.parent).table("ops")

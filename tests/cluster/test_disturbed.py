@@ -16,17 +16,17 @@ from fix_load import SteadyGenerator
 
 import labkit
 from labkit.analysis import frames
-from labkit.analysis.statistics.bottleneck import WORDS
+from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.system import procfs
-from labkit.experiments import interventions
-from labkit.experiments.interventions import LEAST_ROUNDS, ROUNDS
-from labkit.results.checkers.host_cpu import pooled
+from labkit.experiments import bottleneck_interventions
+from labkit.experiments.bottleneck_interventions import MIN_ROUNDS, ROUNDS
+from labkit.results.checkers.host_cpu import average_usage
 from labkit.results.schema import LoadBlock
 from labkit.results.schema import host_cpu as schema
 from labkit.results.store import Run
 
-pytestmark = pytest.mark.skipif(not procfs.HERE, reason="only Linux says who used its CPU")
+pytestmark = pytest.mark.skipif(not procfs.AVAILABLE, reason="only Linux says who used its CPU")
 BUSY_FOR_S = 90
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 16, "connections": 4}
 SHORT |= {"workloads": "get-user", "arms": "primary-only,replicas-round-robin", "rounds": 2, "duration_s": 1.2}
@@ -69,7 +69,7 @@ def accounts_are_whole(run: Run) -> None:
     assert len(accounts) == len(blocks)
     short = [each for each, block in zip(accounts, blocks, strict=True) if block.intervention]
     measured = [each for each, block in zip(accounts, blocks, strict=True) if not block.intervention]
-    for used in [*(account for account, _ in measured), *([pooled(short)] if short else [])]:
+    for used in [*(account for account, _ in measured), *([average_usage(short)] if short else [])]:
         assert used.servers is not None
         assert used.servers.keys() == {"pg1", "pg2", "pg3"}
         parts = [*used.servers.values(), used.generator, used.lab, used.kernel, used.others, used.idle, used.stolen]
@@ -97,8 +97,10 @@ def test_short_rounds_say_what_the_limit_was_and_are_in_no_figure(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert cluster.nodes
-    monkeypatch.setattr(schema, "SHARE_THAT_MATTERS", 10.0)  # of all cores: what runs beside this test is not asked
-    monkeypatch.setattr(interventions, "drive", drive := mock.Mock(side_effect=interventions.drive))
+    monkeypatch.setattr(schema, "SIGNIFICANT_CPU_SHARE", 10.0)  # of all cores: what runs beside this test is not asked
+    monkeypatch.setattr(
+        bottleneck_interventions, "run_block", drive := mock.Mock(side_effect=bottleneck_interventions.run_block)
+    )
     run = labkit.read_scaling(labkit.ReadScaling.build(SHORT | {"interventions_s": 6}))
     blocks = run.blocks_of(LoadBlock)
     short = [block for block in blocks if block.intervention]
@@ -121,7 +123,7 @@ def test_short_rounds_say_what_the_limit_was_and_are_in_no_figure(
         assert row.measured_s == pytest.approx(measured_s)
         assert measured_s >= 1.19
     changes = labkit.interventions(run).set_index("intervention")
-    assert set(changes.loc[["connections doubled", "users halved"], "n"]) <= {LEAST_ROUNDS, ROUNDS}
+    assert set(changes.loc[["connections doubled", "users halved"], "n"]) <= {MIN_ROUNDS, ROUNDS}
     assert changes.loc[["connections doubled", "users halved"], "low"].notna().all()
-    assert set(labkit.bottleneck(run)["limit"]) <= WORDS.keys()
+    assert set(labkit.bottleneck(run)["limit"]) <= LIMIT_DESCRIPTIONS.keys()
     assert frames.littles_law(run)["vus"].tolist() == [16, 16]

@@ -17,11 +17,11 @@ from fix_programs import needs
 
 from labkit._internal import paths
 from labkit.clusters import reservation
+from labkit.clusters.capabilities import CpuLimitable, Isolatable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Isolatable, Limitable
 from labkit.clusters.providers.docker.container import DATA, ContainerServer
 from labkit.clusters.providers.docker.provider import IMAGE, ComposeProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
 from labkit.ha import leases
@@ -70,7 +70,7 @@ def test_an_isolated_node_is_unreachable_and_catches_up_when_it_is_back(containe
 
 def test_a_limit_holds_a_node_back_and_says_so(containers: Cluster) -> None:
     primary = containers.node("pg1")
-    assert isinstance(primary.control, Limitable)
+    assert isinstance(primary.control, CpuLimitable)
     control = server(containers, "pg1")
     primary.control.limit(0.1)
     try:
@@ -142,11 +142,11 @@ def test_files_and_listings_are_read_again_after_a_change(containers: Cluster) -
     control = server(containers, "pg2")
     shell = ("exec", "--user", "postgres", "--workdir", DATA, f"{NAME}-pg2", "sh", "-ec")
     docker(*shell, "printf abcdef >sample; ln -s sample link")
-    assert [control.read(name, 2, 3) for name in ("sample", "link", "missing")] == [b"cde", b"cde", b""]
-    assert "link" in control.names(".")
+    assert [control.read_file(name, 2, 3) for name in ("sample", "link", "missing")] == [b"cde", b"cde", b""]
+    assert "link" in control.list_files(".")
     docker(*shell, "printf ABCDEF >sample; rm link")
-    assert control.read("sample", 2, 3) == b"CDE"
-    assert "link" not in control.names(".")
+    assert control.read_file("sample", 2, 3) == b"CDE"
+    assert "link" not in control.list_files(".")
 
 
 def test_a_removed_container_is_noticed_and_recreated_on_its_data(containers: Cluster) -> None:
@@ -165,10 +165,10 @@ def test_data_without_containers_is_not_taken_for_a_run_s_own() -> None:
     try:
         ComposeProvider().up(ClusterSpec(name=name, replicas=0))
         docker("rm", "--force", f"{name}-pg1")
-        with pytest.raises(ClusterError, match="data of yours"), leases.disposable("docker", "run", name):
+        with pytest.raises(ClusterError, match="data of yours"), leases.disposable_clusters("docker", "run", name):
             pass
-        with leases.lent("docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False):
-            assert not reservation.noted("docker", name, "own")
+        with leases.lease_cluster("docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False):
+            assert not reservation.read_marker("docker", name, "own")
     finally:
         ComposeProvider().down(name, purge=True)
 

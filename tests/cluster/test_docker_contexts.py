@@ -19,7 +19,7 @@ from fix_programs import needs
 from labkit.cli import doctor
 from labkit.clusters.providers.docker.engine import Engine
 from labkit.clusters.providers.docker.provider import ComposeProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.errors import ProviderUnavailable
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
@@ -89,7 +89,7 @@ def test_a_context_in_use_is_used_by_the_sdk_and_by_compose(relay: Relay) -> Non
         assert made.roles() == {"pg1": "primary"}
         assert any(agent.startswith("docker-sdk-python/") for agent in relay.agents), relay.agents
         assert any(agent.lower().startswith(("compose/", "docker-client/")) for agent in relay.agents), relay.agents
-        told = next(check for check in doctor.examine() if check.name == "docker")
+        told = next(check for check in doctor.run_checks() if check.name == "docker")
         assert told.status == "ok"
         assert f"at unix://{relay.path} (context lab-context), Compose " in told.found
     finally:
@@ -123,6 +123,6 @@ def test_a_context_that_leads_nowhere_gets_one_error(monkeypatch: pytest.MonkeyP
         monkeypatch.setenv("DOCKER_CONTEXT", name)
         with pytest.raises(ProviderUnavailable, match=said):
             ComposeProvider().up(ClusterSpec(name=NAME, replicas=0))
-        told = next(check for check in doctor.examine() if check.name == "docker")
+        told = next(check for check in doctor.run_checks() if check.name == "docker")
         assert told.status == "warn"
         assert told.remedies

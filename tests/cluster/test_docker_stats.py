@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator
 import pytest
 from fix_programs import needs
 
+from labkit.clusters.capabilities import ResourceUsage
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Usage
 from labkit.clusters.providers.docker.container import ContainerServer
 from labkit.clusters.providers.docker.provider import ComposeProvider
 from labkit.clusters.providers.docker.stats import STALE_S
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
@@ -53,7 +53,7 @@ def docker_stats(column: str) -> list[float]:
     return found
 
 
-def newly(control: ContainerServer) -> tuple[float, Usage]:
+def newly(control: ContainerServer) -> tuple[float, ResourceUsage]:
     """The next reading that the engine sends, and when it came. It sends one per second."""
     old = control.usage()
     wait_until(lambda: control.usage() != old, 30, "another reading")

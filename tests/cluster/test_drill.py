@@ -15,10 +15,10 @@ from fix_cli import invoke
 from fix_cluster import write_wal
 
 import labkit
-from labkit.clusters import providers, synchronize
-from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters import providers, sync_replication
+from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import procfs
 from labkit.clusters.waiting import wait_until
 from labkit.course.lessons.failover import LESSON
@@ -28,7 +28,7 @@ from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
 from labkit.ha.failover import Refused, faults
 from labkit.results import ledger
-from labkit.results.schema.trial_events import HeldBack
+from labkit.results.schema.trial_events import ReplicasHeldBack
 from labkit.results.store import RunStore
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -49,7 +49,7 @@ def drill(provider: EmbeddedProvider) -> Iterator[FailoverDrill]:
 
 
 def running(name: str = NAME) -> list[str]:
-    cluster = providers.provider("embedded").find(name)
+    cluster = providers.get_provider("embedded").find(name)
     return [node.name for node in cluster.nodes if node.control.running()] if cluster else []
 
 
@@ -91,7 +91,7 @@ def test_every_step_by_hand(drill: FailoverDrill) -> None:
     assert drill.close().status == "complete"
     assert running() == []
     assert recovery.table(drill.run).shape[1] == 3
-    assert drill.run.blocks[0].host_cpu is not None or not procfs.HERE
+    assert drill.run.blocks[0].host_cpu is not None or not procfs.AVAILABLE
     assert "by hand" in [doubt.tag for doubt in drill.run.answer.doubts]
 
     shown = FailoverDrill(labkit.Failover.build({"run_id": drill.run.id, "by_hand": True}))
@@ -105,7 +105,7 @@ def test_the_wrong_replica_is_refused_until_the_loss_is_accepted(provider: Embed
         drill.write()
         drill.lose_primary()
         drill.survey()
-        [wrong] = drill.run.events_of(HeldBack)[0].nodes
+        [wrong] = drill.run.events_of(ReplicasHeldBack)[0].nodes
         [right] = {"pg2", "pg3"} - {wrong}
         with pytest.raises(BadInput, match=r"'pg1'.*pg2, pg3"):
             drill.decide(to="pg1")
@@ -181,7 +181,7 @@ for _ in range(2000):  # signal.pause() would miss a signal that comes just befo
 
 @pytest.mark.usefixtures("provider")
 def test_a_drill_that_is_left_with_its_process_leaves_no_writer_and_no_server(
-    lab_data: Path, prepared_small: Prepared
+    lab_data: Path, prepared_small: ClusterTemplate
 ) -> None:
     """Between route and repoint: writers wait on a primary that acknowledges nothing yet."""
     prepared_small.copy(lab_data / "clusters", NAME, replicas=2)
@@ -202,14 +202,14 @@ def test_a_drill_that_is_left_with_its_process_leaves_no_writer_and_no_server(
     assert run.status == "failed"
     assert all(part in run.problem for part in ("after route()", "SIGTERM", "not whole")), run.problem
     assert running() == []
-    assert (ledger.written(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
+    assert (ledger.read_writes(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
     with pytest.raises(ClusterError, match=r"is not whole.*labkit\.down\(.*purge=True\)"):
         FailoverDrill(labkit.Failover.build(SMALL))
     labkit.down(NAME, purge=True)
 
 
 def test_killed_with_its_lab_no_writer_is_left_and_the_run_says_what_became_of_it(
-    lab_data: Path, prepared_small: Prepared
+    lab_data: Path, prepared_small: ClusterTemplate
 ) -> None:
     prepared_small.copy(lab_data / "clusters", NAME, replicas=2)
     environment = os.environ | {"LABKIT_DATA": str(lab_data)}
@@ -226,7 +226,7 @@ def test_killed_with_its_lab_no_writer_is_left_and_the_run_says_what_became_of_i
     assert psutil.wait_procs(workers, timeout=60)[1] == []
     assert run.state == "cut off"
     assert "was killed" in invoke("runs", "-n", "1").output
-    assert (ledger.written(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
+    assert (ledger.read_writes(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
     wait_until(lambda: not running(), 60, "the end of the servers with their job")
     labkit.down(NAME, purge=True)
 
@@ -238,7 +238,7 @@ def test_a_cluster_that_was_there_waits_for_the_same_replicas_afterwards(provide
         with FailoverDrill(labkit.Failover.build(SMALL | {"by_hand": False, "mode": "ANY 1"})) as drill:
             drill.take_all()
         with cluster.primary().session() as connection:
-            found = synchronize.current(connection)
+            found = sync_replication.read_setting(connection)
         assert (str(found), found.level) == ("FIRST 2", "remote_write")
         assert cluster.primary().name != "pg1"
     finally:

@@ -15,8 +15,8 @@ import pytest
 from fix_cluster import MakeCluster, server
 
 from labkit._internal import paths
+from labkit.clusters.capabilities import Measurable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Measurable
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
@@ -94,9 +94,9 @@ def test_no_password_is_visible(cluster: Cluster) -> None:
     for node in cluster.nodes:
         control = server(cluster, node.name)
         seen.append(control.state.log.read_text(encoding="utf-8"))
-        process = processes.postmaster(control.state.data)
+        process = processes.find_postmaster(control.state.data)
         assert process is not None
-        for member in processes.tree(process):
+        for member in processes.process_tree(process):
             with contextlib.suppress(psutil.NoSuchProcess):  # a backend whose session has just ended
                 seen.append(" ".join(member.cmdline()))
         seen.append(repr(node))
@@ -106,7 +106,7 @@ def test_no_password_is_visible(cluster: Cluster) -> None:
 
 def test_servers_listen_on_loopback_only_and_do_not_run_as_root(cluster: Cluster) -> None:
     for node in cluster.nodes:
-        process = processes.postmaster(server(cluster, node.name).state.data)
+        process = processes.find_postmaster(server(cluster, node.name).state.data)
         assert process is not None
         listening = {c.laddr for c in process.net_connections() if c.status == psutil.CONN_LISTEN}
         assert listening == {("127.0.0.1", node.port)}
@@ -151,7 +151,7 @@ def test_a_new_cluster_whose_settings_cannot_be_is_removed_again(make_cluster: M
 
 
 def test_base_port_gives_one_port_after_another(make_cluster: MakeCluster) -> None:
-    free = {*local_ports.free_ports(len(local_ports.ports()) // 2, 0, [])}
+    free = {*local_ports.find_free_ports(len(local_ports.port_range()) // 2, 0, [])}
     base = next(port for port in sorted(free) if {port + 1, port + 2} <= free)
     assert [node.port for node in make_cluster(replicas=1, base_port=base).nodes] == [base, base + 1]
     assert [node.port for node in make_cluster(base_port=base).nodes] == [base, base + 1, base + 2]
@@ -179,7 +179,7 @@ def test_two_primaries_by_their_data_are_not_started_together(own_cluster: Clust
 
 def test_a_second_up_waits_for_the_first(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
     provider.lock_deadline_s = 0.2
-    with checks.alone_on(paths.clusters(), "own", 0), pytest.raises(WaitTimeout, match="cluster own"):
+    with checks.lock_cluster(paths.clusters(), "own", 0), pytest.raises(WaitTimeout, match="cluster own"):
         make_cluster()
     assert make_cluster(replicas=0).name == "own"
 
@@ -209,7 +209,7 @@ def test_embedded_servers_admit_only_local_addresses(cluster: Cluster) -> None:
 def shared_memory(pid: int) -> list[Path]:
     """The files of a server's shared memory, as its processes have them mapped."""
     mapped: list[str] = []
-    for each in processes.tree(psutil.Process(pid)):
+    for each in processes.process_tree(psutil.Process(pid)):
         with contextlib.suppress(psutil.NoSuchProcess):  # of a connection that was just closed
             mapped += [found.path for found in each.memory_maps()]
     return [Path(path) for path in mapped if path.startswith("/dev/shm/PostgreSQL.")]
@@ -220,7 +220,7 @@ def test_purge_leaves_neither_files_nor_processes(make_cluster: MakeCluster, pro
     servers = Path(json.loads((paths.clusters() / "own" / "cluster.json").read_text("utf-8"))["servers"])
     before = pids(made)
     shared = {file for pid in before if pid for file in shared_memory(pid)}
-    assert shared or not procfs.HERE
+    assert shared or not procfs.AVAILABLE
     for node in made.nodes:
         server(made, node.name).kill()
     provider.down("own", purge=True)
@@ -231,7 +231,7 @@ def test_purge_leaves_neither_files_nor_processes(make_cluster: MakeCluster, pro
     assert provider.find("own") is None
 
 
-@pytest.mark.skipif(not procfs.HERE, reason="elsewhere shared memory is not told from private memory")
+@pytest.mark.skipif(not procfs.AVAILABLE, reason="elsewhere shared memory is not told from private memory")
 def test_memory_holds_what_connections_that_ended_have_read(make_cluster: MakeCluster) -> None:
     node = make_cluster(replicas=0).primary()
     assert isinstance(node.control, Measurable)

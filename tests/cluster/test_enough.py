@@ -10,11 +10,11 @@ import pytest
 import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
-from labkit.analysis.answers import changes
-from labkit.analysis.statistics import compare, intervals, stopping
+from labkit.analysis.answers import paired_changes
+from labkit.analysis.statistics import compare, intervals
 from labkit.clusters.cluster import Cluster
 from labkit.experiments.read_scaling.answer import answer
-from labkit.results.checkers import evidence
+from labkit.results.checkers import completeness
 from labkit.results.schema.events import RoundsEnded
 from labkit.results.store import Run, open_run
 
@@ -35,13 +35,15 @@ def test_rounds_end_once_the_change_is_known_and_the_run_shows_the_wider_range(
 ) -> None:
     assert cluster.nodes
     run = recorded(within_percent=100, time_limit_s=0)
-    assert not evidence.problems(run)
-    rates = changes.pairs(frames.rounds(run), REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    assert not completeness.find_problems(run)
+    rates = paired_changes.paired_values(frames.rounds(run), REPLICAS, PRIMARY_ONLY, "requests_per_s")
     before, after = (each.to_numpy() for each in rates)
-    rounds = next(n for n in range(6, 21) if stopping.is_known(before[:n], after[:n], 1.0))  # 6, unless a round stalled
+    rounds = next(
+        n for n in range(6, 21) if intervals.can_stop_early(before[:n], after[:n], 1.0)
+    )  # 6, unless a round stalled
     assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("within_percent", rounds)]
-    middle, low, high = np.log(intervals.ratio_of_pairs(*rates))
-    valid = pytest.approx(np.expm1(middle + stopping.WIDER * (np.array([low, high]) - middle)))
+    middle, low, high = np.log(intervals.paired_ratio(*rates))
+    valid = pytest.approx(np.expm1(middle + intervals.EARLY_STOP_WIDENING * (np.array([low, high]) - middle)))
     row, table = answer(run).rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
     assert [row.low, row.high] == valid
     assert [table["relative_low"], table["relative_high"]] == valid
@@ -55,5 +57,5 @@ def test_rounds_end_when_time_is_up_but_give_a_range(cluster: Cluster) -> None:
     assert cluster.nodes
     run = recorded(within_percent=0, time_limit_s=1)
     assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("time_limit_s", 3)]
-    assert not evidence.problems(run)
+    assert not completeness.find_problems(run)
     assert answer(run).rows[0].low is not None

@@ -16,12 +16,12 @@ from labkit._internal import paths
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.course.exercises.on_servers import EXERCISES
-from labkit.course.exercises.on_servers.exercise import note, unsolved_on
+from labkit.course.exercises.on_servers.exercise import record_exercise, unsolved_exercise
 from labkit.errors import BadInput
 
 NAME = "classroom"
@@ -29,20 +29,20 @@ NIGHT = "night"
 
 
 @pytest.fixture(scope="module")
-def servers(lab_data: Path, prepared: Prepared) -> Iterator[Cluster]:
+def servers(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
     """For all exercises whose servers live on, and for one at the end."""
     assert paths.clusters().is_relative_to(lab_data)
     yield from new_servers(prepared, NAME)
 
 
 @pytest.fixture
-def night(lab_data: Path, prepared: Prepared) -> Iterator[Cluster]:
+def night(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
     """For an exercise that begins with the loss of the primary."""
     assert paths.clusters().is_relative_to(lab_data)
     yield from new_servers(prepared, NIGHT)
 
 
-def new_servers(prepared: Prepared, name: str) -> Iterator[Cluster]:
+def new_servers(prepared: ClusterTemplate, name: str) -> Iterator[Cluster]:
     prepared.copy(paths.clusters(), name)
     yield EmbeddedProvider().up(ClusterSpec(name))
     EmbeddedProvider().down(name, purge=True)
@@ -84,7 +84,7 @@ def test_bring_a_replica_back(servers: Cluster) -> None:
     EXERCISES["bring-a-replica-back"].begin(servers)
     primary = servers.primary()
     with primary.session() as connection:
-        (left,) = sql.slots(connection)
+        (left,) = sql.physical_slots(connection)
     (lost,) = [node for node in servers.replicas() if node.name != left]
     assert judged("bring-a-replica-back") == [False, False]
     set_to(lost, primary_slot_name="''", wal_receiver_create_temp_slot="on")
@@ -138,7 +138,7 @@ def test_find_the_primary_and_have_writers_follow_it(night: Cluster) -> None:
     assert judged("find-the-primary", replica.name, rows, name=NIGHT) == [False, True]
     assert judged("find-the-primary", primary.name, "1", name=NIGHT) == [True, False]
     assert judged("find-the-primary", primary.name, rows, name=NIGHT) == [True, True]
-    note(night, "follow-the-primary")  # which begins as this one does
+    record_exercise(night, "follow-the-primary")  # which begins as this one does
     every = "host=127.0.0.1,127.0.0.1,127.0.0.1 port=" + ",".join(str(node.port) for node in night.nodes)
     assert judged("follow-the-primary", f"{every} connect_timeout=2", name=NIGHT) == [False, True, True]
     alone = f"host=127.0.0.1 port={primary.port} target_session_attrs=read-write"
@@ -173,7 +173,7 @@ def test_make_it_promotable(servers: Cluster) -> None:
     broken.wait_ready()
     assert judged("make-it-promotable") == [False]  # it came back as a second primary
     EmbeddedProvider().rebuild(NAME, broken.name)
-    broken.control.as_root("rm standby.signal")
+    broken.control.run_as_root("rm standby.signal")
     assert judged("make-it-promotable") == [True, False]
     broken.control.put("standby.signal", "")
     assert judged("make-it-promotable") == [True, True]
@@ -181,7 +181,7 @@ def test_make_it_promotable(servers: Cluster) -> None:
 
 def test_servers_are_judged_for_the_task_that_they_were_given(servers: Cluster) -> None:
     """So one exercise does not solve another, and no command of labkit solves any."""
-    note(servers, "make-it-promotable")
+    record_exercise(servers, "make-it-promotable")
     asked = invoke("check", "bring-a-replica-back", "--name", NAME)
     assert asked.exit_code == 2
     assert "make-it-promotable; `labkit exercise bring-a-replica-back --discard" in asked.output
@@ -190,7 +190,7 @@ def test_servers_are_judged_for_the_task_that_they_were_given(servers: Cluster) 
     assert f"solved; `labkit exercise bring-a-replica-back --discard --name {NAME}`" in kept.output
     assert all(node.control.running() for node in servers.nodes)
     with pytest.raises(BadInput, match=r"2 servers.*with 3"):
-        EXERCISES["make-it-promotable"].check_begun(servers.without("pg3"))
+        EXERCISES["make-it-promotable"].require_prepared(servers.without("pg3"))
     for words in (["failover"], ["rejoin", "pg2"], ["replicas", "rebuild"], ["replicas", "clean", "--purge"]):
         refused = invoke(*words, "--name", NAME)
         assert refused.exit_code == 2
@@ -228,9 +228,9 @@ def test_promote_by_hand(servers: Cluster) -> None:
     either = {"host": "127.0.0.1,127.0.0.1", "port": f"{lost.port},{best.port}", "target_session_attrs": "read-write"}
     behind.configure({"primary_conninfo": make_conninfo("", **told | either), "primary_slot_name": None})
     say(best, "INSERT INTO exercise VALUES (1000, 'does it take writes?')")
-    assert unsolved_on(servers)
+    assert unsolved_exercise(servers)
     assert judged("promote-by-hand") == [True, True, True, True]
-    assert not unsolved_on(servers)
+    assert not unsolved_exercise(servers)
     say(best, "DELETE FROM exercise WHERE id = 399")  # as if the other one had been promoted
     assert judged("promote-by-hand") == [True, True, False, True]
     say(behind, "SELECT pg_promote()")

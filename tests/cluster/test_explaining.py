@@ -14,10 +14,10 @@ import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
-from labkit.experiments import explaining
+from labkit.experiments import explain_statements
 from labkit.experiments.read_scaling import findings
 from labkit.experiments.read_scaling.answer import answer
-from labkit.loadgen.explain import ReplayConflict, crowded
+from labkit.loadgen.explain import ReplayConflict, time_concurrent_cpu_query
 
 SLOW = "SELECT count(*), pg_sleep(0.05) FROM towns"
 
@@ -58,7 +58,7 @@ def cleaning_up(cluster: Cluster) -> Iterator[None]:
 def test_replay_conflicts_are_named_although_so_many_requests_fail(
     towns: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(explaining, "SECONDS", 0.2)
+    monkeypatch.setattr(explain_statements, "EXPLAIN_BUDGET_S", 0.2)
     (script := tmp_path / "slow.sql").write_text(f"{SLOW};", encoding="utf-8")
     asked = {"cluster": towns.name, "replicas": 1, "workload": str(script), "rounds": 1, "duration_s": 2, "vus": 2}
     asked |= {"connections": 2, "warmup_s": 0.1, "interventions_s": 0, "repeat_disturbed": 0}
@@ -91,4 +91,4 @@ def test_connection_strings_will_do_and_settings_of_the_replica_show(towns: Clus
     assert found.measured.primary.plan != found.measured.replica.plan
     with pytest.raises(BadInput, match="lead to 1 and 0"):
         labkit.explain(str(primary.url), "SELECT 1")
-    assert [len(times) for times in crowded(towns.nodes, 2, 0.001, 30)] == [1, 1]
+    assert [len(times) for times in time_concurrent_cpu_query(towns.nodes, 2, 0.001, 30)] == [1, 1]

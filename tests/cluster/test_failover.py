@@ -14,20 +14,20 @@ from fix_providers import temporary_cluster
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.replication import Replication
+from labkit.clusters.capabilities import Repairable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS
-from labkit.clusters.powers import Repairable
-from labkit.clusters.providers import provider
+from labkit.clusters.providers import get_provider
 from labkit.errors import BadInput
-from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, ghosts, readback, rejoining
-from labkit.ha.failover.fault import Injection
-from labkit.ha.failover.offline_state import last_lsn
-from labkit.ha.failover.watching import Watch
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.shards import Generators
+from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, readback, rejoining, unreplicated_rows
+from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.ha.failover.fault_spec import Injection
+from labkit.ha.failover.offline_state import read_last_lsn
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.checkers import audit
-from labkit.results.event_types import event
+from labkit.results.event_types import build_event
 from labkit.results.store import Run, RunStore
 
 
@@ -40,7 +40,7 @@ def run(tmp_path: Path) -> Run:
 def processes(lab_data: Path) -> Iterator[Cluster]:
     """An embedded primary and two replicas; each test leaves them healthy, with another primary."""
     assert lab_data
-    yield from temporary_cluster(provider("embedded"), "failover")
+    yield from temporary_cluster(get_provider("embedded"), "failover")
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +48,7 @@ def containers(docker_engine: str, lab_data: Path) -> Iterator[Cluster]:
     """The same in Docker, where a failover is expensive: each test combines several faults."""
     assert docker_engine
     assert lab_data
-    yield from temporary_cluster(provider("docker"), "failover")
+    yield from temporary_cluster(get_provider("docker"), "failover")
 
 
 @needs("docker")
@@ -74,7 +74,9 @@ def test_a_partitioned_replica_and_a_partitioned_and_fenced_primary_rejoin(conta
 
 @needs("docker")
 @pytest.mark.timeout(400)
-def test_the_twelve_steps_after_a_container_is_isolated(containers: Cluster, run: Run, generators: Generators) -> None:
+def test_the_twelve_steps_after_a_container_is_isolated(
+    containers: Cluster, run: Run, generators: GeneratorPool
+) -> None:
     check_the_twelve_steps(containers, run, generators, "isolate", think_s=0.02)
 
 
@@ -107,7 +109,7 @@ def test_a_failover_reads_the_files_of_frozen_and_killed_containers(containers: 
     done = invoke("failover", *options)
     assert done.exit_code == 0, done.output
     assert not requested.control.running()
-    assert "promote" not in requested.control.names(".")
+    assert "promote" not in requested.control.list_files(".")
     requested.start()
     assert (requested.role(), new.role()) == ("replica", "primary")
     assert "(pg_rewind)" in invoke("rejoin", old.name, *options).output
@@ -119,22 +121,22 @@ def test_an_embedded_server_cannot_be_isolated(processes: Cluster) -> None:
 
 
 @pytest.mark.parametrize("fault", ["kill", "postmaster", "pause", "switchover"])
-def test_the_twelve_steps(processes: Cluster, run: Run, generators: Generators, fault: Injection) -> None:
+def test_the_twelve_steps(processes: Cluster, run: Run, generators: GeneratorPool, fault: Injection) -> None:
     check_the_twelve_steps(processes, run, generators, fault, think_s=0.0)
 
 
 def check_the_twelve_steps(
-    cluster: Cluster, run: Run, generators: Generators, fault: Injection, think_s: float
+    cluster: Cluster, run: Run, generators: GeneratorPool, fault: Injection, think_s: float
 ) -> None:
     """Fail over under a write load, audit the acknowledged rows, and rejoin the old primary."""
     cluster.synchronous("ANY", 1, "on", deadline_s=15)
     workload = AppendRows()
-    writing.prepare(cluster, workload, deadline_s=20)
+    write_load.create_table(cluster, workload, deadline_s=20)
     old = cluster.primary()
-    load = writing.begin(cluster, run, generators, workload, writers=4, think_s=think_s, timeout_s=10)
+    load = write_load.start_writers(cluster, run, generators, workload, writers=4, think_s=think_s, timeout_s=10)
     with load:
         load.wait_acknowledged(deadline_s=40)
-        with Watch(old) as watch:
+        with FailureDetector(old) as watch:
             faults.inject(old, fault)
             watch.wait_for_failure(deadline_s=20)
         failover = FailoverSteps(
@@ -142,7 +144,7 @@ def check_the_twelve_steps(
             old,
             primary_lsn=watch.primary_lsn,
             replication=watch.replication,
-            log=lambda kind, **details: run.note(event(kind, **details)),
+            log=lambda kind, **details: run.note(build_event(kind, **details)),
         )
         for step in (failover.survey, failover.decide, failover.preflight, failover.fence):
             step()
@@ -151,7 +153,7 @@ def check_the_twelve_steps(
         failover.route(load.follow)
         assert failover.decision is not None
         others = [
-            readback.Snapshot(cluster.node(s.name), s.received, deadline_s=20)
+            readback.ReplicaSnapshot(cluster.node(s.name), s.received, deadline_s=20)
             for s in failover.decision.survivors
             if s.name != new.name
         ]
@@ -159,17 +161,17 @@ def check_the_twelve_steps(
         failover.close()
         assert cluster.primary() is new
         load.wait_acknowledged(100, deadline_s=30)
-    keys, xids = readback.promoted(new)
-    readback.record(run, 0, "promoted", new.name, keys, xids)
-    found = audit.judge(run.table("writes"), keys)
+    keys, xids = readback.read_primary_rows(new)
+    readback.record_rows(run, 0, "promoted", new.name, keys, xids)
+    found = audit.audit_writes(run.table("writes"), keys)
     assert found.verdict == "true", found.reason
     assert len(found.unexpected) == 0
 
     other_keys, _ = others[0].read()
     assert set(other_keys.tolist()) <= set(keys.tolist())
 
-    own = ghosts.own_rows(old, deadline_s=30)
-    only_there = ghosts.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
+    own = unreplicated_rows.read_old_primary(old, deadline_s=30)
+    only_there = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
     assert (only_there.commit_lsns > 0).all(), "every row that only the dead primary has is in a commit of its WAL"
     how = rejoining.rejoin(cluster, old, new, Replication("ANY", 1, "on"), deadline_s=60)
     assert how == "pg_rewind"
@@ -187,14 +189,14 @@ def check_the_twelve_steps(
 
 
 def test_an_asynchronous_loss_is_found_and_shown_by_key_and_commit(
-    own_cluster: Cluster, run: Run, generators: Generators
+    own_cluster: Cluster, run: Run, generators: GeneratorPool
 ) -> None:
     """Both replicas stop receiving, then the primary dies: what it acknowledged meanwhile is lost, and is named."""
     cluster = own_cluster
     cluster.synchronous("off", level="local", deadline_s=15)
-    writing.prepare(cluster, AppendRows(3), deadline_s=20)
+    write_load.create_table(cluster, AppendRows(3), deadline_s=20)
     old = cluster.primary()
-    load = writing.begin(cluster, run, generators, AppendRows(3), writers=4, timeout_s=10)
+    load = write_load.start_writers(cluster, run, generators, AppendRows(3), writers=4, timeout_s=10)
     with load:
         load.wait_acknowledged(deadline_s=40)
         for node in cluster.replicas():
@@ -209,16 +211,16 @@ def test_an_asynchronous_loss_is_found_and_shown_by_key_and_commit(
         failover = FailoverSteps(cluster, old)
         new = failover.run(on_promoted=load.follow)
         failover.close()
-    keys, _ = readback.promoted(new)
-    found = audit.judge(run.table("writes"), keys)
+    keys, _ = readback.read_primary_rows(new)
+    found = audit.audit_writes(run.table("writes"), keys)
     assert found.verdict == "false"
     assert len(found.lost) > 0
     assert len(found.lost) % 3 == 0, "a transaction is lost as a whole"
-    own = ghosts.own_rows(old, deadline_s=30)
-    only_there = ghosts.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
+    own = unreplicated_rows.read_old_primary(old, deadline_s=30)
+    only_there = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
     assert set(found.lost.tolist()) <= set(only_there.keys.tolist())
     assert (only_there.commit_lsns > failover.decision.chosen.has).all()  # type: ignore[union-attr]
-    ghosts.record(run, 0, only_there)
+    unreplicated_rows.record(run, 0, only_there)
     table = audit.lost_rows(run, found)
     assert len(table) == len(found.lost)
     assert table["commit_utc"].notna().all()
@@ -229,9 +231,9 @@ def test_wal_is_read_beside_a_segment_that_nothing_was_written_to_yet(make_clust
     node = make_cluster(replicas=0).node("pg1")
     assert isinstance(node.control, Repairable)
     node.control.stop()
-    ends = last_lsn(node)
+    ends = read_last_lsn(node)
     assert ends
     wal = Path(node.control.data) / "pg_wal"
     newest = max(file for file in wal.iterdir() if len(file.name) == 24)
     (wal / f"{int(newest.name, 16) + 1:024X}").write_bytes(bytes(newest.stat().st_size))
-    assert last_lsn(node) == ends
+    assert read_last_lsn(node) == ends

@@ -11,9 +11,9 @@ import pytest
 from fix_cli import invoke, on_own
 from fix_cluster import MakeCluster, write_wal
 
-from labkit.clusters import synchronize
+from labkit.clusters import sync_replication
+from labkit.clusters.capabilities import Killable, Repairable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Killable, Repairable
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import FailoverSteps, Policy, faults
@@ -21,7 +21,7 @@ from labkit.ha.failover import FailoverSteps, Policy, faults
 
 def replication(cluster: Cluster, node: str) -> str:
     with cluster.node(node).session() as connection:
-        return str(synchronize.current(connection))
+        return str(sync_replication.read_setting(connection))
 
 
 def all_name(remedy: str, *commands: str) -> None:

@@ -20,15 +20,15 @@ from fix_cluster import MakeCluster, write_wal
 
 from labkit._internal import paths
 from labkit._internal.replication import Replication
-from labkit.clusters import sql, synchronize
+from labkit.clusters import sql, sync_replication
+from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Killable
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import processes
-from labkit.ha.failover import FailoverSteps, Policy, faults, note
-from labkit.results.event_types import event
+from labkit.ha.failover import FailoverSteps, Policy, faults, journal
+from labkit.results.event_types import build_event
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 STEPS = ("survey", "decide", "preflight", "fence", "promote_called", "promote", "repair", "route", "repoint")
@@ -76,13 +76,13 @@ def primaries(cluster: Cluster) -> list[str]:
         node.name
         for node in cluster.nodes
         if isinstance(node.control, EmbeddedServer)
-        and (node.role() == "primary" if node.control.running() else node.control.is_primary_by_data)
+        and (node.role() == "primary" if node.control.running() else node.control.starts_as_primary)
     ]
 
 
 def is_free(cluster: Cluster) -> bool:
     """Whether the next failover is let in; raises if not."""
-    with note.alone_on(cluster):
+    with journal.failover_lock(cluster):
         return True
 
 
@@ -109,7 +109,7 @@ def test_interrupted_between_any_two_steps_the_next_one_goes_on(own_cluster: Clu
     told: dict[str, str] = {}
 
     def tell(kind: str, **details: object) -> None:
-        told[kind] = event(kind, **details).says()
+        told[kind] = build_event(kind, **details).describe()
 
     with contextlib.closing(FailoverSteps(cluster, old, log=tell)) as failover:
         new = failover.run()
@@ -175,7 +175,7 @@ def test_a_rejoin_ended_anywhere_can_be_begun_again_and_forgets_no_promise(
     assert problem() == "None"
     cluster.wait_streaming(20)
     with cluster.node("pg2").session() as connection:
-        assert str(synchronize.current(connection)) == "ANY 1"
+        assert str(sync_replication.read_setting(connection)) == "ANY 1"
 
 
 @pytest.mark.parametrize("place", ["fence, not marked", "promote, asked"])
@@ -186,8 +186,8 @@ def test_given_up_nothing_is_left_of_it(own_cluster: Cluster, end_inside: EndIns
     done = on_own("down", "--purge")
     assert "removed" in done.output
     assert not (paths.clusters() / "own").exists()
-    assert processes.within(paths.clusters() / "own") == []
-    assert note.read(own_cluster) is None
+    assert processes.find_in_folder(paths.clusters() / "own") == []
+    assert journal.read_failover(own_cluster) is None
     assert is_free(own_cluster)
     EmbeddedProvider().up(ClusterSpec("own", replicas=0))
     assert problem() == "None"

@@ -13,13 +13,13 @@ from fix_cli import invoke, on_own
 from fix_cluster import MakeCluster, paused, write_wal
 
 from labkit._internal.units import MIB
-from labkit.clusters import sql, synchronize
+from labkit.clusters import sql, sync_replication
+from labkit.clusters.capabilities import Repairable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Repairable
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import FailoverSteps, Policy, faults, note
-from labkit.ha.failover.watching import Watch
+from labkit.ha.failover import FailoverSteps, Policy, faults, journal
+from labkit.ha.failover.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -53,7 +53,7 @@ def test_the_lag_is_unknown_when_commits_waited_for_no_replica_and_the_primary_s
     refused = on_own("failover")
     assert refused.exit_code == 2
     assert re.search("pg2 .*not known", refused.stderr)
-    assert note.read(own_cluster) is None
+    assert journal.read_failover(own_cluster) is None
     done = on_own("failover", "--accept-data-loss")
     assert done.exit_code == 0, done.output
     assert "pg1 cannot be fenced" in done.output
@@ -67,7 +67,7 @@ def test_a_survivor_that_missed_a_change_does_not_say_what_commits_waited_for(ow
     pg2.control.start()
     pg2.wait_ready(30)
     with pg2.session() as connection:
-        assert str(synchronize.current(connection)) == "async", "it missed the change"
+        assert str(sync_replication.read_setting(connection)) == "async", "it missed the change"
     faults.stop_receiving(pg2)
     write_wal(pg1, 1)
     faults.inject(pg1, "kill")
@@ -82,7 +82,7 @@ def test_a_survivor_that_missed_a_change_does_not_say_what_commits_waited_for(ow
 def test_a_survivor_that_hangs_after_the_loss_is_surveyed_as_unresponsive(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    with Watch(pg1, [pg2, pg3]) as watch:
+    with FailureDetector(pg1, [pg2, pg3]) as watch:
         faults.stop_receiving(pg2)
         write_wal(pg1, 1)
         faults.inject(pg1, "kill")
@@ -111,8 +111,8 @@ def test_one_replica_that_hangs_keeps_nothing_else_from_being_set_or_rejoined(ma
         back = on_own("rejoin", "pg4")
         assert back.exit_code == 0, back.output
     with new.session() as connection:
-        assert str(synchronize.current(connection)) == "ANY 2"
-        assert {row["application_name"] for row in sql.replication(connection)} == {"pg1", pg3.name, "pg4"}
+        assert str(sync_replication.read_setting(connection)) == "ANY 2"
+        assert {row["application_name"] for row in sql.stat_replication(connection)} == {"pg1", pg3.name, "pg4"}
 
 
 def test_two_primaries_become_one_again_with_the_command_that_the_message_names(own_cluster: Cluster) -> None:
@@ -135,11 +135,11 @@ def test_a_node_that_answers_is_not_failed_over_from_by_the_library_either(clust
         ):
             steps.run()
     assert {node.name: node.control.describe()["pid"] for node in cluster.nodes} == pids
-    assert note.read(cluster) is None
+    assert journal.read_failover(cluster) is None
 
 
 def test_a_second_rejoin_is_refused_while_one_runs(cluster: Cluster) -> None:
-    with note.alone_on(cluster):
+    with journal.failover_lock(cluster):
         done = invoke("rejoin", "pg2", "--name", cluster.name)
     assert done.exit_code == 2
     assert "under way" in done.stderr
@@ -178,13 +178,13 @@ def to_pg3(own_cluster: Cluster) -> Iterator[FailoverSteps]:
 @contextlib.contextmanager
 def impatient(seconds: float) -> Iterator[None]:
     """Steps give up on a connection after so long."""
-    with mock.patch("labkit.ha.failover.steps._SPARE_S", seconds - Policy.deadline_s):
+    with mock.patch("labkit.ha.failover.steps._STEP_GRACE_S", seconds - Policy.deadline_s):
         yield
 
 
 def test_a_step_that_is_slow_for_another_reason_keeps_its_connections(to_pg3: FailoverSteps) -> None:
     """As a fence is on a busy Docker engine."""
-    with impatient(0.5), mock.patch("labkit.ha.failover.fencing.end", side_effect=lambda _: time.sleep(1)):
+    with impatient(0.5), mock.patch("labkit.ha.failover.fencing.kill_server", side_effect=lambda _: time.sleep(1)):
         to_pg3.fence()
     assert to_pg3.promote().role() == "primary"
 

@@ -17,7 +17,7 @@ from labkit.clusters import sql
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
 from labkit.ha.failover import FailoverSteps, Policy, Refused, faults
-from labkit.ha.failover.watching import Watch
+from labkit.ha.failover.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 NAMES = "synchronous_standby_names"
@@ -76,7 +76,7 @@ def test_commits_made_while_a_setting_was_lowered_are_reported_as_lost(pair, nam
 def test_a_watched_primary_is_not_trusted_for_its_last_setting_either(pair):
     pg1, pg2 = pair.nodes
     commit_while_lowered(pair)
-    with Watch(pg1) as watch:
+    with FailureDetector(pg1) as watch:
         pg1.kill()
     pg2.start()
     known = {"primary_lsn": watch.primary_lsn, "replication": watch.replication, "timeline": watch.timeline}

@@ -9,9 +9,9 @@ from fix_cli import on_own
 from fix_cluster import insert, restart
 
 from labkit.clusters import sql
+from labkit.clusters.capabilities import Repairable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Repairable
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, offline_state
 
@@ -37,7 +37,7 @@ def test_a_replica_that_hangs_with_a_request_to_promote_is_ended(own_cluster: Cl
     done = on_own("failover")
     assert done.exit_code == 0, done.output
     assert not pg2.control.running()
-    assert "promote" not in files(pg2).names(".")
+    assert "promote" not in files(pg2).list_files(".")
     pg2.control.start()
     pg2.wait_ready(30)
     assert (pg2.role(), pg3.role()) == ("replica", "primary")
@@ -75,7 +75,7 @@ def begin_a_slow_promotion(cluster: Cluster) -> None:
     pg1.control.stop("fast")
     with pg3.session() as connection:
         sql.begin_promotion(connection)
-    wait_until(lambda: taken in pg3.control.log_tail() and "promote" not in files(pg3).names("."), 20, "it", pg3)
+    wait_until(lambda: taken in pg3.control.log_tail() and "promote" not in files(pg3).list_files("."), 20, "it", pg3)
 
 
 def test_a_replica_that_hangs_in_the_middle_of_its_promotion_is_ended(own_cluster: Cluster) -> None:

@@ -14,7 +14,7 @@ from labkit.errors import BadInput, ClusterError
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
 from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, readback
-from labkit.loadgen.generator import writing
+from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.checkers import audit
 
@@ -66,7 +66,7 @@ def test_rows_that_are_tampered_with_are_all_found(cluster: Cluster) -> None:
     """On a real server: deletions, duplicates and inventions, planted by hand."""
     import pandas as pd
 
-    writing.prepare(cluster, AppendRows(), deadline_s=20)
+    write_load.create_table(cluster, AppendRows(), deadline_s=20)
     table = AppendRows.table
     with cluster.primary().session() as connection:
         connection.execute(f"INSERT INTO {table} SELECT i, 'x' FROM generate_series(0, 999) AS i")
@@ -74,12 +74,12 @@ def test_rows_that_are_tampered_with_are_all_found(cluster: Cluster) -> None:
         connection.execute(f"INSERT INTO {table} SELECT key, 'again' FROM {table} WHERE key = 3")
         connection.execute(f"INSERT INTO {table} VALUES (-5, 'invented')")
     with pytest.raises(ClusterError, match="still in recovery"):
-        readback.promoted(cluster.replicas()[0])
-    keys, _ = readback.promoted(cluster.primary())
+        readback.read_primary_rows(cluster.replicas()[0])
+    keys, _ = readback.read_primary_rows(cluster.primary())
     with cluster.primary().session() as connection:
         connection.execute(f"DROP TABLE {table}")
     writes = pd.DataFrame({"key": range(1000), "rows": 1, "outcome": "ok", "done_ns": 0})
-    found = audit.judge(writes, keys)
+    found = audit.audit_writes(writes, keys)
     assert found.lost.tolist() == [17, 500]
     assert found.duplicated.tolist() == [3]
     assert found.unexpected.tolist() == [-5]

@@ -13,8 +13,8 @@ from fix_cli import invoke, on_own
 from fix_cluster import MakeCluster, commits, insert, restart, rows
 
 from labkit.clusters import sql
+from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Killable
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, fencing
@@ -142,7 +142,7 @@ def test_a_loss_is_counted_from_the_newest_wal_whoever_is_named(own_cluster: Clu
     ):
         steps.run()
     assert [remedy.arguments for remedy in refused.value.remedies] == [{"old": "pg1"}]
-    assert fencing.mark(pg1) == ""  # now its files say no more than those of pg3
+    assert fencing.write_standby_signal(pg1) == ""  # now its files say no more than those of pg3
     done = on_own("failover", "--old", "pg3", "--accept-data-loss")
     assert done.exit_code == 0, done.output
     assert "5 commits; only pg1" in done.stdout
@@ -262,7 +262,7 @@ def test_a_replay_that_lacks_a_setting_is_not_resumed(make_cluster: MakeCluster)
     restart(pg1)
     insert(pg1)
     with pg2.connect() as connection:
-        wait_until(lambda: sql.replay_paused(connection), 20, "the replay to stand still", pg2)
+        wait_until(lambda: sql.is_replay_paused(connection), 20, "the replay to stand still", pg2)
     end = pg1.lsn().furthest
     wait_until(lambda: pg2.lsn().furthest >= end, 20, "the row to be received", pg2)
     faults.inject(pg1, "kill")

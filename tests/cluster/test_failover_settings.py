@@ -9,9 +9,9 @@ from fix_cli import on_own
 from fix_cluster import MakeCluster, commits, insert, lose_disk, restart, rows
 
 from labkit._internal.replication import Level, Replication
-from labkit.clusters import sql, synchronize
+from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, why_detached
+from labkit.clusters.node import Node, detached_reason
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("small_clusters")
 
 def waits_for(node: Node) -> Replication:
     with node.session() as connection:
-        return synchronize.current(connection)
+        return sync_replication.read_setting(connection)
 
 
 def test_the_files_of_a_dead_server_say_what_it_ran_with(make_each: MakeCluster) -> None:
@@ -30,19 +30,19 @@ def test_the_files_of_a_dead_server_say_what_it_ran_with(make_each: MakeCluster)
     (pg1,) = make_each(replicas=0, settings={"synchronous_standby_names": "ANY 1 (pg2)"}).nodes
     assert waits_for(pg1) == Replication("ANY", 1, "off")
     faults.inject(pg1, "kill")
-    assert offline_state.promised(pg1) == Replication("ANY", 1, "off")
+    assert offline_state.read_sync_setting(pg1) == Replication("ANY", 1, "off")
     pg1.control.start()
     pg1.wait_ready(30)
     pg1.configure({"synchronous_commit": "remote_write"})
     faults.inject(pg1, "kill")
-    assert offline_state.promised(pg1) == Replication("ANY", 1, "remote_write")
+    assert offline_state.read_sync_setting(pg1) == Replication("ANY", 1, "remote_write")
 
 
 def test_a_lost_disk_says_nothing_though_the_configuration_beside_it_is_left(make_cluster: MakeCluster) -> None:
     (pg1,) = make_cluster(replicas=0).nodes
     faults.inject(pg1, "kill")
     lose_disk(pg1)
-    assert offline_state.promised(pg1) is None
+    assert offline_state.read_sync_setting(pg1) is None
 
 
 def test_a_stopped_replica_follows_whom_its_configuration_names(make_cluster: MakeCluster) -> None:
@@ -50,10 +50,10 @@ def test_a_stopped_replica_follows_whom_its_configuration_names(make_cluster: Ma
     pg1, pg2 = cluster.nodes
     pg2.configure({"primary_conninfo": None})
     pg2.control.stop("fast")
-    assert why_detached(pg2, []) is not None
+    assert detached_reason(pg2, []) is not None
     assert isinstance(pg2.control, EmbeddedServer)
     pg2.control.put("../experiment.conf", f"primary_conninfo = 'host={pg1.host} port={pg1.port}'\n")
-    assert why_detached(pg2, []) is None
+    assert detached_reason(pg2, []) is None
 
 
 def test_a_level_that_was_reset_on_the_primary_proves_no_quorum(make_cluster: MakeCluster) -> None:

@@ -11,11 +11,11 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, commits, insert, lose_disk, rows, write_wal
 
+from labkit.clusters.capabilities import Killable, Repairable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Killable, Repairable
 from labkit.ha.failover import FailoverSteps, Policy, Refused, faults
-from labkit.ha.failover.fault import Injection
+from labkit.ha.failover.fault_spec import Injection
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 

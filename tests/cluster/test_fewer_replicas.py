@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import labkit
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.errors import ClusterError
 from labkit.ha import leases
 
@@ -14,14 +14,14 @@ from labkit.ha import leases
 def test_a_cluster_of_runs_is_recreated_with_fewer_replicas_and_one_of_the_user_s_is_not() -> None:
     try:
         for replicas in (1, 0):
-            with leases.lent(
+            with leases.lease_cluster(
                 "embedded", ClusterSpec("fewer", replicas), "a run", stays=False, by_hand=False
             ) as cluster:
                 assert len(cluster.nodes) == replicas + 1
-        with leases.lent("embedded", ClusterSpec("fewer", 1), "a run", stays=False, by_hand=True):
+        with leases.lease_cluster("embedded", ClusterSpec("fewer", 1), "a run", stays=False, by_hand=True):
             pass
         refused = pytest.raises(ClusterError, match=r"1 replica.*for 0")
-        with refused, leases.lent("embedded", ClusterSpec("fewer", 0), "a run", stays=False, by_hand=False):
+        with refused, leases.lease_cluster("embedded", ClusterSpec("fewer", 0), "a run", stays=False, by_hand=False):
             pass
     finally:
         labkit.down("fewer", purge=True)

@@ -18,17 +18,17 @@ from load_conditions import running_load
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.ha.managers.external import TABLE, own_table
+from labkit.ha.managers.external import TABLE, scratch_table
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.driving import sessions
-from labkit.loadgen.generator.sessions.spec import SessionWork
-from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.sessions.background import background_sessions
+from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.loadgen.workloads.script.reading import read
-from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.loadgen.workloads.script.parser import parse_script
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.store import RunStore
 
 WRITERS = 3
@@ -80,7 +80,7 @@ def primary(cluster: Cluster) -> Iterator[Node]:
 @pytest.fixture
 def writes(primary: Node, tmp_path: Path) -> LoadSpec:
     part, stop = tmp_path / "run" / "ops" / "part.parquet", tmp_path / "stop"
-    return LoadSpec(AppendRows(), targets([primary], WRITERS), Closed(WRITERS), 50, 0, 0.3, 1, part, stop_file=stop)
+    return LoadSpec(AppendRows(), targets([primary], WRITERS), ClosedLoop(WRITERS), 50, 0, 0.3, 1, part, stop_file=stop)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,9 @@ def test_commits_that_wait_do_not_pile_up_and_none_is_acknowledged(
     primary: Node, writes: LoadSpec, script: str
 ) -> None:
     if script:
-        writes = replace(writes, workload=Scripted("mine", (read(script, "a.sql", {}),), (1,), (), writing=(True,)))
+        writes = replace(
+            writes, workload=ScriptWorkload("mine", (parse_script(script, "a.sql", {}),), (1,), (), writing=(True,))
+        )
     seen: set[int] = set()
 
     def given_up_thrice() -> bool:
@@ -141,26 +143,26 @@ def test_sessions_leave_no_commit_waiting_and_a_cancelled_wait_is_no_acknowledge
     cluster: Cluster, tmp_path: Path
 ) -> None:
     primary, run = cluster.primary(), RunStore(tmp_path).create("read-consistency", {})
-    asked = SessionWork(2, 0, 2, 1, ("on",), after_write_s=0, wait_s=0, warmup_s=0, timeout_s=60, seed=1)
-    registers.prepare(cluster, 4)
+    asked = SessionWorkload(2, 0, 2, 1, ("on",), after_write_s=0, wait_s=0, warmup_s=0, timeout_s=60, seed=1)
+    registers.create_table(cluster, 4)
     with ThreadPoolExecutor(1) as here, commits_wait(primary), primary.session() as operator:
-        generators = Generators(1, here)
-        with sessions(cluster, run, generators, "primary-only", asked, 0, []) as load:
+        generators = GeneratorPool(1, here)
+        with background_sessions(cluster, run, generators, "primary-only", asked, 0, []) as load:
             first, *_ = wait_until(lambda: waiting(primary), 20, "a commit to wait")
             operator.execute("SELECT pg_cancel_backend(%s)", [first])
             done = f"SELECT sum(version) FROM {registers.TABLE}"
             wait_until(lambda: operator.execute(done).fetchone() == (1,) and first in waiting(primary), 20, "the next")
         wait_until(lambda: not backends(primary), 30, "nothing to be left")
-    registers.drop(cluster)
+    registers.drop_table(cluster)
     assert load.result is not None
-    assert load.result.sqlstates == {records.WARNED: 1}
+    assert load.result.sqlstates == {records.COMMIT_WARNING: 1}
     assert set(run.table("sessions").query("op == 'write'")["outcome"]) == {"unknown"}
 
 
 def test_the_table_goes_though_commits_of_a_killed_generator_still_lock_it(cluster: Cluster) -> None:
     primary = cluster.primary()
     with contextlib.ExitStack() as afterwards, primary.session() as connection:
-        with own_table(cluster):
+        with scratch_table(cluster):
             afterwards.enter_context(commits_wait(primary))
             with contextlib.closing(psycopg.connect(primary.conninfo())) as killed:
                 killed.pgconn.send_query(f"INSERT INTO {TABLE} VALUES (1, '')".encode())

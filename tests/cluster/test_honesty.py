@@ -9,7 +9,7 @@ import pytest
 from fix_cluster import paused
 from load_conditions import running_load
 
-from labkit.analysis.frames.single_blocks import blocks
+from labkit.analysis.frames.block_stats import blocks
 from labkit.clusters.cluster import Cluster
 from labkit.experiments.max_throughput import findings as search_findings
 from labkit.experiments.max_throughput.drive import max_throughput
@@ -17,7 +17,7 @@ from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.experiments.measuring_honestly import findings
 from labkit.experiments.measuring_honestly.drive import measuring_honestly
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
-from labkit.loadgen.generator.arrivals import Closed, Open
+from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.get_user import GetUserByNumber
 
@@ -31,12 +31,14 @@ def sleep_in_every_request(monkeypatch: pytest.MonkeyPatch, seconds: float) -> N
         def checker(self):
             return lambda result, _: result.ntuples == 1
 
-    monkeypatch.setattr("labkit.experiments.read_load.workload", lambda _, data, **__: Sleeps(data))
+    monkeypatch.setattr("labkit.experiments.read_load.create_workload", lambda _, data, **__: Sleeps(data))
 
 
-@pytest.mark.parametrize("arrivals", [Open(200, "constant"), Closed(4, think_s=4 / 200)], ids=["open", "closed"])
+@pytest.mark.parametrize(
+    "arrivals", [OpenLoop(200, "constant"), ClosedLoop(4, think_s=4 / 200)], ids=["open", "closed"]
+)
 def test_a_stall_delays_every_due_request_of_an_open_load_and_one_for_each_user_of_a_closed_one(
-    load: LoadSpec, cluster: Cluster, arrivals: Open | Closed
+    load: LoadSpec, cluster: Cluster, arrivals: OpenLoop | ClosedLoop
 ) -> None:
     with running_load(replace(load, arrivals=arrivals, timeout_s=60)) as running:
         running.wait_for(10)
@@ -46,7 +48,7 @@ def test_a_stall_delays_every_due_request_of_an_open_load_and_one_for_each_user_
         running.wait_for(120)
     ops = running.ops
     delayed = ((ops["start_ns"] < end_ns) & (ops["start_ns"] + ops["latency_ns"] > end_ns)).sum()
-    assert delayed >= 90 if isinstance(arrivals, Open) else 0 < delayed <= 4
+    assert delayed >= 90 if isinstance(arrivals, OpenLoop) else 0 < delayed <= 4
 
 
 @pytest.mark.usefixtures("lab_data", "steady")
@@ -58,7 +60,7 @@ def test_the_experiment_stalls_the_server_and_compares_it_with_itself() -> None:
     run = measuring_honestly(p)
     for metric in ("requests_per_s", "p50_ms"):
         assert len(findings.self_comparisons(run, metric)) == 2
-    assert findings.slower(run, findings.OPEN, 250) > findings.slower(run, findings.CLOSED, 250)
+    assert findings.count_slower_than(run, findings.OPEN, 250) > findings.count_slower_than(run, findings.CLOSED, 250)
 
 
 @pytest.mark.usefixtures("lab_data", "steady")

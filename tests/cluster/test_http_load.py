@@ -15,14 +15,14 @@ from fix_load import DATA, drive, load_on
 
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.arrivals import Open
+from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.routing import ThroughService
+from labkit.loadgen.routing import ServiceEndpoint
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
-from labkit.results.parts import Tables
+from labkit.results.parquet import Tables
 
 SERVICE = Path(__file__).parent.parent / "users_service.py"
 
@@ -97,7 +97,7 @@ def test_a_look_at_the_json_finds_what_looks_right(asking: LoadSpec) -> None:
 
 
 def test_an_open_load_over_http_counts_from_the_schedule(asking: LoadSpec) -> None:
-    result, ops = drive(replace(asking, arrivals=Open(100, "constant")))
+    result, ops = drive(replace(asking, arrivals=OpenLoop(100, "constant")))
     assert 1 < len(ops) <= 51
     assert ops["start_ns"].sort_values().diff().dropna().tolist() == pytest.approx([1e7] * (len(ops) - 1), abs=10)
     assert not result.sqlstates
@@ -109,4 +109,4 @@ def test_what_cannot_be_asked_over_http_is_refused_before_anything_starts(asking
     with pytest.raises(BadInput, match="one protocol"):
         run_load(replace(asking, targets=(*asking.targets, Target("pg1", "host=127.0.0.1", 1))))
     with pytest.raises(LoadError, match=r"service: connection 1 of 10 .*refused"):
-        run_load(replace(asking, targets=ThroughService("http://127.0.0.1:1", 10).targets))
+        run_load(replace(asking, targets=ServiceEndpoint("http://127.0.0.1:1", 10).targets))

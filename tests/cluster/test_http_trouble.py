@@ -15,7 +15,7 @@ from load_conditions import running_load
 
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec
 
 Start = Callable[[Behaviour], Scripted]
@@ -50,7 +50,7 @@ def test_a_connection_closed_between_two_requests_is_no_error(scripted: Start, t
         connection.shutdown(socket.SHUT_RDWR)
 
     server = scripted(once)
-    with running_load(echoes(server, tmp_path, users=1, arrivals=Closed(1, think_s=0.4))) as load:
+    with running_load(echoes(server, tmp_path, users=1, arrivals=ClosedLoop(1, think_s=0.4))) as load:
         load.wait_for(3)
     assert not load.result.sqlstates, load.result.problems
     assert server.accepted >= len(load.ops) >= 3

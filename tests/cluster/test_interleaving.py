@@ -11,7 +11,7 @@ import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis.statistics import compare
 from labkit.clusters.waiting import wait_until
-from labkit.experiments import explaining
+from labkit.experiments import explain_statements
 
 SMALL = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 8, "connections": 4, "warmup_s": 0.1}
 SMALL |= {"arms": f"{PRIMARY_ONLY},{REPLICAS}", "workloads": "get-user", "repeat_disturbed": 0, "interventions_s": 0}
@@ -23,8 +23,8 @@ pytestmark = pytest.mark.usefixtures("cluster", "steady")
 @pytest.fixture(autouse=True)
 def short_explain(monkeypatch):
     """Shorten the EXPLAIN and the CPU comparison that follow a script's load: test_explaining.py checks them."""
-    monkeypatch.setattr(explaining, "SECONDS", 0.01)
-    monkeypatch.setattr(explaining, "_CROWD_S", 0.001)
+    monkeypatch.setattr(explain_statements, "EXPLAIN_BUDGET_S", 0.01)
+    monkeypatch.setattr(explain_statements, "_CPU_TEST_S", 0.001)
 
 
 def scripted(tmp_path, statement, **more):

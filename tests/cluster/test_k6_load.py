@@ -18,12 +18,12 @@ from labkit.analysis import frames
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import k6
-from labkit.loadgen.generator.arrivals import Closed, Open
-from labkit.loadgen.generator.blocks import Blocks, Planned
-from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
+from labkit.loadgen.generator.blocks import BlockRunner, PlannedBlock
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import Target
-from labkit.loadgen.routing import ThroughService
+from labkit.loadgen.routing import ServiceEndpoint
 from labkit.loadgen.service import Service
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
@@ -34,18 +34,20 @@ pytestmark = needs("k6")
 
 
 @pytest.fixture(scope="module")
-def generators() -> Iterator[Generators]:
-    with k6.generators() as started:
+def generators() -> Iterator[GeneratorPool]:
+    with k6.create_generator_pool() as started:
         yield started
 
 
-def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: Generators, tmp_path: Path) -> None:
+def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: GeneratorPool, tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
-    through = ThroughService(service.url, 10, behind=("pg2", "pg3"))
+    through = ServiceEndpoint(service.url, 10, behind=("pg2", "pg3"))
     with Progress("measuring", 2, "s") as bar:
-        blocks = Blocks(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
+        blocks = BlockRunner(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
         for load in (GetUser(DATA), SearchUsers(DATA, hit_ratio=0.5)):
-            block = blocks.drive(Planned(Cell(workload=load.name, arm="k6", round=0), load, through, Closed(10), 0.7))
+            block = blocks.run_block(
+                PlannedBlock(Cell(workload=load.name, arm="k6", round=0), load, through, ClosedLoop(10), 0.7)
+            )
             assert block.sqlstates == {}
             assert block.generator_cpu_percent > 0
     run.mark("complete")
@@ -60,14 +62,14 @@ def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: G
 def spec(tmp_path: Path) -> LoadSpec:
     """A load that goes on until it is stopped, on an address where nothing answers."""
     nowhere = Target("service", "http://127.0.0.1:9", 2)
-    return a_spec(GetUser(DATA), [nowhere], Closed(2, think_s=0.1), tmp_path, duration_s=60)
+    return a_spec(GetUser(DATA), [nowhere], ClosedLoop(2, think_s=0.1), tmp_path, duration_s=60)
 
 
 def test_what_k6_cannot_be_asked_is_refused_and_so_is_its_absence(
     spec: LoadSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(BadInput, match="fixed number"):
-        k6.run_load(replace(spec, arrivals=Open(10)))
+        k6.run_load(replace(spec, arrivals=OpenLoop(10)))
     monkeypatch.setenv("PATH", "")
     with pytest.raises(LoadError, match="no k6"):
         k6.run_load(spec)
@@ -75,14 +77,14 @@ def test_what_k6_cannot_be_asked_is_refused_and_so_is_its_absence(
 
 def test_failed_requests_are_counted_and_a_stop_file_ends_it(spec: LoadSpec, tmp_path: Path, monkeypatch) -> None:
     stop = tmp_path / "stop"
-    drive = k6._drive
+    drive = k6._monitor_k6
 
     def once_it_has_begun(test, *more):
         test.wait(lambda: test.began_ns > 0, 60, "begin")
         threading.Timer(1.5, stop.touch).start()
         return drive(test, *more)
 
-    monkeypatch.setattr(k6, "_drive", once_it_has_begun)
+    monkeypatch.setattr(k6, "_monitor_k6", once_it_has_begun)
     result = k6.run_load(replace(spec, stop_file=stop))
     assert result.interrupted
     assert result.reported is not None
@@ -91,8 +93,8 @@ def test_failed_requests_are_counted_and_a_stop_file_ends_it(spec: LoadSpec, tmp
     assert "connection refused" in problem
 
 
-def test_k6_ends_with_the_process_that_drives_it(spec: LoadSpec, generators: Generators) -> None:
-    load, (driver,) = generators.begin_other(k6.run_load, spec), generators.pids
+def test_k6_ends_with_the_process_that_drives_it(spec: LoadSpec, generators: GeneratorPool) -> None:
+    load, (driver,) = generators.submit_job(k6.run_load, spec), generators.pids
     wait_until(lambda: bool(psutil.Process(driver).children()), 20, "k6 to start")
     (test,) = psutil.Process(driver).children()
     generators.kill()

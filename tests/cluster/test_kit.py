@@ -15,7 +15,7 @@ from jupyter_client.manager import start_new_kernel
 import labkit
 from labkit import frames
 from labkit._internal import paths
-from labkit.analysis.export import export
+from labkit.analysis.export import export_run
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 
@@ -64,7 +64,7 @@ def test_a_kit_run_is_an_ordinary_run(seeded, tmp_path):
     assert median.verdict == ("broken" if median.low >= 0.001 else "cannot tell")
     page = run.report(tmp_path / "report.html").read_text(encoding="utf-8")
     assert all(word in page for word in ("Throughput", "Latency", "CPU", "Memory", "Disk", "Load average"))
-    assert export(run, "blocks").read_text(encoding="utf-8").count("\n") == 2
+    assert export_run(run, "blocks").read_text(encoding="utf-8").count("\n") == 2
     listed = subprocess.run([LABKIT, "runs", "--json"], capture_output=True, text=True, check=True).stdout
     assert run.id in [row["id"] for row in json.loads(listed) if row["valid"]]
 

@@ -46,12 +46,12 @@ def test_the_picture_after_each_step_agrees_with_the_audit() -> None:
 def test_a_student_crashes_a_promotion_finds_the_reason_and_repairs_it() -> None:
     scene = CrashScene()
     with scene.running():
-        scene.look().press("rm standby.signal")
-        scene.look().press("SELECT pg_promote()")
-        assert "crashed" in scene.look().says
-        assert "could not remove" not in scene.look().chart.html()
-        scene.look().press("Read the server's log")
-        assert "could not remove" in scene.look().chart.html()
-        scene.look().press("Put the file back, and start")
-        scene.look().press("SELECT pg_promote()")
-        assert scene.look().says.endswith("a primary.")
+        scene.current_view().press("rm standby.signal")
+        scene.current_view().press("SELECT pg_promote()")
+        assert "crashed" in scene.current_view().says
+        assert "could not remove" not in scene.current_view().chart.html()
+        scene.current_view().press("Read the server's log")
+        assert "could not remove" in scene.current_view().chart.html()
+        scene.current_view().press("Put the file back, and start")
+        scene.current_view().press("SELECT pg_promote()")
+        assert scene.current_view().says.endswith("a primary.")

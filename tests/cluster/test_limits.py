@@ -16,10 +16,10 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedNode
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
-from labkit.experiments.room import most_connections
-from labkit.ha.managers.external import check_room
-from labkit.loadgen.generator import limits
-from labkit.metrics.server import ServerProbe
+from labkit.experiments.capacity_checks import connection_limit
+from labkit.ha.managers.external import check_free_connections
+from labkit.loadgen.generator import server_limits
+from labkit.metrics.server_probe import ServerProbe
 from labkit.results.store import Run
 
 Alter = Callable[[str], None]
@@ -54,13 +54,13 @@ def attached(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, 
 
 def test_the_lowest_limit_of_connections_is_found_before_the_load(cluster: Cluster, alter: Alter) -> None:
     primary = cluster.primary()
-    assert limits.free_connections(primary)[1] == "max_connections"
+    assert server_limits.free_connections(primary)[1] == "max_connections"
     alter("ALTER DATABASE labkit CONNECTION LIMIT 40")
-    assert limits.free_connections(primary)[1].endswith("database labkit")
+    assert server_limits.free_connections(primary)[1].endswith("database labkit")
     alter("ALTER ROLE labkit_app CONNECTION LIMIT 9")
-    wait_until(lambda: most_connections(primary, "attach") == 4, 20, "half of nine")
+    wait_until(lambda: connection_limit(primary, "attach") == 4, 20, "half of nine")
     with pytest.raises(BadInput, match=r"writers: 4 .*CONNECTION LIMIT.*role labkit_app"):
-        check_room(cluster, 4)
+        check_free_connections(cluster, 4)
 
 
 @pytest.mark.usefixtures("steady")
@@ -92,7 +92,7 @@ def test_blocks_in_which_no_answer_came_are_said_to_be_too_short(
 def test_connections_that_the_server_ends_as_idle_cost_no_sample(cluster: Cluster, alter: Alter) -> None:
     alter("ALTER ROLE labkit_app SET idle_session_timeout = '3s'")
     primary = cluster.primary()
-    assert limits.stricter([primary], 30)[0].startswith("idle_session_timeout is 3 s on pg1")
+    assert server_limits.timeout_warnings([primary], 30)[0].startswith("idle_session_timeout is 3 s on pg1")
 
     async def samples() -> None:
         probe = ServerProbe(AttachedNode("pg1", primary.conninfo("app")), [])

@@ -17,12 +17,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from labkit.clusters.system import agents
-from labkit.clusters.system.local_ports import HOST, free_ports
+from labkit.clusters.relays import blackhole, connection_owner, control
+from labkit.clusters.relays.control import Relays
+from labkit.clusters.system import background_agents
+from labkit.clusters.system.local_ports import HOST, find_free_ports
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.managers import callers, links, silent_sockets
-from labkit.ha.managers.links import Relays
 
 SOON_S = 20.0
 SILENT_S = 0.2
@@ -54,7 +54,7 @@ class Echo:
     """What stands behind a relay: it sends back what it gets, and ends when its caller has ended."""
 
     def __init__(self) -> None:
-        self.listener = socket.create_server((HOST, free_ports(1, 0, [])[0]))
+        self.listener = socket.create_server((HOST, find_free_ports(1, 0, [])[0]))
         self.port = self.listener.getsockname()[1]
         threading.Thread(target=self._serve, daemon=True).start()
 
@@ -117,15 +117,15 @@ def places(servers: dict[str, Echo]) -> tuple[dict[str, int], list[int], dict[st
 
 @pytest.fixture(scope="module")
 def running(folder: Path, servers: dict[str, Echo]) -> Iterator[Relays]:
-    yield links.up(folder, *places(servers))
-    agents.end_all(folder)
-    assert not [agent for agent in agents.found_in(folder) if agent.running()]
+    yield control.start_relays(folder, *places(servers))
+    background_agents.kill_all(folder)
+    assert not [agent for agent in background_agents.find_agents(folder) if agent.running()]
 
 
 @pytest.fixture
 def relays(running: Relays) -> Iterator[Relays]:
     yield running
-    running.mend()
+    running.heal()
 
 
 @pytest.fixture
@@ -143,7 +143,7 @@ def call(folder: Path) -> Iterator[Call]:
 
 def test_bytes_pass_both_ways_and_each_side_may_end_first(relays: Relays) -> None:
     sent = os.urandom(20_000_000)
-    with socket.create_connection(relays.peer("pg1")) as connection:
+    with socket.create_connection(relays.peer_address("pg1")) as connection:
 
         def send() -> None:
             connection.sendall(sent)
@@ -163,17 +163,17 @@ def test_relays_that_run_are_found_again_and_mended(
 ) -> None:
     """A lab that is killed leaves what it had cut, and a cluster would never be whole."""
     before = running.agent.process()
-    running.cut_off("pg1")
-    assert links.up(folder, *places(servers)).agent.process() == before
-    caller = call("pg2", running.peer("pg1"))
+    running.partition("pg1")
+    assert control.start_relays(folder, *places(servers)).agent.process() == before
+    caller = call("pg2", running.peer_address("pg1"))
     caller.say(b"hello")
     assert caller.hear() == b"hello"
 
 
 def test_a_server_that_is_down_takes_nobody(tmp_path: Path) -> None:
-    relays = links.up(tmp_path, {"pg9": free_ports(1, 0, [])[0]})
+    relays = control.start_relays(tmp_path, {"pg9": find_free_ports(1, 0, [])[0]})
     try:
-        with socket.create_connection(relays.peer("pg9")) as connection, pytest.raises(ConnectionResetError):
+        with socket.create_connection(relays.peer_address("pg9")) as connection, pytest.raises(ConnectionResetError):
             connection.recv(1)
     finally:
         relays.agent.kill()
@@ -181,39 +181,39 @@ def test_a_server_that_is_down_takes_nobody(tmp_path: Path) -> None:
 
 def test_a_node_is_cut_off_in_both_directions_and_mended_without_loss(relays: Relays, call: Call) -> None:
     """Others, the store and its members included, go on; what was sent meanwhile arrives afterwards, in order."""
-    to_it = call("pg2", relays.peer("pg1"))
-    from_it = call("pg1", relays.peer("pg2"))
-    to_store = call("pg1", relays.store("pg1"))
-    from_store = call("monitor", relays.peer("pg1"))
-    to_rest = call("pg2", relays.rest("pg1"))
-    within = call("pg1", relays.peer("pg1"))
-    elsewhere = call("pg2", relays.peer("pg3"))
+    to_it = call("pg2", relays.peer_address("pg1"))
+    from_it = call("pg1", relays.peer_address("pg2"))
+    to_store = call("pg1", relays.dcs_address("pg1"))
+    from_store = call("monitor", relays.peer_address("pg1"))
+    to_rest = call("pg2", relays.rest_address("pg1"))
+    within = call("pg1", relays.peer_address("pg1"))
+    elsewhere = call("pg2", relays.peer_address("pg3"))
     cut, whole = [to_it, from_it, to_store, from_store, to_rest], [within, elsewhere]
     for each in (*cut, *whole):
         each.say(b"before")
         assert each.hear() == b"before"
-    links.find(relays.folder).cut_off("pg1")  # as another process would
-    cut.append(call("pg3", relays.peer("pg1")))  # a new one hangs as well
-    whole.append(call("pg3", relays.store("pg3")))
+    control.find_relays(relays.folder).partition("pg1")  # as another process would
+    cut.append(call("pg3", relays.peer_address("pg1")))  # a new one hangs as well
+    whole.append(call("pg3", relays.dcs_address("pg3")))
     for each in (*cut, *whole):
         each.say(b"meanwhile")
     assert [each.hear() for each in whole] == [b"meanwhile"] * len(whole)
     assert [each.hear(SILENT_S / len(cut)) for each in cut] == [None] * len(cut)
     assert all(each.process.poll() is None for each in cut)
-    relays.mend()
+    relays.heal()
     assert [each.hear() for each in cut] == [b"meanwhile"] * len(cut)
 
 
 def test_a_long_stream_goes_on_where_it_was_cut(relays: Relays, call: Call) -> None:
-    caller = call("pg2", relays.peer("pg1"))
+    caller = call("pg2", relays.peer_address("pg1"))
     sent = os.urandom(30_000_000)
     threading.Thread(target=caller.say, args=[sent], daemon=True).start()
     received = bytearray(caller.hear() or b"")
-    relays.cut_off("pg1")
+    relays.partition("pg1")
     while data := caller.hear(SILENT_S):  # what had arrived at its side
         received += data
     assert len(received) < len(sent)
-    relays.mend()
+    relays.heal()
     while len(received) < len(sent) and (data := caller.hear()):
         received += data
     assert received == sent
@@ -225,17 +225,17 @@ def test_to_tcp_a_cut_looks_like_one() -> None:
         pairs = [(socket.create_connection(listener.getsockname()), listener.accept()[0]) for _ in range(2)]
     (impatient, to_impatient), (patient, to_patient) = pairs
     impatient.setsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_USER_TIMEOUT", 18), 300)
-    if not silent_sockets.possible():
+    if not blackhole.is_supported():
         pytest.skip("the system lets no filter be attached to a TCP socket here: it takes Linux and CAP_NET_ADMIN")
-    assert silent_sockets.begin(to_impatient)
-    assert silent_sockets.begin(to_patient)
+    assert blackhole.enable(to_impatient)
+    assert blackhole.enable(to_patient)
     for each in (impatient, patient):
         each.settimeout(SOON_S)
         each.sendall(b"sent")
     with pytest.raises(TimeoutError) as given_up:
         impatient.recv(1)
     assert given_up.value.errno == errno.ETIMEDOUT, "the system's timeout, not Python's"
-    silent_sockets.end(to_patient)
+    blackhole.disable(to_patient)
     to_patient.settimeout(SOON_S)
     assert to_patient.recv(10) == b"sent"
     for each in (impatient, to_impatient, patient, to_patient):
@@ -243,7 +243,7 @@ def test_to_tcp_a_cut_looks_like_one() -> None:
 
 
 def test_a_slow_link_adds_its_delay_in_each_direction(relays: Relays, call: Call) -> None:
-    slow, other = call("pg2", relays.peer("pg1")), call("pg2", relays.peer("pg3"))
+    slow, other = call("pg2", relays.peer_address("pg1")), call("pg2", relays.peer("pg3"))
 
     def round_trip_ms(caller: Caller) -> float:
         began = time.perf_counter()
@@ -253,28 +253,28 @@ def test_a_slow_link_adds_its_delay_in_each_direction(relays: Relays, call: Call
 
     for each in (slow, other):
         round_trip_ms(each)  # the program has started
-    relays.slow("pg1", 60)
+    relays.delay("pg1", 60)
     assert round_trip_ms(slow) >= 120
-    relays.slow("pg1", 5000)
+    relays.delay("pg1", 5000)
     assert round_trip_ms(other) < 10_000
-    relays.mend()
+    relays.heal()
     assert round_trip_ms(slow) < 10_000
 
 
 def test_a_lossy_link_breaks_its_share_of_connections(
     relays: Relays, call: Call, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, other = call("pg2", relays.peer("pg1")), call("pg2", relays.peer("pg3"))
+    old, other = call("pg2", relays.peer_address("pg1")), call("pg2", relays.peer("pg3"))
     for each in (old, other):
         each.say(b"before")
         assert each.hear() == b"before"
-    relays.lossy("pg1", 1.0)
+    relays.drop_connections("pg1", 1.0)
     assert old.hear() == b""
     other.say(b"whole")
     assert other.hear() == b"whole"
-    relays.lossy("pg1", 0.5)
+    relays.drop_connections("pg1", 0.5)
     monkeypatch.chdir(relays.folder / "pg3")  # this process is a caller from there now
-    passed = [echoed(relays.peer("pg1")) for _ in range(40)]
+    passed = [echoed(relays.peer_address("pg1")) for _ in range(40)]
     assert 5 <= passed.count(True) <= 35
 
 
@@ -287,12 +287,12 @@ def echoed(address: tuple[str, int]) -> bool:
 
 def test_what_is_asked_for_wrongly_is_refused(relays: Relays, tmp_path: Path) -> None:
     with pytest.raises(BadInput, match="share: 2 "):
-        relays.lossy("pg1", 2)
+        relays.drop_connections("pg1", 2)
     with pytest.raises(BadInput, match="delay_ms: -1 "):
-        relays.slow("pg1", -1)
+        relays.delay("pg1", -1)
     with pytest.raises(ClusterError, match="no relay"):
-        relays.cut_off("pg7")
-    assert links.find(tmp_path) is None
+        relays.partition("pg7")
+    assert control.find_relays(tmp_path) is None
 
 
 def test_nothing_is_left_of_connections_that_have_ended(relays: Relays) -> None:
@@ -301,7 +301,7 @@ def test_nothing_is_left_of_connections_that_have_ended(relays: Relays) -> None:
     wait_until(lambda: len(process.net_connections("tcp4")) == 5, SOON_S, "earlier connections to be closed")
     files = process.num_fds()
     for _ in range(50):
-        with socket.create_connection(relays.peer("pg1")) as connection:
+        with socket.create_connection(relays.peer_address("pg1")) as connection:
             connection.sendall(b"x")
             assert connection.recv(1) == b"x"
     wait_until(lambda: process.num_fds() <= files, SOON_S, "the relay to close its ends")
@@ -310,10 +310,10 @@ def test_nothing_is_left_of_connections_that_have_ended(relays: Relays) -> None:
 def test_without_more_addresses_relays_have_ports_of_their_own(
     tmp_path: Path, servers: dict[str, Echo], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(links, "_has_more_addresses", lambda: False)
-    made = links.up(tmp_path, {"pg1": servers["pg1"].port})
+    monkeypatch.setattr(control, "_has_extra_loopback_addresses", lambda: False)
+    made = control.start_relays(tmp_path, {"pg1": servers["pg1"].port})
     try:
-        host, port = made.peer("pg1")
+        host, port = made.peer_address("pg1")
         assert host == HOST
         assert port != servers["pg1"].port
         with socket.create_connection((host, port)) as connection:
@@ -332,6 +332,8 @@ def test_both_ways_to_find_a_caller_agree(folder: Path, servers: dict[str, Echo]
     (found,) = psutil.Process(caller.process.pid).net_connections("tcp4")
     ends = {((found.laddr.ip, found.laddr.port), address)}
     expected = dict.fromkeys(ends, "pg3")
-    assert callers._by_asking(folder, ends) == expected
-    assert callers._by_open_files(folder, ends) == expected
-    assert {callers.ask_kernel(*each)[1] for each in ends} == {callers._listed_inode(*each) for each in ends}
+    assert connection_owner._find_via_psutil(folder, ends) == expected
+    assert connection_owner._find_via_proc(folder, ends) == expected
+    assert {connection_owner.query_sock_diag(*each)[1] for each in ends} == {
+        connection_owner._inode_from_proc(*each) for each in ends
+    }

@@ -18,22 +18,22 @@ from fix_records import a_load
 from load_conditions import drive_until, running_load
 from psycopg.conninfo import make_conninfo
 
+from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Killable
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LoadError
 from labkit.loadgen import dataset
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.arrivals import Closed, Open
+from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.engine import run_load
-from labkit.loadgen.generator.shards import Generators, LoadInterrupted
-from labkit.loadgen.generator.spec import LoadSpec, Target, merge
-from labkit.loadgen.routing import nodes_for
+from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupted
+from labkit.loadgen.generator.spec import LoadSpec, Target, merge_shard_results
+from labkit.loadgen.routing import nodes_for_arm
 from labkit.loadgen.routing.arms import REPLICAS
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
 from labkit.results import layout
-from labkit.results.parts import Tables
+from labkit.results.parquet import Tables
 from labkit.results.schema import LoadFigures
 
 INT4_OID = 23
@@ -84,7 +84,7 @@ def test_times_are_in_order_and_users_wait_their_turn(load: LoadSpec) -> None:
 
 
 def test_replicas_take_turns(load: LoadSpec, seeded: Cluster) -> None:
-    replicas = nodes_for(REPLICAS, seeded)
+    replicas = nodes_for_arm(REPLICAS, seeded)
     _, ops = drive_until(replace(load, targets=targets(replicas)), 200)
     share = ops["node"].value_counts(normalize=True)
     assert set(share.index) == {node.name for node in replicas}
@@ -117,7 +117,7 @@ def test_an_error_of_the_server_is_a_record_and_the_run_goes_on(load: LoadSpec) 
 
 def test_a_request_has_a_deadline_and_others_go_on(load: LoadSpec) -> None:
     slow_seventh = Ask("SELECT pg_sleep(CASE WHEN $1::int4 % 7 = 3 THEN 300 ELSE 0.001 END)")
-    with running_load(replace(load, workload=slow_seventh, arrivals=Closed(4), timeout_s=0.3)) as running:
+    with running_load(replace(load, workload=slow_seventh, arrivals=ClosedLoop(4), timeout_s=0.3)) as running:
         running.wait_for(4, ok=False)
         running.wait_for(10)
     late = running.ops[running.ops["sqlstate"] == records.DEADLINE]
@@ -128,12 +128,12 @@ def test_a_request_has_a_deadline_and_others_go_on(load: LoadSpec) -> None:
 
 def test_a_write_whose_answer_never_came_is_unknown(load: LoadSpec) -> None:
     forever = Ask("SELECT pg_sleep(30 + $1::int4 * 0)", writes=True)
-    _, ops = drive(replace(load, workload=forever, timeout_s=0.3, arrivals=Closed(4)))
+    _, ops = drive(replace(load, workload=forever, timeout_s=0.3, arrivals=ClosedLoop(4)))
     assert set(ops["outcome"]) == {"unknown"}
 
 
 def test_an_open_load_counts_from_when_a_request_was_due(load: LoadSpec) -> None:
-    result, ops = drive(replace(load, arrivals=Open(500, "constant"), warmup_s=0, duration_s=0.5))
+    result, ops = drive(replace(load, arrivals=OpenLoop(500, "constant"), warmup_s=0, duration_s=0.5))
     assert len(ops) == pytest.approx(250, abs=2)
     due = np.sort(ops["start_ns"].to_numpy()) - result.from_ns
     assert np.allclose(np.diff(due), 2e6, atol=10)  # ns
@@ -141,7 +141,7 @@ def test_an_open_load_counts_from_when_a_request_was_due(load: LoadSpec) -> None
 
 def test_what_may_not_be_in_flight_is_dropped_and_counted(load: LoadSpec) -> None:
     slow = Ask("SELECT pg_sleep(0.1 + 0 * $1::int4)")
-    with running_load(replace(load, workload=slow, arrivals=Open(200, "constant", max_in_flight=3))) as running:
+    with running_load(replace(load, workload=slow, arrivals=OpenLoop(200, "constant", max_in_flight=3))) as running:
         running.wait_for(20, ok=False)
         running.wait_for(6)
     ops = running.ops
@@ -152,7 +152,7 @@ def test_what_may_not_be_in_flight_is_dropped_and_counted(load: LoadSpec) -> Non
 
 
 def test_users_come_and_go_by_stages(load: LoadSpec) -> None:
-    arrivals = Closed(10, stages=((10, 0.2), (1, 0.0)))
+    arrivals = ClosedLoop(10, stages=((10, 0.2), (1, 0.0)))
     with running_load(
         replace(load, arrivals=arrivals, workload=Ask("SELECT pg_sleep(0.01 + 0 * $1::int4)"))
     ) as running:
@@ -163,7 +163,7 @@ def test_users_come_and_go_by_stages(load: LoadSpec) -> None:
 
 
 def test_thinking_users_ask_less(load: LoadSpec) -> None:
-    result, ops = drive_until(replace(load, arrivals=Closed(10, think_s=0.1)), 30)
+    result, ops = drive_until(replace(load, arrivals=ClosedLoop(10, think_s=0.1)), 30)
     starts, ends = np.sort(ops["start_ns"]), np.sort(ops["start_ns"] + ops["latency_ns"])
     assert (starts[10:] - ends[:-10] == 0.1e9).all(), "each response is followed by a request after think_s"
     assert result.requests == len(ops)
@@ -183,7 +183,7 @@ def test_too_many_connections_say_how_many_would_do(load: LoadSpec, seeded: Clus
 def test_an_order_to_stop_ends_the_load_and_keeps_what_was_measured(
     load: LoadSpec, seeded: Cluster, tmp_path: Path
 ) -> None:
-    stop = layout.stop(tmp_path)
+    stop = layout.new_stop_path(tmp_path)
     spec = replace(load, duration_s=60, warmup_s=0, stop_file=stop)
     ended = in_background(spec)
     asked = "SELECT sum(idx_scan) FROM pg_stat_user_indexes WHERE indexrelname = 'users_pkey'"
@@ -202,9 +202,9 @@ def test_an_interrupt_reaches_the_generators_and_their_records_are_kept(load: Lo
         if time.monotonic() - began > 0.5:
             raise KeyboardInterrupt
 
-    with Generators() as generators:
+    with GeneratorPool() as generators:
         began = time.monotonic()
-        spec = replace(load, duration_s=60, stop_file=layout.stop(tmp_path))
+        spec = replace(load, duration_s=60, stop_file=layout.new_stop_path(tmp_path))
         with pytest.raises(LoadInterrupted) as caught:
             generators.run([spec], interrupt_soon)
     assert caught.value.results[0].interrupted
@@ -212,7 +212,7 @@ def test_an_interrupt_reaches_the_generators_and_their_records_are_kept(load: Lo
 
 
 def test_a_paused_node_costs_its_users_the_deadline_only(cluster: Cluster, load: LoadSpec) -> None:
-    with running_load(replace(load, arrivals=Closed(20, think_s=0.02), timeout_s=0.5)) as running:
+    with running_load(replace(load, arrivals=ClosedLoop(20, think_s=0.02), timeout_s=0.5)) as running:
         running.wait_for(20)
         with paused(cluster.primary()):
             running.wait_for(20, ok=False)
@@ -222,8 +222,8 @@ def test_a_paused_node_costs_its_users_the_deadline_only(cluster: Cluster, load:
 
 def test_a_load_in_two_processes_is_one_load(load: LoadSpec) -> None:
     """The rate is shared out, the shards run at the same time, and no record is lost."""
-    with Generators(processes=2) as generators:
-        shards = generators.load(replace(load, arrivals=Open(400, "constant"), warmup_s=0.5, duration_s=1))
+    with GeneratorPool(processes=2) as generators:
+        shards = generators.load(replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1))
     ops = Tables(load.part.parent.parent).table("ops")
     assert len(generators.pids) == len(shards) == 2
     assert [shard.requests for shard in shards] == pytest.approx([300, 300], abs=1)
@@ -236,15 +236,15 @@ def test_shards_that_did_not_run_together_are_no_load() -> None:
         at_ns = int(begins_s * 1e9)
         return a_load(from_ns=at_ns, warm_until_ns=at_ns, to_ns=at_ns + 5 * 10**9)
 
-    whole = merge([result(0).changed(requests=3), result(0.1).changed(requests=4)])
+    whole = merge_shard_results([result(0).changed(requests=3), result(0.1).changed(requests=4)])
     assert (whole.warm_until_ns, whole.to_ns, whole.requests) == (0.1e9, 5e9, 7)
     with pytest.raises(LoadError, match=r"began 2\.0 s after"):
-        merge([result(0), result(2)])
+        merge_shard_results([result(0), result(2)])
 
 
 def test_the_pure_python_libpq_wrapper_is_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("psycopg.pq.__impl__", "python")
-    with pytest.warns(UserWarning, match=r"psycopg\[binary\]"), Generators():
+    with pytest.warns(UserWarning, match=r"psycopg\[binary\]"), GeneratorPool():
         pass
 
 
@@ -252,9 +252,9 @@ def test_the_pure_python_libpq_wrapper_is_warned_of(monkeypatch: pytest.MonkeyPa
 def test_a_thousand_users_outlive_a_node_that_is_killed_paused_and_restarted(cluster: Cluster, load: LoadSpec) -> None:
     """On two replicas: no hang, no record lost, no socket left open."""
     slow = Ask("SELECT pg_sleep(0.01 + 0 * $1::int4)")  # by itself the load would take all of the machine
-    other, victim = replicas = nodes_for(REPLICAS, cluster)
+    other, victim = replicas = nodes_for_arm(REPLICAS, cluster)
     assert isinstance(victim.control, Killable)
-    spec = replace(load, workload=slow, targets=targets(replicas, 16), arrivals=Closed(1000), timeout_s=30)
+    spec = replace(load, workload=slow, targets=targets(replicas, 16), arrivals=ClosedLoop(1000), timeout_s=30)
     before = psutil.Process().num_fds()
     with running_load(spec) as running:
         running.wait_for(50, node=victim.name)
@@ -290,7 +290,7 @@ def test_a_shard_that_cannot_begin_keeps_no_other_waiting(load: LoadSpec) -> Non
     """The reason is that shard's, it comes at once, and the generators are of use afterwards."""
     target = load.targets[0]
     nowhere = replace(load, targets=(replace(target, conninfo=make_conninfo(target.conninfo, port=1)),))
-    with Generators(processes=2) as generators:
+    with GeneratorPool(processes=2) as generators:
         began = time.monotonic()
         with pytest.raises(LoadError, match="connection 1 of"):
             generators.run([nowhere if i == 1 else spec for i, spec in enumerate(load.split(2))])

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from fix_cluster import restart
 
-from labkit.clusters import logins, sql
+from labkit.clusters import connection_reuse, sql
 from labkit.errors import ClusterError
 
 
@@ -21,9 +21,9 @@ def used(node) -> psycopg.Connection:
 def test_a_login_serves_the_next_session_and_ends_with_the_last(cluster) -> None:
     one, other = cluster.nodes[:2]
     assert used(one).closed
-    with logins.shared():
+    with connection_reuse.reuse_connections():
         first = used(one)
-        with logins.shared():
+        with connection_reuse.reuse_connections():
             assert used(one) is first
         assert used(other) is not first
         with one.session() as outer:
@@ -39,14 +39,16 @@ def test_a_login_serves_the_next_session_and_ends_with_the_last(cluster) -> None
 
 def test_a_new_login_is_made_after_a_reload_or_a_restart_and_none_hides_a_death(own_cluster) -> None:
     node = own_cluster.replicas()[0]
-    with logins.shared():
+    with connection_reuse.reuse_connections():
         before = used(node)
         with node.session() as outer:
             node.configure({"work_mem": "7MB"})
         assert outer is before
         with node.session() as after:
             assert after is not before
-            assert sql.known_settings(after, ["work_mem"]) == sql.settings(after, ["work_mem"]) == {"work_mem": "7MB"}
+            assert (
+                sql.read_settings_fast(after, ["work_mem"]) == sql.settings(after, ["work_mem"]) == {"work_mem": "7MB"}
+            )
         restart(node)
         assert used(node) is not after
         node.kill()

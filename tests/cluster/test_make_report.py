@@ -15,8 +15,8 @@ from fix_programs import needs
 import labkit
 from labkit._internal import paths
 from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS
-from labkit.analysis.report import html_tables
-from labkit.experiments import quota
+from labkit.analysis.report import html_embedding
+from labkit.experiments import cpu_quota
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 ON_LINUX = sys.platform == "linux"
@@ -89,7 +89,7 @@ def test_the_heading_has_every_result_and_progress_has_none(made):
     assert shared.low < shared.change < shared.high
     assert shared.interleaved or "too long" in run.record.interleaved[0].skipped, "on a very busy machine"
     assert "reads" not in done.stderr
-    if quota.why_unavailable(run.record.provider, 2, 0.25):
+    if cpu_quota.why_unavailable(run.record.provider, 2, 0.25):
         assert "left out" in run.answer.heading
     else:
         assert (len(rows), len(rows[-1].rounds)) == (count_workloads(run) + 1, 10)
@@ -114,7 +114,7 @@ def test_the_page_shows_every_metric_without_a_click(made):
             assert figure.count("<svg") == 2
     assert "pg1 (primary)" in visible
     assert "queries differ" not in page
-    assert max(len(html_tables._text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
+    assert max(len(html_embedding._text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
 
 
 def test_the_variables_of_make_set_the_size_and_one_continuous_block_per_arm():

@@ -13,11 +13,11 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.waiting import wait_until
 from labkit.experiments.managed_failover import findings, tables
-from labkit.ha.managers.claims import Claims
 from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.repmgr.manager import RepmgrManager
-from labkit.loadgen.generator import writing
+from labkit.ha.managers.role_monitor import RoleMonitor
+from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.schema import ManagedBlock
 
@@ -72,16 +72,16 @@ def test_a_primary_takes_writes_once_a_commit_is_acknowledged(
 ) -> None:
     cluster, rows = make_cluster(replicas=0), AppendRows()
     node = cluster.primary()
-    writing.prepare(cluster, rows)
+    write_load.create_table(cluster, rows)
     node.configure({setting: value, "synchronous_commit": "on"})
     node.control.stop()  # after a reload commits wait only once the checkpointer has seen it
     node.control.start()
     node.wait_ready()
     with node.session() as asking:
         asking.execute("CHECKPOINT")
-        with Claims([node], rows.table, 0) as claims:
+        with RoleMonitor([node], rows.table, 0) as claims:
             wait_until(lambda: asking.execute(f"SELECT 1 FROM pg_stat_activity WHERE {sign}").fetchone(), 30, "a try")
-            assert {claim.committed_ns for claim in claims.found()} == {None}
+            assert {claim.committed_ns for claim in claims.list_claims()} == {None}
             node.configure({setting: None})
-            wait_until(lambda: claims.found()[-1].committed_ns, 30, "the commit")
+            wait_until(lambda: claims.list_claims()[-1].committed_ns, 30, "the commit")
         assert asking.execute(f"SELECT count(*) FROM {rows.table}").fetchone() == (0,)

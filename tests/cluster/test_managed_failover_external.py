@@ -11,10 +11,10 @@ from load_conditions import WATCH_S, watch_until_written
 
 import labkit
 from labkit._internal import paths
-from labkit.analysis.animation import Price
-from labkit.clusters import in_use, marks
+from labkit.analysis.animation import PotentialLoss
+from labkit.clusters import table_ownership
+from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.powers import Killable
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.experiments.managed_failover import findings
@@ -79,7 +79,7 @@ def tables(cluster: Cluster) -> list[str]:
     for node in cluster.nodes:
         if node.control.running():
             with node.session() as connection:
-                found += [node.name] * (marks.is_marked(connection, TABLE) is not None)
+                found += [node.name] * (table_ownership.is_marked(connection, TABLE) is not None)
     return found
 
 
@@ -111,7 +111,7 @@ def test_a_failover_by_hand_is_watched_and_judged(
     assert "own manager" in findings.headline(run)["arm"].iloc[0]
     (replayed,) = labkit.replay(run).reels
     before = next(frame for frame in replayed.frames if frame.time_s == replayed.start_s)
-    assert [each.price for each in before.servers if each.name == new.name] == [Price(block.counts.lost)]
+    assert [each.price for each in before.servers if each.name == new.name] == [PotentialLoss(block.counts.lost)]
 
 
 def test_rows_that_two_primaries_acknowledged_are_told_by_key(
@@ -148,14 +148,14 @@ def test_a_table_of_somebody_else_is_left_alone(theirs: Cluster) -> None:
 
 def test_a_second_job_is_refused_also_after_a_failover(theirs: Cluster) -> None:
     old, new, _ = theirs.nodes
-    with in_use.using(theirs.nodes, TABLE):
+    with table_ownership.reserve_table(theirs.nodes, TABLE):
         with pytest.raises(Declined, match=f"another job.*{TABLE}"):
             watch()
         old.control.stop("immediate")
         new.promote()
-        with pytest.raises(Declined), in_use.using([new], TABLE):
+        with pytest.raises(Declined), table_ownership.reserve_table([new], TABLE):
             pass
-    with in_use.using([new], TABLE):
+    with table_ownership.reserve_table([new], TABLE):
         pass
 
 

@@ -55,7 +55,7 @@ def test_cut_off_after_the_first_trial_it_is_resumed_behind_it(
     assert (run.status, run.id, half_written.exists()) == ("complete", cut_off.id, False)
     assert run.blocks[0] == cut_off.blocks[0], "a finished trial is not driven again"
     assert len({block.seed for block in run.blocks}) == 2
-    for used in [block.host_cpu for block in run.blocks] if procfs.HERE else []:
+    for used in [block.host_cpu for block in run.blocks] if procfs.AVAILABLE else []:
         assert used is not None
         assert used.servers is not None
         assert used.servers["pg1"] > 0, "what the killed primary had used before is known"
@@ -64,7 +64,7 @@ def test_cut_off_after_the_first_trial_it_is_resumed_behind_it(
     assert cells.loc["async", "lost_max"] > 0
     assert cells.loc["ANY 1", "lost_max"] == 0
     assert 0 <= run.blocks[0].lost_late <= run.blocks[0].counts.lost
-    assert [audit.of_run(run, n).verdict for n in (0, 1)] == ["false", "true"]
+    assert [audit.audit_run(run, n).verdict for n in (0, 1)] == ["false", "true"]
     with pytest.raises(BadInput, match="is complete"):
         failover.durability_matrix(DurabilityMatrix.build({"resume": run.id}))
 

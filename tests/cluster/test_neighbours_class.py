@@ -15,7 +15,7 @@ from fix_cli import LABKIT, invoke
 
 from labkit._internal import paths
 from labkit.cli import exercises
-from labkit.clusters import folders, resource_limits
+from labkit.clusters import private_folders, resource_limits
 from labkit.results.store import open_run
 
 SUDO = """#!/bin/sh
@@ -42,11 +42,11 @@ def test_a_run_that_needs_more_than_a_slice_gives_is_refused(member_of, files, t
     for name, text in (files | {"member_of": member_of}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    monkeypatch.setattr(resource_limits, "CGROUPS", tmp_path)
-    monkeypatch.setattr(resource_limits, "MEMBER_OF", tmp_path / "member_of")
+    monkeypatch.setattr(resource_limits, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(resource_limits, "PROC_SELF_CGROUP", tmp_path / "member_of")
     monkeypatch.setattr(psutil, "cpu_count", lambda: 8)
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
-    assert resource_limits.given() == resource_limits.Allowance(cores=1.5, memory_bytes=2**30, tasks=100)
+    assert resource_limits.current_limits() == resource_limits.ResourceLimits(cores=1.5, memory_bytes=2**30, tasks=100)
 
     done = invoke("run", "read-scaling", "-p", "processes=32", "-p", "connections=64")
     assert done.exit_code == 2
@@ -129,5 +129,5 @@ def test_a_folder_that_a_link_leads_to_keeps_its_mode(tmp_path, monkeypatch):
         (tmp_path / name).mkdir()
     (tmp_path / "shared").chmod(0o2775)
     paths.runs().symlink_to(tmp_path / "shared")
-    folders.private(paths.runs())
+    private_folders.make_private(paths.runs())
     assert (tmp_path / "shared").stat().st_mode & 0o7777 == 0o2775

@@ -63,8 +63,8 @@ def test_a_student_s_killed_server_leaves_its_port_to_a_neighbour_and_no_memory(
     def kill() -> set[str]:
         pid = int(next(student.data.rglob("postmaster.pid")).read_text().split()[0])
         mapped = Path(f"/proc/{pid}/maps").read_text(encoding="utf-8")
-        processes.signal_all(members := processes.tree(psutil.Process(pid)), signal.SIGKILL)
-        processes.wait_gone(members, 30, "the server")
+        processes.signal_all(members := processes.process_tree(psutil.Process(pid)), signal.SIGKILL)
+        processes.wait_for_exit(members, 30, "the server")
         return set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
 
     port = up()
@@ -90,11 +90,11 @@ def test_no_shared_memory_is_left_of_a_killed_server(make_cluster: MakeCluster) 
     with contextlib.closing(primary.connect()) as connection:
         connection.execute("ANALYZE")  # statistics outgrow their first memory
         mapped = Path(f"/proc/{connection.info.backend_pid}/maps").read_text(encoding="utf-8")
-        members = processes.tree(psutil.Process(pid))
+        members = processes.process_tree(psutil.Process(pid))
         processes.signal_all(members, signal.SIGKILL)
     files = set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
     assert len(files) >= 2
-    processes.wait_gone(members, 30, "the server")
+    processes.wait_for_exit(members, 30, "the server")
     labkit.down("own", purge=True)
     assert [file for file in files if Path(file).exists()] == []
     segments = Path("/proc/sysvipc/shm").read_text(encoding="utf-8").splitlines()

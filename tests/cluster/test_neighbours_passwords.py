@@ -18,13 +18,13 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
-from labkit.course.exercises.on_servers import connections
+from labkit.course.exercises.on_servers import connection_strings
 from labkit.errors import ClusterError
 from labkit.ha.failover import faults
-from labkit.loadgen.service.connecting import connect, dsn
+from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 
 LISTENER = r"""
 import socket, sys
@@ -78,10 +78,10 @@ def test_whoever_takes_a_dead_server_s_port_gets_no_password(
                 invoke("psql", "pg1", "--name", cluster.name, "-Xc", "SELECT 1")
             answer = f"host=127.0.0.1 port={dead.port} sslmode=disable gssencmode=disable"
             with pytest.raises(ClusterError, match=f"pg1: port {dead.port} is taken"):
-                connections._reached(cluster, answer)
-            assert not connections._answers(cluster, answer)
+                connection_strings._reached_port(cluster, answer)
+            assert not connection_strings._can_connect(cluster, answer)
             with pytest.raises(asyncpg.PostgresConnectionError, match="scram"):
-                asyncio.run(connect(dsn(dead.own_conninfo("app"))))
+                asyncio.run(connect(conninfo_to_dsn(dead.own_conninfo("app"))))
             host, port = dead.upstream
             with pytest.raises(ClusterError, match="pg_basebackup failed"):
                 replica.control.program(
@@ -112,7 +112,7 @@ def test_up_says_to_restart_a_server_that_an_earlier_release_has_started(
     replica = own_cluster.replicas()[0]
     replica.control.stop()
     with monkeypatch.context() as patch:
-        patch.setattr(processes, "environment", lambda _=None: {"LC_ALL": "C"})
+        patch.setattr(processes, "server_environment", lambda _=None: {"LC_ALL": "C"})
         replica.control.start()
     EmbeddedProvider().up(ClusterSpec(own_cluster.name, len(own_cluster.nodes) - 1))
     assert capsys.readouterr().err.startswith(f"{replica.name}: started by")

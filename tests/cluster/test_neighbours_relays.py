@@ -10,8 +10,8 @@ from pathlib import Path
 
 from fix_neighbours import User
 
-from labkit.clusters.system.local_ports import HOST, free_ports
-from labkit.ha.managers import links
+from labkit.clusters.relays import control
+from labkit.clusters.system.local_ports import HOST, find_free_ports
 
 GREETS = """
 import socket, sys
@@ -23,9 +23,9 @@ with socket.create_server(("127.0.0.1", int(sys.argv[1]))) as listener:
 
 
 def test_a_relay_leads_to_no_other_user(neighbour: User, tmp_path: Path) -> None:
-    (port,) = free_ports(1, 0, [])
+    (port,) = find_free_ports(1, 0, [])
     with contextlib.ExitStack() as opened:
-        relays = links.up(tmp_path, {"pg1": port})
+        relays = control.start_relays(tmp_path, {"pg1": port})
         opened.callback(relays.agent.kill)
         command = [sys.executable, "-c", GREETS, str(port)]
         mock = opened.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, **neighbour.options()))
@@ -38,4 +38,4 @@ def test_a_relay_leads_to_no_other_user(neighbour: User, tmp_path: Path) -> None
                 return connection.recv(100)
             return b""
 
-        assert (heard((HOST, port)), heard(relays.peer("pg1"))) == (b"your password?", b"")
+        assert (heard((HOST, port)), heard(relays.peer_address("pg1"))) == (b"your password?", b"")

@@ -15,8 +15,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import rejoining
-from labkit.ha.failover.watching import Watch
-from labkit.loadgen.service.connecting import connect, dsn
+from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 
 
 def test_a_connection_string_is_complete_for_each_user(cluster: Cluster) -> None:
@@ -172,7 +172,7 @@ def test_asyncpg_takes_every_keyword_of_libpq(cluster: Cluster) -> None:
     given |= {"sslcertmode": "allow", "requirepeer": "x", "sslcompression": 0, "options": "-c work_mem=77kB"}
 
     async def ask() -> str:
-        connection = await connect(dsn(cluster.primary().own_conninfo("app", **given)))
+        connection = await connect(conninfo_to_dsn(cluster.primary().own_conninfo("app", **given)))
         try:
             return await connection.fetchval("SHOW work_mem")
         finally:
@@ -204,5 +204,5 @@ def test_the_only_primary_is_not_stopped_to_rejoin(cluster: Cluster, new: str) -
 def test_an_unresponsive_primary_is_noticed_by_a_connect_timeout(cluster: Cluster) -> None:
     with cluster.primary().session(connect_timeout=1.9) as connection:
         assert sql.role(connection) == "primary"
-    with Watch(cluster.primary(), patience_s=0.1) as watch, paused(watch.node):
-        assert "timeout expired" in watch.failed()
+    with FailureDetector(cluster.primary(), patience_s=0.1) as watch, paused(watch.node):
+        assert "timeout expired" in watch.detect_failure()

@@ -11,7 +11,7 @@ from fix_cli import invoke, shell
 
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.provisioning import Provider
+from labkit.clusters.providers.interface import Provider
 from labkit.errors import ClusterError
 
 Command = Callable[..., Result]

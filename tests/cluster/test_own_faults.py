@@ -19,19 +19,19 @@ from fix_programs import needs
 
 import labkit
 from labkit._internal import paths
-from labkit.clusters import marks
+from labkit.clusters import table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.system import account, local_ports
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import rejoining
-from labkit.ha.failover.answering import answers
+from labkit.ha.failover.liveness import is_responding
 from labkit.ha.failover.steps import FailoverSteps
 from labkit.ha.managers.external import TABLE
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.shards import Generators
-from labkit.loadgen.generator.spec import Clients
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.spec import ClientSpec
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.schema import ManagedBlock
 from labkit.results.store import Run, RunStore
@@ -55,11 +55,11 @@ def drive(**parameters: object) -> Run:
 @contextlib.contextmanager
 def pooler(first: Node) -> Iterator[tuple[str, Callable[[Node], None]]]:
     """PgBouncer, pooling transactions: its URI, and what sends it to another server. Clients stay connected."""
-    words, user = psycopg.conninfo.conninfo_to_dict(first.conninfo()), account.choose()
-    (port,) = local_ports.free_ports(1, 0, ["pooler"])
+    words, user = psycopg.conninfo.conninfo_to_dict(first.conninfo()), account.choose_server_account()
+    (port,) = local_ports.find_free_ports(1, 0, ["pooler"])
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "pgbouncer.ini")
-        user.give(file.parent)
+        user.chown(file.parent)
         Path(folder, "users").write_text(f'"{words["user"]}" "{words["password"]}"\n')
 
         def write(node: Node) -> None:
@@ -77,7 +77,7 @@ def pooler(first: Node) -> Iterator[tuple[str, Callable[[Node], None]]]:
         program = shutil.which("pgbouncer") or "/usr/sbin/pgbouncer"
         with subprocess.Popen([program, "-q", str(file)], **user.process_options) as process:
             try:
-                wait_until(lambda: answers(Node("pooler", first.host, port, first.control, {})), 30, "PgBouncer")
+                wait_until(lambda: is_responding(Node("pooler", first.host, port, first.control, {})), 30, "PgBouncer")
                 yield uri(first, f"{first.host}:{port}"), point
             finally:
                 process.kill()
@@ -164,7 +164,7 @@ def test_a_trial_that_breaks_off_is_repaired(
     store = RunStore(paths.runs())
     assert "hunter2" not in str(store.open(store.ids("managed-failover")[-1]).record.problem)
     with primary.session() as connection:
-        assert marks.is_marked(connection, TABLE) is None
+        assert table_ownership.is_marked(connection, TABLE) is None
 
 
 def test_a_stall_that_ends_before_its_command_is_a_fault(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -192,13 +192,13 @@ def test_a_commit_whose_wait_was_cancelled_is_not_acknowledged_where_warnings_ar
 ) -> None:
     cluster, workload = make_cluster(replicas=0), AppendRows()
     primary, run = cluster.primary(), RunStore(tmp_path).create("managed-failover", {})
-    writing.prepare(cluster, workload)
+    write_load.create_table(cluster, workload)
     primary.configure(
         {"client_min_messages": "error", "synchronous_commit": "on", "synchronous_standby_names": "absent"}
     )
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-    with Generators() as generators, primary.session() as connection:
-        clients = Clients(1, through=uri(primary))
-        with writing.begin(cluster, run, generators, workload, writers=clients, think_s=600):
+    with GeneratorPool() as generators, primary.session() as connection:
+        clients = ClientSpec(1, through=uri(primary))
+        with write_load.start_writers(cluster, run, generators, workload, writers=clients, think_s=600):
             wait_until(lambda: connection.execute(cancel).fetchall(), 60, "a commit that waits")
     assert list(run.table("writes")["outcome"]) == ["ok-with-warning"]

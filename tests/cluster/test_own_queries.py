@@ -14,7 +14,7 @@ import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput
 from labkit.experiments.routing import figures
-from labkit.experiments.routing.troubles import troubles
+from labkit.experiments.routing.failure_stats import failure_summary
 from labkit.results.schema import LoadBlock
 
 QUICK = {"rounds": 1, "duration_s": 1, "warmup_s": 0.1, "vus": 8, "connections": 8}
@@ -116,7 +116,7 @@ def test_servers_of_others_are_only_read_by_a_user_with_few_rights(
 def test_what_writes_goes_to_the_primary_and_what_reads_where_the_arm_says(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("labkit.experiments.explaining.SECONDS", 0.01)
+    monkeypatch.setattr("labkit.experiments.explain_statements.EXPLAIN_BUDGET_S", 0.01)
     made = make_cluster(replicas=1)
     asked = {"cluster": "own", "replicas": 1, "workload": "simple-update", "setup": "1"} | QUICK
     shown = dry_run(asked)
@@ -161,7 +161,7 @@ def test_routes_are_compared_with_queries_of_ones_own(make_cluster: MakeCluster,
     in_peace = {(block.workload, block.arm, *block.sqlstates) for block in run.blocks_of(LoadBlock) if block.counts}
     assert in_peace == {("select-only@3,now.sql@1, replicas alike", route) for route in ("round-robin", "libpq")}
     assert [ax.get_title() for ax in figures.peace(run).axes] == ["select-only@3,now.sql@1"]
-    tried = troubles(run).set_index("route")
+    tried = failure_summary(run).set_index("route")
     assert tried.loc["libpq", "trials"] == 1
     with pytest.raises(BadInput, match="simple-update writes"):
         labkit.routing(labkit.Routing.build(asked | {"workload": "select-only,simple-update", "setup": "none"}))

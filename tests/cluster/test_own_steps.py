@@ -12,14 +12,15 @@ from fix_managers import ManagedContract, folder_of, new_primary, rows, to_take_
 
 from labkit.clusters.node import role_or_none
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.system import agents
+from labkit.clusters.relays import control
+from labkit.clusters.system import background_agents
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import up_down
 from labkit.ha.failover.faults import stop_receiving
-from labkit.ha.managers import found, links, manager
-from labkit.ha.managers.builtin.cluster import OwnStepsCluster
-from labkit.ha.managers.builtin.watcher import WORD
+from labkit.ha.managers import find_managed_cluster, get_manager
+from labkit.ha.managers.builtin.cluster import BuiltinCluster
+from labkit.ha.managers.builtin.watcher import STATUS_FILE
 from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
 
@@ -33,20 +34,20 @@ WHOLE_S = 90.0
 def running(lab_data: Path) -> Iterator[ManagedCluster]:
     assert lab_data
     with to_take_over(NAME):
-        yield manager("labkit").up(SPEC)
+        yield get_manager("labkit").up(SPEC)
 
 
 @pytest.fixture
 def cluster(running: ManagedCluster) -> ManagedCluster:
     """Whole, as each test leaves it."""
-    running.wait_whole(WHOLE_S)
+    running.wait_healthy(WHOLE_S)
     return running
 
 
 def wait_for_checks(cluster: ManagedCluster, count: int) -> None:
     """Wait until the watcher has checked the replicas `count` more times. It rewrites its file each time."""
-    assert isinstance(cluster, OwnStepsCluster)
-    file = cluster.watcher.folder / WORD
+    assert isinstance(cluster, BuiltinCluster)
+    file = cluster.watcher.folder / STATUS_FILE
     written: set[int] = set()
 
     def has_checked() -> bool:
@@ -61,7 +62,7 @@ def test_a_primary_that_is_lost_is_replaced_and_comes_back(cluster: ManagedClust
     """Everything that was acknowledged is there, and the log says when what was done."""
     cluster.synchronous("ANY", 1)
     fault, began_s = ManagedFault.parse(name), time.time()
-    old = cluster.concerned(fault)
+    old = cluster.fault_target(fault)
     with old.session() as connection:
         connection.execute("DROP TABLE IF EXISTS healed")
         connection.execute("CREATE TABLE healed (key int)")
@@ -72,10 +73,10 @@ def test_a_primary_that_is_lost_is_replaced_and_comes_back(cluster: ManagedClust
     with cluster.node(new).session() as connection:
         assert connection.execute("SELECT count(*) FROM healed").fetchone() == (50,)
     cluster.heal(fault, old)
-    cluster.wait_whole(WHOLE_S)
+    cluster.wait_healthy(WHOLE_S)
     assert role_or_none(old) == "replica"
     assert cluster.leader() == new
-    assert [(said.phase, said.node) for said in cluster.said(began_s)] == [
+    assert [(said.phase, said.node) for said in cluster.read_failover_log(began_s)] == [
         ("detected", old.name),
         ("elected", new),
         ("promoted", new),
@@ -86,9 +87,9 @@ def test_a_primary_that_is_lost_is_replaced_and_comes_back(cluster: ManagedClust
 
 def test_where_rows_could_be_lost_the_old_primary_is_started_again(cluster: ManagedCluster) -> None:
     cluster.synchronous("ANY", 1)
-    cluster.wait_whole(WHOLE_S)
+    cluster.wait_healthy(WHOLE_S)
     primary, (replica, other), began_s = cluster.primary(), cluster.replicas(), time.time()
-    assert isinstance(cluster, OwnStepsCluster)
+    assert isinstance(cluster, BuiltinCluster)
     cluster.watcher.pause()  # it would bring the other one back
     stop_receiving(other)
     write_wal(primary, 1)  # the replica that is killed may be the only one that has it
@@ -96,9 +97,9 @@ def test_where_rows_could_be_lost_the_old_primary_is_started_again(cluster: Mana
         assert isinstance(node.control, EmbeddedServer)
         node.control.kill()
     cluster.watcher.resume()
-    cluster.wait_whole(WHOLE_S)
+    cluster.wait_healthy(WHOLE_S)
     assert cluster.primary().name == primary.name
-    assert {said.phase for said in cluster.said(began_s)} == {"detected"}
+    assert {said.phase for said in cluster.read_failover_log(began_s)} == {"detected"}
     cluster.synchronous("off")
 
 
@@ -115,8 +116,8 @@ def test_a_replica_that_applies_later_holds_nobody_up(cluster: ManagedCluster) -
     with other.session() as connection:
         connection.execute("CREATE TABLE after ()")
     late.configure({"recovery_min_apply_delay": None})
-    cluster.wait_whole(WHOLE_S)
-    assert [said.phase for said in cluster.said(began_s)] == ["detected", "elected", "promoted"]
+    cluster.wait_healthy(WHOLE_S)
+    assert [said.phase for said in cluster.read_failover_log(began_s)] == ["detected", "elected", "promoted"]
     cluster.synchronous("off")
 
 
@@ -132,13 +133,13 @@ def test_a_primary_that_fails_soon_after_its_promotion_is_replaced_as_well(clust
     second.control.kill()
     third = new_primary(cluster, second.name)
     assert third not in (first.name, second.name), "what the first has was never counted on"
-    cluster.wait_whole(WHOLE_S)
+    cluster.wait_healthy(WHOLE_S)
     assert cluster.leader() == third
 
 
 def test_a_primary_that_is_cut_off_is_ended_before_another_is_promoted(cluster: ManagedCluster) -> None:
     fault = ManagedFault.parse("primary-cut-off")
-    old = cluster.concerned(fault)
+    old = cluster.fault_target(fault)
     cluster.inject(fault, old)
     with old.session() as connection:  # its clients still reach it
         assert connection.execute("SELECT 1").fetchone() == (1,)
@@ -149,13 +150,13 @@ def test_a_primary_that_is_cut_off_is_ended_before_another_is_promoted(cluster: 
         assert role_or_none(old) is None
     finally:
         cluster.heal(fault, old)
-    cluster.wait_whole(WHOLE_S)
+    cluster.wait_healthy(WHOLE_S)
     assert role_or_none(old) == "replica"
 
 
 def test_nobody_is_promoted_because_a_replica_is_cut_off(cluster: ManagedCluster) -> None:
     fault, began_s = ManagedFault.parse("replica-cut-off"), time.time()
-    primary, replica = cluster.primary(), cluster.concerned(fault)
+    primary, replica = cluster.primary(), cluster.fault_target(fault)
     cluster.inject(fault, replica)
     with primary.session() as connection:
         connection.execute("CREATE TABLE meanwhile ()")
@@ -163,23 +164,23 @@ def test_nobody_is_promoted_because_a_replica_is_cut_off(cluster: ManagedCluster
     with replica.session() as connection:
         assert connection.execute("SELECT to_regclass('meanwhile')").fetchone() == (None,), "nothing arrives"
     cluster.heal(fault, replica)
-    cluster.wait_whole(WHOLE_S)
+    cluster.wait_healthy(WHOLE_S)
     cluster.wait_for_catchup()
     assert cluster.primary().name == primary.name
-    assert cluster.said(began_s) == []
+    assert cluster.read_failover_log(began_s) == []
 
 
 def test_without_its_watcher_nobody_promotes(cluster: ManagedCluster) -> None:
     """Started again, it finds the primary down and no reason to replace it."""
     gone, killed = ManagedFault.parse("store-gone"), ManagedFault.parse("postgres-killed")
-    primary = cluster.concerned(gone)
+    primary = cluster.fault_target(gone)
     cluster.inject(gone, primary)
     with pytest.raises(ClusterError, match=r"watcher.*not run"):
         cluster.members()
     cluster.inject(killed, primary)
     assert "primary" not in cluster.roles().values()
     cluster.heal(gone, primary)
-    cluster.wait_whole(WHOLE_S)
+    cluster.wait_healthy(WHOLE_S)
     assert cluster.primary().name == primary.name
 
 
@@ -189,14 +190,14 @@ class TestContract(ManagedContract):
 
 def test_it_is_found_again_and_takes_other_timings(cluster: ManagedCluster) -> None:
     primary = cluster.primary().name
-    assert isinstance(found(NAME), OwnStepsCluster)
+    assert isinstance(find_managed_cluster(NAME), BuiltinCluster)
     with pytest.raises(ClusterError, match=r"2 replicas.* 1;.*relays"):
-        manager("labkit").up(ManagedSpec(NAME, replicas=1))
-    up = manager("labkit").up(ManagedSpec(NAME, links=True, timings={"patience_ms": 2000}))
+        get_manager("labkit").up(ManagedSpec(NAME, replicas=1))
+    up = get_manager("labkit").up(ManagedSpec(NAME, links=True, timings={"patience_ms": 2000}))
     assert up.primary().name == primary
     with pytest.raises(ClusterError, match="primary already"):
         up.switchover(primary)
-    assert links.find(folder_of(NAME)) is not None
+    assert control.find_relays(folder_of(NAME)) is not None
 
 
 def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,11 +206,11 @@ def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch:
     with pytest.raises(BadInput, match="one watcher"):
         cluster.inject(ManagedFault.parse("agent-killed"), node)
     assert isinstance(node.control, EmbeddedServer)
-    agent = agents.Agent("agent", node.control.state.folder)
+    agent = background_agents.Agent("agent", node.control.state.folder)
     agent.start(["sleep", "600"], node.control.account)
     monkeypatch.setattr(cluster, "manager", "patroni")
     monkeypatch.setattr(cluster, "agents", {node.name: agent})
-    monkeypatch.setattr(cluster, "start_agent", lambda _: agent.start_again())
+    monkeypatch.setattr(cluster, "start_agent", lambda _: agent.relaunch())
 
     def status() -> str:
         process = agent.process()
@@ -230,6 +231,6 @@ def test_a_node_whose_port_is_taken_gets_another(cluster: ManagedCluster) -> Non
     before, primary = rows(cluster), cluster.primary()
     up_down.down(NAME)
     with taken_port(primary.port):
-        again = manager("labkit").up(SPEC)
+        again = get_manager("labkit").up(SPEC)
     assert again.node(primary.name).port != primary.port
     assert (again.primary().name, rows(again)) == (primary.name, before)

@@ -36,22 +36,22 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import paths
 from labkit._internal.replication import Replication
-from labkit.clusters import sql, synchronize
+from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.connection_strings import connection_strings
-from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import server_of
-from labkit.clusters.providers.provisioning import ClusterSpec
-from labkit.clusters.system import agents, processes
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import background_agents, processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha import up_down
 from labkit.ha.failover.candidates import SurveyedReplica, decide
-from labkit.ha.managers import giving_back, record
+from labkit.ha.managers import manager_record, takeover_undo
 from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
-from labkit.ha.managers.patroni import http, parts
+from labkit.ha.managers.patroni import deployment, http
 from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.manager import PatroniManager
 from labkit.loadgen.routing.balancers import balancer
@@ -79,13 +79,13 @@ def managed(plain: Cluster) -> PatroniCluster:
 
 @pytest.fixture
 def cluster(managed: PatroniCluster) -> PatroniCluster:
-    managed.wait_whole()
+    managed.wait_healthy()
     return managed
 
 
 CUT_OFF = """
 import os, signal, sys
-from labkit.ha.managers.patroni import etcd, parts
+from labkit.ha.managers.patroni import etcd, deployment as parts
 from labkit.ha.managers.patroni.manager import PatroniManager
 from labkit.ha.managers.managed_cluster import ManagedSpec
 (name,) = sys.argv[1:]
@@ -103,7 +103,7 @@ def test_up_goes_on_where_another_was_killed(plain: Cluster) -> None:
     words = [sys.executable, "-c", CUT_OFF, plain.name]
     ended = subprocess.run(words, stdout=subprocess.PIPE, text=True, timeout=240, check=True).stdout.split()
     assert ended == [str(-signal.SIGKILL)] * 2
-    known = record.read(plain.name)
+    known = manager_record.read(plain.name)
     assert known is not None
     assert not known.ready
 
@@ -134,22 +134,22 @@ for scheme in ("http", "https"):
 
 
 def test_a_neighbour_raises_no_alarm_in_etcd(managed: PatroniCluster, neighbour) -> None:
-    port = record.read(managed.name).ports["etcd1.client"]
+    port = manager_record.read(managed.name).ports["etcd1.client"]
     assert neighbour.python(ALARM, str(port)).stdout.split() == ["refused", "refused"]
 
 
 def test_other_users_of_the_machine_cannot_change_it(managed: PatroniCluster) -> None:
-    known = record.read(SPEC.name)
+    known = manager_record.read(SPEC.name)
     assert known is not None
     anybody = ssl.create_default_context()
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
     for tls in (None, anybody):
-        with pytest.raises(http.Silent):
-            http.ask(known.ports["etcd1.client"], "/v3/maintenance/alarm", {"action": "GET"}, tls=tls)
-        with pytest.raises(http.Silent):
-            http.ask(known.ports["etcd1.peer"], "/members", tls=tls)
-    with pytest.raises(http.HttpRefusal, match="401"):
-        http.ask(known.ports["pg1.rest"], "/config", {"ttl": 60}, method="PATCH")
+        with pytest.raises(http.NoResponse):
+            http.request_json(known.ports["etcd1.client"], "/v3/maintenance/alarm", {"action": "GET"}, tls=tls)
+        with pytest.raises(http.NoResponse):
+            http.request_json(known.ports["etcd1.peer"], "/members", tls=tls)
+    with pytest.raises(http.HttpStatusError, match="401"):
+        http.request_json(known.ports["pg1.rest"], "/config", {"ttl": 60}, method="PATCH")
     assert server_of(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
 
 
@@ -158,7 +158,7 @@ def test_silent_callers_hide_no_node_from_balancers_and_members(cluster: Patroni
     with contextlib.ExitStack() as stack:
         silent = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 30)) for _ in range(100)]
         for path in ("/primary", "/patroni"):
-            assert http.ask(port, path, timeout_s=20)["role"] == "primary"
+            assert http.request_json(port, path, timeout_s=20)["role"] == "primary"
         silent[-1].sendall(b"GET /primary HTTP/1.0\r\n\r\n")
         assert silent[-1].recv(100).startswith(b"HTTP/1.0 200"), "the answers did not wait until these were dropped"
 
@@ -192,10 +192,14 @@ def test_it_switches_to_whom_one_asks_for(managed: PatroniCluster, tmp_path: Pat
     with pytest.raises(ClusterError, match=r"Patroni refuses.*the same"):
         managed.switchover("pg1")
     with balancer("haproxy").start(managed, tmp_path, max_lag_bytes=1_000_000) as front:
-        wait_until(lambda: front.leads_to() == {"read": ["pg2", "pg3"], "write": ["pg1"]}, 20, "HAProxy to know roles")
+        wait_until(
+            lambda: front.active_backends() == {"read": ["pg2", "pg3"], "write": ["pg1"]}, 20, "HAProxy to know roles"
+        )
         assert managed.switchover("pg3") == managed.leader() == managed.primary().name == "pg3"
-        managed.wait_whole()
-        wait_until(lambda: front.leads_to() == {"read": ["pg1", "pg2"], "write": ["pg3"]}, 20, "HAProxy to follow")
+        managed.wait_healthy()
+        wait_until(
+            lambda: front.active_backends() == {"read": ["pg1", "pg2"], "write": ["pg3"]}, 20, "HAProxy to follow"
+        )
 
 
 def test_commits_wait_as_one_says(managed: PatroniCluster) -> None:
@@ -213,7 +217,7 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
     old, (behind, ahead) = managed.primary(), managed.replicas()
     receiver = next(
         process
-        for process in processes.tree(psutil.Process(server_of(behind).pid()))
+        for process in processes.process_tree(psutil.Process(server_of(behind).pid()))
         if "walreceiver" in " ".join(process.cmdline())
     )
     receiver.send_signal(signal.SIGSTOP)
@@ -228,8 +232,8 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
         assert new_primary(managed, old.name, 20) == decide(survivors, Replication("off")).choices["Patroni"]
     finally:
         receiver.send_signal(signal.SIGCONT)
-    managed.wait_whole()  # the old one came back by itself
-    said = managed.said(since_s)
+    managed.wait_healthy()  # the old one came back by itself
+    said = managed.read_failover_log(since_s)
     first = {phase: next(each for each in said if each.phase == phase) for phase in ("detected", "elected", "promoted")}
     assert since_s < first["detected"].at_s < first["elected"].at_s < first["promoted"].at_s
     assert (first["detected"].node, first["promoted"].node) == (old.name, ahead.name)
@@ -251,15 +255,15 @@ def test_nobody_is_promoted_while_the_only_copy_may_be_elsewhere(managed: Patron
             each.result()
 
     def back() -> bool:
-        return [said.node for said in managed.said(since_s) if said.phase == "promoted"] != []
+        return [said.node for said in managed.read_failover_log(since_s) if said.phase == "promoted"] != []
 
     with asking_for_passwords(managed.rest[gone.name]) as heard:
         wait_until(back, 40, "Patroni to start the old primary again", old, interval_s=0.1)
     logins = {base64.b64decode(word) for word in re.findall(rb"Basic (\S+)", b" ".join(heard))}
     assert logins == {b"anonymous:none"}, "who takes the port of a dead Patroni gets no password"
-    assert {said.node for said in managed.said(since_s) if said.phase != "detected"} == {old.name}
+    assert {said.node for said in managed.read_failover_log(since_s) if said.phase != "detected"} == {old.name}
     managed.heal(ManagedFault.parse("node-killed"), gone)
-    managed.wait_whole()
+    managed.wait_healthy()
 
 
 def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniCluster) -> None:
@@ -274,27 +278,27 @@ def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniClu
     assert managed.leader() == new
     assert rows(managed) == before + 1
     with pytest.raises(WaitTimeout, match=f"cluster patroni.*{old.name}"):
-        managed.wait_whole(0.5)
+        managed.wait_healthy(0.5)
     managed.heal(fault, old)
-    managed.wait_whole()
+    managed.wait_healthy()
 
 
 def test_up_brings_back_what_was_killed_altogether(managed: PatroniCluster) -> None:
     """As a machine that lost its power, and with it the lab. Another cluster of its name in etcd is refused."""
     before, leader = rows(managed), managed.leader()
     servers = server_of(managed.nodes[0]).state.folder.parent
-    agents.end_all(servers)
-    processes.end_within(servers)
+    background_agents.kill_all(servers)
+    processes.kill_in_folder(servers)
     with pytest.raises(ClusterError, match=r"Patroni.*labkit\.up"):
         managed.members()
     with taken_port(managed.rest["pg2"]) as port, pytest.raises(ClusterError, match=f"port {port} is taken"):
         PatroniManager().up(SPEC)
-    assert not [agent for agent in agents.found_in(servers) if agent.running()]
+    assert not [agent for agent in background_agents.find_agents(servers) if agent.running()]
     # Now, as no Patroni runs: one that sees another identifier ends, some time later.
-    known, found = record.read(SPEC.name), EmbeddedProvider().find(SPEC.name)
+    known, found = manager_record.read(SPEC.name), EmbeddedProvider().find(SPEC.name)
     assert known is not None
     assert found is not None
-    store, key = parts.begin(found, known).etcd, "/service/patroni/initialize"
+    store, key = deployment.start_etcd_and_relays(found, known).etcd, "/service/patroni/initialize"
     identifier = store.get(key)
     assert identifier is not None
     store.put(key, "1234567890123")
@@ -309,7 +313,7 @@ class TestContract(ManagedContract):
     """What every manager guarantees."""
 
 
-def test_after_a_killed_lab_a_purge_leaves_nothing(prepared: Prepared) -> None:
+def test_after_a_killed_lab_a_purge_leaves_nothing(prepared: ClusterTemplate) -> None:
     """`labkit up` is killed as soon as the first program beside the servers runs."""
     name = "patroni-killed"
     prepared.copy(paths.clusters(), name, replicas=1)
@@ -317,7 +321,9 @@ def test_after_a_killed_lab_a_purge_leaves_nothing(prepared: Prepared) -> None:
     words = [LABKIT, "up", "--manager", "patroni", "--name", name, "--replicas", "1"]
     lab = subprocess.Popen(words, stdin=log, stdout=log, stderr=log)
     try:
-        wait_until(lambda: any(agent.running() for agent in agents.found_in(servers)), 90, "the first agent")
+        wait_until(
+            lambda: any(agent.running() for agent in background_agents.find_agents(servers)), 90, "the first agent"
+        )
     finally:
         lab.send_signal(signal.SIGKILL)
         lab.wait()
@@ -326,14 +332,14 @@ def test_after_a_killed_lab_a_purge_leaves_nothing(prepared: Prepared) -> None:
     assert left_of(servers) == []
 
 
-def test_a_cluster_that_it_cannot_run_is_given_back(prepared: Prepared, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cluster_that_it_cannot_run_is_given_back(prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch) -> None:
     name, embedded = "patroni-not", EmbeddedProvider()
     prepared.copy(paths.clusters(), name, replicas=1)
 
     def never(_managed: PatroniCluster, _deadline_s: float) -> None:
         raise WaitTimeout("not whole")
 
-    monkeypatch.setattr(PatroniCluster, "wait_whole", never)
+    monkeypatch.setattr(PatroniCluster, "wait_healthy", never)
     try:
         embedded.up(ClusterSpec(name, 1)).synchronous("ANY", 1, "remote_apply")
         with pytest.raises(WaitTimeout, match="not whole"):
@@ -343,22 +349,22 @@ def test_a_cluster_that_it_cannot_run_is_given_back(prepared: Prepared, monkeypa
         assert again.primary().name == "pg1"
         assert [lag.state for lag in again.lag()] == ["streaming"]
         with again.primary().session() as connection:
-            assert synchronize.current(connection) == Replication("ANY", 1, "remote_apply")
+            assert sync_replication.read_setting(connection) == Replication("ANY", 1, "remote_apply")
     finally:
         embedded.down(name, purge=True)
 
 
 @pytest.mark.parametrize("last", ["pg1", "pg2"])
 def test_the_server_that_took_writes_last_is_given_back_as_primary(
-    prepared: Prepared, monkeypatch: pytest.MonkeyPatch, last: str
+    prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch, last: str
 ) -> None:
     """Interrupted while all are standbys, as Patroni starts them: at first, or after it has promoted another."""
     name, embedded = f"patroni-{last}", EmbeddedProvider()
     prepared.copy(paths.clusters(), name, replicas=1)
 
-    def interrupted(_manager: PatroniManager, made: Cluster, _known: record.ManagerRecord) -> None:
+    def interrupted(_manager: PatroniManager, made: Cluster, _known: manager_record.ManagerRecord) -> None:
         for node in made.nodes:
-            giving_back.keep_settings(node, "patroni")
+            takeover_undo.save_node_state(node, "patroni")
             node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
         with made.node("pg2").session() as connection:
             sql.create_slot(connection, "pg1")
@@ -378,12 +384,12 @@ def test_the_server_that_took_writes_last_is_given_back_as_primary(
         with pytest.raises(KeyboardInterrupt):
             PatroniManager().up(ManagedSpec(name, 1))
         again = up_down.up(name, 1)
-        assert (record.read(name), again.primary().name) == (None, last)
+        assert (manager_record.read(name), again.primary().name) == (None, last)
         with again.primary().session() as connection:
-            assert synchronize.current(connection) == Replication("ANY", 1, "remote_apply")
+            assert sync_replication.read_setting(connection) == Replication("ANY", 1, "remote_apply")
             connection.execute("INSERT INTO latest VALUES (2)")
         with again.replicas()[0].session() as connection:
             assert connection.execute("SELECT count(*) FROM latest").fetchone() == (2,)
-            assert sql.slots(connection) == []
+            assert sql.physical_slots(connection) == []
     finally:
         embedded.down(name, purge=True)

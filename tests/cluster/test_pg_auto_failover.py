@@ -18,13 +18,13 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover.candidates import decide
-from labkit.ha.failover.survivors import look_at
-from labkit.ha.managers.declared import FASTEST
+from labkit.ha.failover.survivors import survey_node
+from labkit.ha.managers.declarations import FASTEST_PRESET
 from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
@@ -33,7 +33,7 @@ from labkit.ha.managers.pg_auto_failover.monitor import EXTENSION
 
 pytestmark = needs("pg_auto_failover")
 NAME = "watched"
-SPEC = ManagedSpec(NAME, preset=FASTEST)
+SPEC = ManagedSpec(NAME, preset=FASTEST_PRESET)
 MANAGER = PgAutoFailoverManager()
 FAILOVER_S = 60.0
 """At these timings ten seconds on an idle machine."""
@@ -59,7 +59,7 @@ def taken_over(plain: Cluster) -> PgAutoFailoverCluster:
 @pytest.fixture
 def cluster(taken_over: PgAutoFailoverCluster) -> PgAutoFailoverCluster:
     """The same, whole."""
-    taken_over.wait_whole()
+    taken_over.wait_healthy()
     return taken_over
 
 
@@ -69,7 +69,7 @@ def test_a_cluster_that_it_cannot_run_is_given_back(plain: Cluster, monkeypatch:
             sql.drop_slot(connection, "pg2")  # as the last steps of taking over do
         raise WaitTimeout("not whole")
 
-    monkeypatch.setattr(PgAutoFailoverCluster, "wait_whole", never)
+    monkeypatch.setattr(PgAutoFailoverCluster, "wait_healthy", never)
     with pytest.raises(WaitTimeout, match="not whole"):
         MANAGER.up(SPEC)
     assert MANAGER.find(plain.name) is None
@@ -77,7 +77,7 @@ def test_a_cluster_that_it_cannot_run_is_given_back(plain: Cluster, monkeypatch:
     assert seen(again.primary()) == {"before"}
     assert [(lag.state, lag.sync_state) for lag in again.lag()] == [("streaming", "quorum")] * 2
     with again.primary().session() as connection:
-        assert sql.slots(connection) == ["pg2", "pg3"]
+        assert sql.physical_slots(connection) == ["pg2", "pg3"]
 
 
 def test_it_has_the_rows_and_the_replicas_that_there_were(cluster: PgAutoFailoverCluster) -> None:
@@ -120,7 +120,9 @@ def hold_back(cluster: PgAutoFailoverCluster, nodes: Sequence[Node], records: in
     for node in nodes:
         node.configure({"primary_conninfo": ""})
         with node.session() as connection:
-            wait_until(lambda connection=connection: not sql.receives(connection), 10.0, "no WAL receiver", node)
+            wait_until(
+                lambda connection=connection: not sql.has_wal_receiver(connection), 10.0, "no WAL receiver", node
+            )
     primary = cluster.primary()
     write_wal(primary, records)
     put(primary, last)
@@ -140,7 +142,7 @@ def kill_primary(
     old, survivors = cluster.primary(), []
     for node in cluster.replicas():
         with node.session() as connection:
-            survivors.append(look_at(node, connection, priorities))
+            survivors.append(survey_node(node, connection, priorities))
     cluster.inject(ManagedFault.parse("node-killed"), old)
     for node in cluster.nodes:
         if node is not old:
@@ -158,7 +160,7 @@ def test_a_killed_node_is_replaced_by_whoever_has_the_most(cluster: PgAutoFailov
     new = another_than(cluster, old.name)
     assert new.name == says == ahead.name
     assert not old.control.running(), "nothing is left that could start it"
-    assert [(said.phase, said.node) for said in cluster.said(began_s)] == [
+    assert [(said.phase, said.node) for said in cluster.read_failover_log(began_s)] == [
         ("detected", old.name),
         ("elected", new.name),
         ("promoted", new.name),
@@ -168,7 +170,7 @@ def test_a_killed_node_is_replaced_by_whoever_has_the_most(cluster: PgAutoFailov
     lock = cluster.server(old.name).state.folder / f".s.PGSQL.{old.port}.lock"
     lock.write_text(f"{cluster.server(new.name).pid()}\n")  # a process that exists, as one that nobody has collected
     cluster.start_agent(old.name)
-    cluster.wait_whole()
+    cluster.wait_healthy()
     assert cluster.primary().name == new.name, "the old one is a replica"
 
 
@@ -189,13 +191,13 @@ def test_nobody_is_promoted_who_is_far_behind(cluster: PgAutoFailoverCluster) ->
     )
     assert cluster.leader() is None
     cluster.start_agent(old.name)
-    cluster.wait_whole()
+    cluster.wait_healthy()
     assert "nowhere else" in seen(cluster.primary())
 
 
 def test_one_of_priority_0_gives_its_rows_to_another(cluster: PgAutoFailoverCluster) -> None:
     behind, ahead = cluster.replicas()
-    cluster.prefer({ahead.name: 0})
+    cluster.set_candidate_priorities({ahead.name: 0})
     says, old = kill_primary(cluster, hold_back(cluster, [behind], 300, "fetched"), {ahead.name: 0})
     assert another_than(cluster, old.name).name == says == behind.name
     assert "fetched" in seen(behind)

@@ -22,18 +22,18 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import server_of
-from labkit.clusters.providers.provisioning import ClusterSpec
-from labkit.clusters.system.owned_files import make_folder
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system.server_files import make_folder
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
 from labkit.experiments.read_consistency import findings
 from labkit.experiments.read_consistency.drive import read_consistency
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.ha import up_down
-from labkit.ha.failover import FailoverSteps, Policy, faults, ghosts, readback, rejoining, survivors
-from labkit.ha.managers.builtin.returning import bring_back
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.sessions.nodes import KnownNodes, NodeConnections
+from labkit.ha.failover import FailoverSteps, Policy, faults, readback, rejoining, survivors, unreplicated_rows
+from labkit.ha.managers.builtin.node_recovery import recover_node
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.sessions.node_connections import NodeConnections, NodeTracker
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.schema import ConsistencyBlock
@@ -95,7 +95,7 @@ def test_a_wait_ends_when_its_time_is_up_and_when_the_replica_hangs(nineteen: Cl
     spec: Any = SimpleNamespace(nodes=targets, timeout_s=10, route=route)
 
     async def story() -> None:
-        known = KnownNodes(spec)
+        known = NodeTracker(spec)
         links = NodeConnections(known)
         assert not await links.wait_for_lsn(1, reached + 2**32, 0.01)
         assert await links.wait_for_lsn(1, reached, 10), "on the same connection"
@@ -121,20 +121,20 @@ def test_a_token_is_reached_though_its_commit_has_filled_a_page_and_nothing_foll
 
         for _ in range(50):
             before, at = commit(300), commit(300)
-            if (size := -at % wal.PAGE - (at - before) + 300) >= 300 and (
+            if (size := -at % wal.PAGE_BYTES - (at - before) + 300) >= 300 and (
                 token := commit(size)
-            ) % wal.PAGE == wal.HEADER:
+            ) % wal.PAGE_BYTES == wal.HEADER_BYTES:
                 break
         else:
             pytest.fail("no commit ended where a page does")
-        wait = f"WAIT FOR LSN '{lsn_text(wal.written_to(token))}' WITH (TIMEOUT '10s')"
+        wait = f"WAIT FOR LSN '{lsn_text(wal.last_record_end(token))}' WITH (TIMEOUT '10s')"
         assert replica.execute(wait).fetchone() == ("success",)
-        assert wal.written_to(token) == token - wal.HEADER
+        assert wal.last_record_end(token) == token - wal.HEADER_BYTES
         primary.execute("SELECT pg_switch_wal()")
         ((behind_switch,),) = primary.execute("SELECT pg_current_wal_insert_lsn()::text")
-        wait = f"WAIT FOR LSN '{lsn_text(wal.written_to(parse_lsn(behind_switch)))}' WITH (TIMEOUT '10s')"
+        wait = f"WAIT FOR LSN '{lsn_text(wal.last_record_end(parse_lsn(behind_switch)))}' WITH (TIMEOUT '10s')"
         assert replica.execute(wait).fetchone() == ("success",)
-        assert wal.written_to(2**24 + wal.LONG_HEADER) == 2**24
+        assert wal.last_record_end(2**24 + wal.LONG_HEADER_BYTES) == 2**24
 
 
 def test_attached_by_a_user_who_is_warned_at_every_login(
@@ -206,7 +206,7 @@ def test_no_data_is_deleted_for_a_copy_that_a_tablespace_rules_out(nineteen: Clu
 
 def test_a_restarted_replica_is_not_rebuilt_for_wal_that_it_has_yet_to_replay(nineteen: Cluster) -> None:
     primary, (replica,) = nineteen.primary(), nineteen.replicas()
-    replica.configure({survivors.DELAY: "1h"})
+    replica.configure({survivors.APPLY_DELAY_SETTING: "1h"})
     primary.configure({"wal_keep_size": "0"})
     try:
         with primary.session() as connection:
@@ -216,21 +216,21 @@ def test_a_restarted_replica_is_not_rebuilt_for_wal_that_it_has_yet_to_replay(ni
 
             def is_gone() -> bool:
                 connection.execute("SELECT pg_switch_wal(); CHECKPOINT")
-                return sql.oldest_wal(connection) > parse_lsn(held)
+                return sql.oldest_wal_lsn(connection) > parse_lsn(held)
 
             wait_until(is_gone, 30, "the primary to drop WAL that the replica has received", interval_s=0.2)
         replica.control.stop("fast")
         replica.start()
-        assert bring_back(nineteen, replica, primary) == ""
+        assert recover_node(nineteen, replica, primary) == ""
     finally:
-        replica.configure({survivors.DELAY: None})
+        replica.configure({survivors.APPLY_DELAY_SETTING: None})
         primary.configure({"wal_keep_size": None})
     nineteen.wait_for_catchup(30)
 
 
 def test_a_failover_keeps_what_was_confirmed_and_the_old_primary_comes_back(nineteen: Cluster) -> None:
     old, (new,) = nineteen.primary(), nineteen.replicas()
-    writing.prepare(nineteen, AppendRows())
+    write_load.create_table(nineteen, AppendRows())
     with old.session() as connection:
         connection.execute("SET synchronous_commit = local")
         connection.execute("INSERT INTO appended VALUES (1, 'kept')")
@@ -249,7 +249,9 @@ def test_a_failover_keeps_what_was_confirmed_and_the_old_primary_comes_back(nine
             steps.run()
     with closing(FailoverSteps(nineteen, policy=Policy(accept_data_loss=True))) as steps:
         assert steps.run().name == new.name
-    assert ghosts.find(old, ghosts.own_rows(old), readback.promoted(new)[0], has).keys.tolist() == [2]
+    assert unreplicated_rows.find(
+        old, unreplicated_rows.read_old_primary(old), readback.read_primary_rows(new)[0], has
+    ).keys.tolist() == [2]
     assert rejoining.rejoin(nineteen, old, new) == ("a copy" if lacks("pg_rewind") else "pg_rewind")
     nineteen.wait_for_catchup(30)
     assert (old.role(), one(old, "SELECT array_agg(key) FROM appended")) == ("replica", [1])

@@ -10,21 +10,21 @@ import pytest
 
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
-from labkit.course.exercises.on_servers import console
-from labkit.course.exercises.ui import tasks
-from labkit.course.exercises.ui.desk import Click, Desk
-from labkit.course.exercises.ui.work import ServerWork
+from labkit.course.exercises.on_servers import psql_console
+from labkit.course.exercises.ui import registry
+from labkit.course.exercises.ui.controller import CardController, Click
+from labkit.course.exercises.ui.workspaces import ClusterWorkspace
 
 
 @pytest.fixture
-def desk(lab_data: Path) -> Iterator[Desk]:
+def desk(lab_data: Path) -> Iterator[CardController]:
     assert paths.data().is_relative_to(lab_data)
-    yield Desk(tasks.named("promote-by-hand").lesson, None, lambda _: None)
-    ServerWork.end()
+    yield CardController(registry.get_exercise("promote-by-hand").lesson, None, lambda _: None)
+    ClusterWorkspace.end()
 
 
 @pytest.mark.long
-def test_a_replica_is_promoted_without_leaving_the_page(desk: Desk) -> None:
+def test_a_replica_is_promoted_without_leaving_the_page(desk: CardController) -> None:
     def typed(server: str, lines: str) -> str:
         desk.click(Click("sql", server, {"sql": lines}))
         return desk.view().printed[0].text
@@ -49,6 +49,6 @@ def test_a_replica_is_promoted_without_leaving_the_page(desk: Desk) -> None:
 
 def test_psql_is_bounded_in_time_and_in_what_it_prints(cluster: Cluster) -> None:
     primary = cluster.primary()
-    assert "Cancelled after 0.5 s" in console.psql(primary, "SELECT pg_sleep(60)", patience_s=0.5)
-    assert console.psql(primary, "SELECT generate_series(1, 100000000)").endswith("left out.")
-    assert "syntax error" in console.psql(primary, "SELEC 1")
+    assert "Cancelled after 0.5 s" in psql_console.run_psql(primary, "SELECT pg_sleep(60)", patience_s=0.5)
+    assert psql_console.run_psql(primary, "SELECT generate_series(1, 100000000)").endswith("left out.")
+    assert "syntax error" in psql_console.run_psql(primary, "SELEC 1")

@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from labkit.clusters.providers import provider
-from labkit.clusters.providers.provisioning import Provider
+from labkit.clusters.providers import get_provider
+from labkit.clusters.providers.interface import Provider
 from labkit.experiments.promotion_crash import findings as crash
 from labkit.experiments.promotion_crash.drive import promotion_crash
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
@@ -50,4 +50,4 @@ def test_every_set_up_is_foreseen_crashes_is_explained_and_repaired(each_provide
         assert blocks["foreign"].promoted
         assert blocks["foreign"].preflight == []
     assert crash.validity(run) == []
-    assert "crash-test" not in provider(each_provider.name).names()
+    assert "crash-test" not in get_provider(each_provider.name).names()

@@ -17,7 +17,7 @@ from fix_cluster import data_in, folder_for_servers, in_memory
 
 import labkit
 from labkit._internal import paths
-from labkit.clusters.system import processes, programs
+from labkit.clusters.system import external_commands, processes
 from labkit.clusters.waiting import wait_until
 from labkit.ha import leases
 
@@ -102,12 +102,12 @@ with labkit.cluster(replicas=0) as cluster:
 
 def left_in(data: Path) -> list[object]:
     """The servers that run in a data folder, and all that lies among its clusters."""
-    return [*processes.within(data), *(data / "clusters").iterdir()]
+    return [*processes.find_in_folder(data), *(data / "clusters").iterdir()]
 
 
 def shared_memory_segments() -> set[int]:
     """Return the ids of this machine's System V shared memory segments."""
-    return set(map(int, re.findall(r"(?m)^\S+ +(\d+) ", programs.ask("ipcs", "-m").stdout)))
+    return set(map(int, re.findall(r"(?m)^\S+ +(\d+) ", external_commands.run_and_capture("ipcs", "-m").stdout)))
 
 
 @pytest.fixture
@@ -160,7 +160,7 @@ def test_nothing_stays_of_a_process_that_is_killed(empty_data: Path, with_its_gu
         segment = int(user.stdout.readline())
         assert segment in shared_memory_segments()
         started = psutil.Process(user.pid).children()
-        with leases.temporary("embedded", leases.unique_name()):  # one beside it takes nothing away
+        with leases.reserve_temporary("embedded", leases.unique_name()):  # one beside it takes nothing away
             assert all(process.is_running() for process in started)
         if with_its_guard:
             (guard,) = (process for process in started if "labkit-guard" in process.cmdline())
@@ -168,7 +168,7 @@ def test_nothing_stays_of_a_process_that_is_killed(empty_data: Path, with_its_gu
         user.kill()
         user.wait()
         if with_its_guard:
-            with leases.temporary("embedded", leases.unique_name()):  # the next one clears it away
+            with leases.reserve_temporary("embedded", leases.unique_name()):  # the next one clears it away
                 pass
         wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")
         wait_until(lambda: segment not in shared_memory_segments(), 30, "its shared memory to be freed")

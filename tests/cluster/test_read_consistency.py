@@ -15,22 +15,22 @@ import pytest
 
 from labkit._internal import paths
 from labkit._internal.names import Anomaly, ReadPolicy
-from labkit.clusters import in_use
+from labkit.clusters import table_ownership
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.marks import is_marked, mark
 from labkit.clusters.node import User
 from labkit.clusters.providers.attach.provider import AttachProvider
+from labkit.clusters.table_ownership import is_marked, mark_table
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined
-from labkit.experiments import own_queries
-from labkit.experiments.read_consistency import drive, findings, scenarios
+from labkit.experiments import user_scripts
+from labkit.experiments.read_consistency import drive, fault_scenarios, findings
 from labkit.experiments.read_consistency.drive import read_consistency
+from labkit.experiments.read_consistency.guarantees import ruled_out_anomalies
 from labkit.experiments.read_consistency.parameters import ReadConsistency
-from labkit.experiments.read_consistency.promises import ruled_out
 from labkit.ha import up_down
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.driving import sessions
-from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.sessions.background import background_sessions
 from labkit.results.schema import ConsistencyBlock
 from labkit.results.store import Run
 
@@ -41,7 +41,7 @@ CURED: tuple[ReadPolicy, ...] = ("primary-only", "token-skip", "token-wait", "re
 
 
 @contextlib.contextmanager
-def sessions_that_progress(cluster: Cluster, run: Run, generators: Generators, *rest: Any) -> Iterator[Any]:
+def sessions_that_progress(cluster: Cluster, run: Run, generators: GeneratorPool, *rest: Any) -> Iterator[Any]:
     """Run sessions, and extend each phase of the scenario until every session has written and read twice more."""
     policy, asked, *_ = rest
 
@@ -68,12 +68,15 @@ def sessions_that_progress(cluster: Cluster, run: Run, generators: Generators, *
             wait_until(have_progressed, 60, "every session to go on", interval_s=0.05)
 
     clock = SimpleNamespace(sleep=sleep, monotonic=time.monotonic)
-    with sessions(cluster, run, generators, *rest) as load, mock.patch.object(scenarios, "time", clock):
+    with (
+        background_sessions(cluster, run, generators, *rest) as load,
+        mock.patch.object(fault_scenarios, "time", clock),
+    ):
         yield load
 
 
 @pytest.fixture(scope="module", autouse=True)
-def steady_sessions(generators: Generators) -> Iterator[None]:
+def steady_sessions(generators: GeneratorPool) -> Iterator[None]:
     """The runs of this file share a generator, and their blocks outlast a stall of the machine."""
     with mock.patch.multiple(
         drive, Generators=lambda: contextlib.nullcontext(generators), sessions=sessions_that_progress
@@ -123,8 +126,8 @@ def test_the_single_requests_give_the_figures_of_the_report(behind: Run) -> None
 @pytest.mark.parametrize("policy", CURED)
 def test_a_remedy_shows_nothing_that_it_rules_out(behind: Run, policy: ReadPolicy) -> None:
     (block,) = (block for block in behind.blocks_of(ConsistencyBlock) if block.policy == policy)
-    assert "stale-own-write" in ruled_out(block)
-    assert not seen(behind, policy) & ruled_out(block)
+    assert "stale-own-write" in ruled_out_anomalies(block)
+    assert not seen(behind, policy) & ruled_out_anomalies(block)
     assert block.reads
     assert block.commits
     assert [(first.level, first.missed) for first in block.first_reads] == [(block.levels[0], 0)]
@@ -175,7 +178,7 @@ def test_policies_are_priced_with_queries_of_ones_own(servers: Cluster, tmp_path
         assert block.read_p50_ms >= 20  # every read also ran the script, which sleeps
     assert waiting.on_primary is not None
     assert waiting.on_primary < 0.5
-    shown = own_queries.dry_run(ReadConsistency.build(values | {"setup": ""}))
+    shown = user_scripts.dry_run(ReadConsistency.build(values | {"setup": ""}))
     assert "note.sql writes:" in shown
     assert "up to 18 " in shown
     assert f"{servers.primary().name}, {registers.TABLE}" in shown
@@ -225,7 +228,10 @@ def test_servers_of_others_are_read_and_left_as_they_were(
     run = read_consistency(ReadConsistency.build(QUICK | theirs))
     assert registers.TABLE in capsys.readouterr().out
     assert [block.reads > 0 for block in run.blocks_of(ConsistencyBlock)] == [True, True]
-    with in_use.using([cluster.primary()], registers.TABLE), pytest.raises(Declined, match="another job"):
+    with (
+        table_ownership.reserve_table([cluster.primary()], registers.TABLE),
+        pytest.raises(Declined, match="another job"),
+    ):
         read_consistency(ReadConsistency.build(QUICK | theirs))
     with cluster.primary().session() as connection:
         assert is_marked(connection, registers.TABLE) is None
@@ -250,7 +256,7 @@ def test_registers_that_another_user_left_are_not_replaced(
     assert theirs is not None
     with cluster.primary().session() as connection:
         connection.execute(f"CREATE TABLE {registers.TABLE} ()")
-        mark(connection, registers.TABLE, "registers of somebody else")
+        mark_table(connection, registers.TABLE, "registers of somebody else")
         try:
             with pytest.raises(BadInput, match="another user"):
                 registers.check_table(theirs)

@@ -9,12 +9,12 @@ import pytest
 from fix_cluster import server
 
 import labkit
-from labkit.analysis.animation import Price
-from labkit.analysis.replay import recorded, replay
-from labkit.analysis.replay.lacking import Lacking
+from labkit.analysis.animation import PotentialLoss
+from labkit.analysis.replay import replay, run_reader
+from labkit.analysis.replay.loss_bounds import LossEstimator
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.metrics.positions import PositionRecorder
+from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.schema import TrialBlock
 from labkit.results.store import RunStore
 
@@ -33,27 +33,29 @@ def test_the_price_at_the_promotion_is_what_the_audit_finds(mode: str, fault: st
     audited = {seen.node: trial.counts.lost if seen.node == trial.new else trial.other_lost for seen in trial.decision}
     before = [frame for frame in shown.frames if frame.time_s <= (shown.start_s or 0)]
     assert {each.name: each.price for each in before[-1].servers if each.price} == {
-        node: Price(rows) for node, rows in audited.items()
+        node: PotentialLoss(rows) for node, rows in audited.items()
     }
 
-    of = recorded.takeover(run, trial)
+    of = run_reader.read_failover(run, trial)
     assert of is not None
-    unaudited = Lacking(dataclasses.replace(of, missed={}, lost=None)).prices(trial.times["survey_ns"])
+    unaudited = LossEstimator(dataclasses.replace(of, missed={}, lost=None)).potential_losses(trial.times["survey_ns"])
     for node, rows in audited.items():
         least, most = unaudited[node].least, unaudited[node].most
         assert most is not None
-        assert least <= rows <= most < of.confirmed[trial.old].by(trial.promoted_ns), "positions and ledger alone"
+        assert least <= rows <= most < of.confirmed[trial.old].count_until(trial.promoted_ns), (
+            "positions and ledger alone"
+        )
 
     if mode == "ANY 1":
         known = [[each.price for each in frame.servers if each.price] for frame in before]
         both = [prices for prices in known if len(prices) == 2]
         assert len(both) > 3
-        assert all(Price(0) in prices for prices in both)
+        assert all(PotentialLoss(0) in prices for prices in both)
 
 
 def test_a_frozen_node_holds_up_neither_the_others_nor_the_end(cluster: Cluster, tmp_path: Path) -> None:
     run, frozen = RunStore(tmp_path).create("failover", {}), server(cluster, "pg2")
-    recorder = PositionRecorder(cluster.nodes, run, 0)
+    recorder = WalPositionRecorder(cluster.nodes, run, 0)
 
     def wait_for_answers(more: int) -> None:
         wanted = recorder.rows + more

@@ -14,25 +14,25 @@ from fix_programs import needs
 from labkit._internal import paths
 from labkit._internal.replication import Replication
 from labkit.clusters import sql
+from labkit.clusters.capabilities import Repairable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Repairable
 from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
 from labkit.ha.failover import survivors
 from labkit.ha.failover.candidates import SurveyedReplica, decide
 from labkit.ha.failover.faults import stop_receiving
-from labkit.ha.managers.declared import FASTEST
+from labkit.ha.managers.declarations import FASTEST_PRESET
 from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
 from labkit.ha.managers.repmgr.manager import EXTENSION, RepmgrManager
-from labkit.ha.managers.repmgr.programs import DATABASE
+from labkit.ha.managers.repmgr.node_programs import DATABASE
 
 pytestmark = needs("repmgr")
 NAME = "watched"
-SPEC = ManagedSpec(NAME, replicas=3, preset=FASTEST)
+SPEC = ManagedSpec(NAME, replicas=3, preset=FASTEST_PRESET)
 MANAGER = RepmgrManager()
 FAILOVER_S = 60.0
 """At these timings two seconds on an idle machine."""
@@ -69,15 +69,15 @@ def test_a_killed_server_is_replaced_and_stays_away_until_it_is_rejoined(cluster
     assert "acknowledged" in seen(new)
     put(new, "after")  # it waits for a replica, which repmgrd has follow first
 
-    told = cluster.said(began_s)
+    told = cluster.read_failover_log(began_s)
     assert {said.phase: said.node for said in told} == {"detected": old.name, "elected": new.name, "promoted": new.name}
     assert [said.at_s for said in told] == sorted(said.at_s for said in told)
     assert told[-1].at_s - began_s < FAILOVER_S
     with pytest.raises(WaitTimeout, match=f"{old.name} does not answer"):
-        cluster.wait_whole(1.0)
+        cluster.wait_healthy(1.0)
 
     cluster.rejoin(old.name)
-    cluster.wait_whole(FAILOVER_S)
+    cluster.wait_healthy(FAILOVER_S)
     assert "after" in seen(old)
     names = {other.name for other in cluster.nodes if other is not old}
     kept = old.settings(["synchronous_standby_names"])["synchronous_standby_names"]
@@ -101,7 +101,7 @@ def test_nothing_keeps_an_old_primary_from_coming_back_as_a_second_one(cluster: 
     cluster.agents[last.name].resume()
 
     cluster.rejoin(old.name)
-    cluster.wait_whole(FAILOVER_S)
+    cluster.wait_healthy(FAILOVER_S)
     assert "diverged" not in seen(old) | seen(last)
 
 
@@ -164,7 +164,7 @@ def prefer(cluster: RepmgrCluster, node: Node, priority: int) -> None:
     cluster.wait_for_catchup()
     cluster.agents[node.name].kill()  # it reads its priority when it starts
     cluster.start_agent(node.name)
-    cluster.wait_whole(FAILOVER_S)
+    cluster.wait_healthy(FAILOVER_S)
 
 
 def look(cluster: RepmgrCluster, old: Node, priorities: dict[str, int]) -> list[SurveyedReplica]:
@@ -173,7 +173,7 @@ def look(cluster: RepmgrCluster, old: Node, priorities: dict[str, int]) -> list[
     sessions: survivors.Sessions = {}
     survivors.connect(replicas, sessions)
     try:
-        return [survivors.look_at(node, sessions.get(node.name), priorities) for node in replicas]
+        return [survivors.survey_node(node, sessions.get(node.name), priorities) for node in replicas]
     finally:
         for session in sessions.values():
             session.close()

@@ -13,20 +13,28 @@ from fix_load import SteadyGenerator
 from fix_programs import needs
 
 from labkit._internal import paths
-from labkit.analysis.frames.routing import trials
+from labkit.analysis.frames.routing_trials import trials
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
-from labkit.experiments.routing import conditions, drive, figures, findings, opened, patroni, peace
-from labkit.experiments.routing import trials as failures
-from labkit.experiments.routing.costs import costs
+from labkit.experiments.routing import (
+    drive,
+    figures,
+    findings,
+    patroni_cluster,
+    replica_conditions,
+    route_setup,
+    steady_state,
+)
+from labkit.experiments.routing import failure_trials as failures
 from labkit.experiments.routing.drive import routing
+from labkit.experiments.routing.failure_stats import failure_summary
 from labkit.experiments.routing.parameters import Routing
-from labkit.experiments.routing.troubles import troubles
-from labkit.loadgen.routing import watch
+from labkit.experiments.routing.route_costs import cost_per_route
+from labkit.loadgen.routing import replica_watcher
 
 SMALL = {"cluster": "routing", "users": 2000, "workloads": "get-user", "vus": 20, "connections": 8, "pool": 4}
 SHORT = {"block_s": 0.3, "warmup_s": 0.1, "rounds": 1, "repeat_disturbed": 0, "sample_interval_s": 1}
@@ -36,18 +44,21 @@ QUICK = {"trials": 1, "rate": 20, "before_s": 0.5, "trouble_s": 2, "behind_s": 0
 @pytest.fixture
 def watch_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
     """A round begins when the watch has noticed a lagging replica, and a stall does not change its route."""
-    watching = mock.Mock(side_effect=watch.watching)
+    watching = mock.Mock(side_effect=replica_watcher.watch_replicas)
 
     @contextlib.contextmanager
     def condition(name: Any, cluster: Cluster, node: Node, max_lag_bytes: int) -> Iterator[None]:
         _, _, route, _ = watching.call_args.args
-        with mock.patch.object(watch, "_SILENT_S", 60), conditions.condition(name, cluster, node, max_lag_bytes):
+        with (
+            mock.patch.object(replica_watcher, "_UNRESPONSIVE_S", 60),
+            replica_conditions.apply_condition(name, cluster, node, max_lag_bytes),
+        ):
             if name == "behind":
                 wait_until(lambda: node.name not in route.read_text(encoding="utf-8"), 60, "the watch to notice")
             yield
 
-    monkeypatch.setattr(opened, "watching", watching)
-    monkeypatch.setattr(peace, "condition", condition)
+    monkeypatch.setattr(route_setup, "watch_replicas", watching)
+    monkeypatch.setattr(steady_state, "apply_condition", condition)
 
 
 @pytest.fixture
@@ -56,19 +67,21 @@ def failures_outlasted(steady: SteadyGenerator, monkeypatch: pytest.MonkeyPatch)
 
     def trial(*arguments: Any) -> None:
         steady.hold_blocks.touch()
-        failures.trial(*arguments)
+        failures.run_trial(*arguments)
 
     def ending_the_hold(happens: Any) -> Any:
         @contextlib.contextmanager
-        def happening(*arguments: Any) -> Iterator[failures.Happened]:
+        def happening(*arguments: Any) -> Iterator[failures.InjectedFault]:
             with happens(*arguments) as happened:
                 steady.hold_blocks.unlink()
                 yield happened
 
         return happening
 
-    monkeypatch.setattr(drive, "trial", trial)
-    monkeypatch.setattr(failures, "_HAPPENS", {what: ending_the_hold(each) for what, each in failures._HAPPENS.items()})
+    monkeypatch.setattr(drive, "run_trial", trial)
+    monkeypatch.setattr(
+        failures, "_FAULT_INJECTORS", {what: ending_the_hold(each) for what, each in failures._FAULT_INJECTORS.items()}
+    )
 
 
 @needs("patroni", "haproxy")
@@ -79,12 +92,12 @@ def test_every_route_in_normal_operation_and_through_each_failure(steady: Steady
     routes = ["round-robin", "least-in-flight-watched", "libpq", "haproxy-leastconn"]
     run = routing(Routing.build(SMALL | SHORT | QUICK | {"routes": ",".join(routes), "conditions": "alike,behind"}))
     assert run.status == "complete"
-    normal = costs(run).set_index(["condition", "route"])
+    normal = cost_per_route(run).set_index(["condition", "route"])
     assert len(normal) == 2 * len(routes)
     assert (normal["requests_per_s"] > 0).all()
     assert normal["unfit"]["behind", "round-robin"] == pytest.approx(0.5, abs=0.1)
     assert normal["unfit"]["behind", "least-in-flight-watched"] < 0.1
-    every, trouble = trials(run), troubles(run).set_index(["trouble", "route"])
+    every, trouble = trials(run), failure_summary(run).set_index(["trouble", "route"])
     failovers = {"failover", "patroni-failover"}
     assert set(trouble.index.get_level_values("trouble")) == {
         *("killed", "paused", "behind", *failovers),
@@ -110,11 +123,11 @@ def test_every_route_in_normal_operation_and_through_each_failure(steady: Steady
 
 
 @needs("patroni")
-def test_the_cluster_for_patroni_takes_the_place_of_none_of_yours(lab_data: Path, prepared: Prepared) -> None:
+def test_the_cluster_for_patroni_takes_the_place_of_none_of_yours(lab_data: Path, prepared: ClusterTemplate) -> None:
     assert paths.clusters().is_relative_to(lab_data)
-    assert patroni.missing(Routing.build({"cluster": "mine"})) == []
+    assert patroni_cluster.check_requirements(Routing.build({"cluster": "mine"})) == []
     prepared.copy(paths.clusters(), "mine-patroni")
-    (left_out,) = patroni.missing(Routing.build({"cluster": "mine"}))
+    (left_out,) = patroni_cluster.check_requirements(Routing.build({"cluster": "mine"}))
     assert "mine-patroni" in left_out.reason
     EmbeddedProvider().down("mine-patroni", purge=True)
 

@@ -74,7 +74,7 @@ def series(run, node, metric):
 
 @pytest.fixture(autouse=True)
 def flush_every_tick(monkeypatch):
-    monkeypatch.setattr(sampler_module, "FLUSH_S", 0)
+    monkeypatch.setattr(sampler_module, "FLUSH_INTERVAL_S", 0)
 
 
 def wait_for_samples(run, node, metric, count=2):
@@ -234,7 +234,9 @@ def test_a_server_that_hangs_keeps_only_its_own_probe_waiting(cluster, run, prim
 
     with contextlib.ExitStack() as until_the_end, Sampler(cluster.nodes, run, 0.2) as sampler:
         with monkeypatch.context() as patch, contextlib.ExitStack() as hanging:
-            patch.setattr(sampler_module, "PATIENCE_S", 3 * ANSWER_S)  # a sampler that waited would miss the deadline
+            patch.setattr(
+                sampler_module, "PROBE_TIMEOUT_S", 3 * ANSWER_S
+            )  # a sampler that waited would miss the deadline
             hanging.enter_context(paused(replica))
             wait_for_samples(run, primary, "connections_idle", 3)
             patch.undo()

@@ -8,13 +8,12 @@ import pytest
 
 from labkit._internal import paths
 from labkit.clusters.waiting import wait_until
+from labkit.course.demos.base import DemoRunner, DemoView
 from labkit.course.demos.concurrency_sweep import FillThePool
-from labkit.course.demos.playing import Playing
 from labkit.course.demos.read_scaling import ExplainOnBoth
-from labkit.course.demos.routing import IN_TURN, WATCHED, StopAReplica
-from labkit.course.demos.scene import Sight
+from labkit.course.demos.routing import HEALTH_CHECKED, ROUND_ROBIN, StopAReplica
 from labkit.errors import BadInput
-from labkit.experiments.explaining import explain
+from labkit.experiments.explain_statements import explain
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 EXPLAIN = "EXPLAIN (ANALYZE, BUFFERS) on both"
@@ -22,13 +21,13 @@ EXPLAIN = "EXPLAIN (ANALYZE, BUFFERS) on both"
 
 class Student:
     def __init__(self) -> None:
-        self.sight: Sight | None = None
+        self.sight: DemoView | None = None
         self.why, self.over = "", threading.Event()
 
     def waits(self, doing: str) -> None:
         del doing
 
-    def sees(self, sight: Sight, refusal: str) -> None:
+    def sees(self, sight: DemoView, refusal: str) -> None:
         self.sight, self.why = sight, refusal
 
     def ended(self, why: str) -> None:
@@ -38,7 +37,7 @@ class Student:
 
 def test_users_beyond_the_pool_wait_and_a_scene_that_is_left_alone_ends() -> None:
     scene, student, before = FillThePool(), Student(), set(paths.clusters().glob("*"))
-    playing = Playing(scene, student)
+    playing = DemoRunner(scene, student)
 
     def users_queue() -> bool:
         step = scene.steps.get((16, 4)) if student.sight else None
@@ -60,9 +59,9 @@ def test_users_beyond_the_pool_wait_and_a_scene_that_is_left_alone_ends() -> Non
 def test_only_the_route_that_does_not_look_keeps_failing_at_a_dead_replica() -> None:
     scene = StopAReplica()
     with scene.running():
-        scene.look().press("Kill pg3")
-        wait_until(lambda: scene.failed()[IN_TURN] > scene.failed()[WATCHED] + 20, 30, "reads to fail")
-        assert [button.words for button in scene.look().verbs] == ["Start pg3 again"]
+        scene.current_view().press("Kill pg3")
+        wait_until(lambda: scene.failed_reads()[ROUND_ROBIN] > scene.failed()[HEALTH_CHECKED] + 20, 30, "reads to fail")
+        assert [button.words for button in scene.current_view().verbs] == ["Start pg3 again"]
 
 
 def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,7 +72,7 @@ def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypa
     monkeypatch.setattr("labkit.course.demos.read_scaling.explain", explain_briefly)
     scene = ExplainOnBoth()
     with scene.running():
-        scene.look().press(EXPLAIN)
+        scene.current_view().press(EXPLAIN)
         assert scene.found is not None
         primary, replica = scene.found.measured.primary, scene.found.measured.replica
         assert primary.plan == replica.plan == ("Aggregate", "  Seq Scan on orders")
@@ -82,8 +81,8 @@ def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypa
         for writes in ("DELETE FROM orders", "CREATE TABLE more AS SELECT 1", "SELECT 1; DROP TABLE orders"):
             scene.typed = writes
             with pytest.raises(BadInput, match="pg2 refuses"):
-                scene.look().press(EXPLAIN)
+                scene.current_view().press(EXPLAIN)
         scene.typed = ExplainOnBoth.typed
-        scene.look().press("Add an index on region")
+        scene.current_view().press("Add an index on region")
         assert "Index Only Scan" in scene.found.measured.replica.plan[-1]
         assert scene.found.measured.primary.all_visible_rows == 0

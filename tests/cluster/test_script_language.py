@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from scipy import stats
 
 from labkit.clusters.cluster import Cluster
-from labkit.loadgen.workloads.script.evaluation import Evaluator
-from labkit.loadgen.workloads.script.expressions import Wrong, parse
-from labkit.loadgen.workloads.script.values import ScriptError, as_text, kind
+from labkit.loadgen.workloads.script.evaluation import ExpressionCompiler
+from labkit.loadgen.workloads.script.expressions import ParseError, parse_expression
+from labkit.loadgen.workloads.script.values import ScriptError, encode_parameter, type_name
 
 KNOWN = {"scale": 3, "half": 0.5, "default_seed": 77, "nothing": "null", "word": "ye", "text": "-12"}
 Pgbench = Callable[..., str]
@@ -76,11 +76,11 @@ def pgbench(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Pgben
 def _mine(text: str) -> str | None:
     """The value as pgbench's debug() shows it; None if there is none."""
     try:
-        value = Evaluator(Random(0), KNOWN).function(parse(text, 0, len(text)))({})
+        value = ExpressionCompiler(Random(0), KNOWN).compile_expression(parse_expression(text, 0, len(text)))({})
     except ScriptError:
         return None
-    shown = as_text(value)
-    return "null" if shown is None else f"{kind(value).replace('integer', 'int')} {shown.decode()}"
+    shown = encode_parameter(value)
+    return "null" if shown is None else f"{type_name(value).replace('integer', 'int')} {shown.decode()}"
 
 
 @settings(max_examples=3, **GENERATED)
@@ -116,7 +116,7 @@ def test_where_there_is_no_value_pgbench_finds_none_either(pgbench: Pgbench, tex
 def test_random_numbers_are_distributed_as_those_of_pgbench(pgbench: Pgbench, text: str) -> None:
     wrote = pgbench(f"\\set x debug({text})\n" * 50, transactions=200)
     theirs = [int(found) for found in re.findall(r": int (-?\d+)$", wrote, re.MULTILINE)]
-    draw = Evaluator(Random(5), {}).function(parse(text, 0, len(text)))
+    draw = ExpressionCompiler(Random(5), {}).compile_expression(parse_expression(text, 0, len(text)))
     mine = [draw({}) for _ in theirs]
     assert len(theirs) == 10_000
     # Of samples as large as these from one distribution, one pair in 100,000 is so far apart.
@@ -126,7 +126,7 @@ def test_random_numbers_are_distributed_as_those_of_pgbench(pgbench: Pgbench, te
 def _is_expression(text: str) -> bool:
     """Whether it is one: comparisons do not chain. Whether pgbench agrees is the next test's question."""
     try:
-        parse(text, 0, len(text))
-    except Wrong:
+        parse_expression(text, 0, len(text))
+    except ParseError:
         return False
     return True

@@ -20,15 +20,15 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.attach.provider import AttachedNode
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LoadError
-from labkit.experiments import own_queries
+from labkit.experiments import user_scripts
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.workloads.script import asking
-from labkit.loadgen.workloads.script.mix import definitions
-from labkit.loadgen.workloads.script.reading import read
-from labkit.loadgen.workloads.script.workload import Scripted
-from labkit.results.parts import Tables
+from labkit.loadgen.workloads.script import validation
+from labkit.loadgen.workloads.script.parser import parse_script
+from labkit.loadgen.workloads.script.script_files import parse_variable_definitions
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+from labkit.results.parquet import Tables
 from labkit.results.schema import LoadFigures
 
 KNOWN = {"scale": 1, "default_seed": 1, "random_seed": 1, "most": 10}
@@ -49,9 +49,9 @@ def accounts(cluster: Cluster) -> Iterator[Node]:
 
 def load(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> LoadSpec:
     """Four users run the scripts for half a second."""
-    scripts = tuple(read(text, f"{i}.sql", KNOWN) for i, text in enumerate(texts, 1))
-    mix = Scripted("mine", scripts, weights, tuple(KNOWN.items()), writing=(True,) * len(scripts))
-    return a_spec(mix, targets([node]), Closed(4, think_s=0.002), tmp_path / "run", duration_s=0.4, warmup_s=0.1)
+    scripts = tuple(parse_script(text, f"{i}.sql", KNOWN) for i, text in enumerate(texts, 1))
+    mix = ScriptWorkload("mine", scripts, weights, tuple(KNOWN.items()), writing=(True,) * len(scripts))
+    return a_spec(mix, targets([node]), ClosedLoop(4, think_s=0.002), tmp_path / "run", duration_s=0.4, warmup_s=0.1)
 
 
 def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> tuple[LoadFigures, pd.DataFrame]:
@@ -141,11 +141,11 @@ def test_statements_answer_as_they_do_for_plain_pgbench(accounts: Node, cluster:
     subprocess.run([Path(cluster.binaries) / "pgbench", *options], check=True, timeout=60)
     theirs = {row[:2] for row in noted(accounts)}
 
-    defined = definitions("low=9,share=0.5")
-    found = asking.ask([read(text, "1.sql", defined)], [accounts], defined, 5.0)
-    workload = Scripted("mine", found.scripts, (1,), tuple(defined.items()), writing=(True,))
+    defined = parse_variable_definitions("low=9,share=0.5")
+    found = validation.validate_scripts([parse_script(text, "1.sql", defined)], [accounts], defined, 5.0)
+    workload = ScriptWorkload("mine", found.scripts, (1,), tuple(defined.items()), writing=(True,))
     spec = load(tmp_path, accounts, "SELECT 1")
-    result, _ = drive(replace(spec, workload=workload, arrivals=Closed(4), duration_s=0.1, timeout_s=30))
+    result, _ = drive(replace(spec, workload=workload, arrivals=ClosedLoop(4), duration_s=0.1, timeout_s=30))
     assert not result.problems
     wait_until(lambda: not active(accounts, "INSERT INTO noted%"), 20, "the last statements")
     assert {row[:2] for row in noted(accounts)} == theirs
@@ -166,9 +166,9 @@ def test_statements_answer_as_they_do_for_plain_pgbench(accounts: Node, cluster:
     ],
 )
 def test_what_would_answer_otherwise_than_for_pgbench_is_refused(accounts: Node, text: str, said: str) -> None:
-    defined = definitions("by=balance,n=2")
+    defined = parse_variable_definitions("by=balance,n=2")
     with pytest.raises(BadInput, match=rf"1\.sql:{said}"):
-        asking.ask([read(text, "1.sql", defined)], [accounts], defined, 5.0)
+        validation.validate_scripts([parse_script(text, "1.sql", defined)], [accounts], defined, 5.0)
 
 
 def test_what_only_runs_as_a_prepared_statement_runs_too(accounts: Node, tmp_path: Path) -> None:
@@ -179,7 +179,10 @@ SELECT WHERE '7'::text = :n AND :n < :n + 3 AND upper(:town) = 'RIGA' AND '7'::t
 AND :code > '09' AND :part = 1.1::real;
 -- expect rows=1
 """
-    spec, found = load(tmp_path, accounts, text), asking.ask([read(text, "1.sql")], [accounts], {}, 5.0)
+    spec, found = (
+        load(tmp_path, accounts, text),
+        validation.validate_scripts([parse_script(text, "1.sql")], [accounts], {}, 5.0),
+    )
     result, ops = drive(replace(spec, workload=replace(spec.workload, scripts=found.scripts)))
     assert not result.problems
     assert len(ops)
@@ -207,7 +210,7 @@ def test_a_script_sleeps_without_keeping_others_from_their_work(accounts: Node, 
 INSERT INTO noted VALUES (:client_id, 'awake');
 """
     # Users who do not think keep their connection, and so their client_id.
-    _, ops = drive_until(replace(load(tmp_path, accounts, text), arrivals=Closed(4)), 200)
+    _, ops = drive_until(replace(load(tmp_path, accounts, text), arrivals=ClosedLoop(4)), 200)
     written = {client: count for client, _, count in noted(accounts)}
     assert min(written[client] for client in (1, 2, 3)) > 2 * written[0] > 0
     assert (ops["latency_ns"] > 200e6).sum() >= written[0]  # on a busy machine others take as long at times
@@ -228,14 +231,18 @@ INSERT INTO noted VALUES (:client_id, 'awake');
             "1.sql:1: column balance is null",
         ),
         ("SELECT 1 WHERE false \\gset", records.WRONG_ANSWER, "1.sql:1: \\gset needs one row, there are 0"),
-        ("SELECT 1;\n\\set x 1 / (:client_id * 0)", records.SCRIPT, "1.sql:2: division by zero"),
-        ("\\if false\n\\set x 1\n\\endif\nSELECT :x::int;", records.SCRIPT, "1.sql:4: variable :x has no value yet"),
+        ("SELECT 1;\n\\set x 1 / (:client_id * 0)", records.SCRIPT_ERROR, "1.sql:2: division by zero"),
+        (
+            "\\if false\n\\set x 1\n\\endif\nSELECT :x::int;",
+            records.SCRIPT_ERROR,
+            "1.sql:4: variable :x has no value yet",
+        ),
         (
             "\\startpipeline\nSELECT 1;\nSELECT 1 / 0;\nSELECT 1;\n\\endpipeline",
             "22012",
             "1.sql:3: division by zero",
         ),
-        ("SELECT 1;\nBEGIN;", records.SCRIPT, "1.sql ends within a transaction; end it with END"),
+        ("SELECT 1;\nBEGIN;", records.SCRIPT_ERROR, "1.sql ends within a transaction; end it with END"),
     ],
 )
 def test_trouble_fails_one_request_and_undoes_its_transaction(
@@ -252,8 +259,8 @@ def test_trouble_fails_one_request_and_undoes_its_transaction(
     ("text", "said"),
     [
         ("\\if false\nSELECT 1;\n\\endif", {}),
-        ("\\set x 1 / (:client_id * 0)\nSELECT 1;", {records.SCRIPT: "1.sql:1: division by zero"}),
-        ("\\if true\n\\set x 1 / 0\n\\endif\nSELECT 1;", {records.SCRIPT: "1.sql:2: division by zero"}),
+        ("\\set x 1 / (:client_id * 0)\nSELECT 1;", {records.SCRIPT_ERROR: "1.sql:1: division by zero"}),
+        ("\\if true\n\\set x 1 / 0\n\\endif\nSELECT 1;", {records.SCRIPT_ERROR: "1.sql:2: division by zero"}),
         ("SELECT 1 / (:client_id * 0);", {"22012": "1.sql:1: division by zero"}),
         ("SELECT 1;\n-- expect rows>1", {records.WRONG_ANSWER: "1.sql:1: rows > 1 is expected, there are 1"}),
     ],
@@ -282,7 +289,7 @@ def asleep(node: Node) -> int:
 
 def test_a_load_that_is_stopped_leaves_no_statement_behind(accounts: Node, tmp_path: Path) -> None:
     spec = load(tmp_path, accounts, "SELECT pg_sleep(60);")
-    protected = replace(spec.workload, first=own_queries.protection(accounts, 60.0, writes=False))
+    protected = replace(spec.workload, first=user_scripts.safety_statements(accounts, 60.0, writes=False))
     stop = tmp_path / "stop"
     ended = in_background(replace(spec, workload=protected, duration_s=60, timeout_s=60, stop_file=stop))
 
@@ -295,9 +302,9 @@ def test_a_load_that_is_stopped_leaves_no_statement_behind(accounts: Node, tmp_p
 def test_what_an_earlier_statement_sets_is_not_missed_before_a_load(accounts: Node) -> None:
     """As with rows of tenants: each statement is tried by itself, and so without what the one before it has set."""
     tenant = "SELECT set_config('app.tenant', '7', false);\nSELECT current_setting('app.tenant')::int;"
-    assert asking.ask([read(tenant, "1.sql")], [accounts], {}, 5.0).writes == (False,)
+    assert validation.validate_scripts([parse_script(tenant, "1.sql")], [accounts], {}, 5.0).writes == (False,)
     with pytest.raises(BadInput, match=r'1\.sql:1:8: invalid input syntax for type integer: ""'):
-        asking.ask([read("SELECT ''::int;", "1.sql")], [accounts], {}, 5.0)
+        validation.validate_scripts([parse_script("SELECT ''::int;", "1.sql")], [accounts], {}, 5.0)
 
 
 def test_ctrl_c_ends_what_a_server_is_asked_before_a_load(accounts: Node) -> None:
@@ -312,7 +319,7 @@ def test_ctrl_c_ends_what_a_server_is_asked_before_a_load(accounts: Node) -> Non
     thread = threading.Thread(target=press)
     thread.start()
     with pytest.raises(KeyboardInterrupt):
-        asking.ask([read("SELECT pg_sleep(60);", "1.sql")], [accounts], {}, 120.0)
+        validation.validate_scripts([parse_script("SELECT pg_sleep(60);", "1.sql")], [accounts], {}, 120.0)
     wait_until(lambda: asleep(accounts) == 0, 20, "its end")
     assert time.monotonic() - pressed[0] < 30  # the statement would take 60 s
     thread.join()
@@ -332,9 +339,9 @@ SELECT 1 FROM towns WHERE name = :name AND name = {known};
             node = AttachedNode("pg1", accounts.conninfo(dbname="other"))
             with node.session() as there:
                 there.execute("CREATE TABLE towns AS SELECT E'Z\\xfcrich' AS name")
-            found = asking.ask([read(script, "1.sql")], [node], {}, 5.0)
+            found = validation.validate_scripts([parse_script(script, "1.sql")], [node], {}, 5.0)
             spec = load(tmp_path, node, script)
-            first = own_queries.protection(node, 5.0, writes=False)
+            first = user_scripts.safety_statements(node, 5.0, writes=False)
             result, ops = drive(replace(spec, workload=replace(spec.workload, scripts=found.scripts, first=first)))
         finally:
             connection.execute("DROP DATABASE other WITH (FORCE)")

@@ -11,9 +11,9 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedCluster, AttachedNode
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
-from labkit.experiments import own_queries
-from labkit.loadgen.workloads.script import asking
-from labkit.loadgen.workloads.script.reading import read
+from labkit.experiments import user_scripts
+from labkit.loadgen.workloads.script import validation
+from labkit.loadgen.workloads.script.parser import parse_script
 
 SHOP = """CREATE SCHEMA shop;
 /* Numbers
@@ -30,7 +30,7 @@ def test_a_file_makes_tables_that_a_load_may_use_at_once(cluster: Cluster, tmp_p
     primary = cluster.primary()
     others = AttachedCluster("others", "attach", [AttachedNode("pg1", primary.conninfo())], binaries="", version="")
     for user, servers in {"app": cluster, "admin": others}.items():
-        own_queries.set_up(str(file), servers)
+        user_scripts.create_tables(str(file), servers)
         with primary.connect(user) as connection:
             connection.execute("INSERT INTO shop.orders (total) SELECT shop.largest() + 1")
             found = connection.execute("SELECT reltuples FROM pg_class WHERE oid = 'shop.orders'::regclass").fetchone()
@@ -39,16 +39,16 @@ def test_a_file_makes_tables_that_a_load_may_use_at_once(cluster: Cluster, tmp_p
 
     file.write_text("/* again */ BEGIN;" + SHOP, encoding="utf-8")
     with pytest.raises(ClusterError, match=r'setup: shop\.sql:1: schema "shop" already exists') as refused:
-        own_queries.set_up(str(file), others)
+        user_scripts.create_tables(str(file), others)
     assert "DROP … IF EXISTS" in str(refused.value)
     file.write_text("BEGIN;\nDROP SCHEMA shop CASCADE;\nSELECT 1,\n  total FROM shop.orders;", encoding="utf-8")
     with pytest.raises(Declined, match=r'setup: shop\.sql:4:14: relation "shop.orders" does not exist'):
-        own_queries.set_up(str(file), cluster)
+        user_scripts.create_tables(str(file), cluster)
     file.write_text("BEGIN;\nDROP SCHEMA shop CASCADE;", encoding="utf-8")
     with pytest.raises(BadInput, match=r"shop\.sql .*transaction"):
-        own_queries.set_up(str(file), cluster)
+        user_scripts.create_tables(str(file), cluster)
     file.write_text("DROP SCHEMA shop CASCADE;", encoding="utf-8")
-    own_queries.set_up(str(file), cluster)
+    user_scripts.create_tables(str(file), cluster)
 
 
 DUMP = r"""-- Expected rows: 2
@@ -75,10 +75,10 @@ def test_a_dump_runs_again_and_again_and_what_was_made_by_hand_stays(cluster: Cl
         connection.execute("CREATE TABLE lakes AS SELECT 1 AS id")
         file.write_text(DUMP + "CREATE TABLE public.lakes ();", encoding="utf-8")
         with pytest.raises(ClusterError, match=r'dump\.sql:16: relation "lakes" already exists'):
-            own_queries.set_up(str(file), cluster)
+            user_scripts.create_tables(str(file), cluster)
         file.write_text(DUMP, encoding="utf-8")
         for _ in range(2):
-            own_queries.set_up(str(file), cluster)
+            user_scripts.create_tables(str(file), cluster)
         found = connection.execute('SELECT twice("Rivers".id), name FROM "Rivers", lakes ORDER BY 1').fetchall()
         connection.execute('DROP TABLE "Rivers", lakes; DROP TYPE flow; DROP SEQUENCE rivers_id_seq')
         connection.execute("DROP FUNCTION twice(int), twice(text)")
@@ -96,7 +96,7 @@ def test_a_replica_that_lacks_a_table_is_named_with_its_lag(cluster: Cluster) ->
             made = sql.flush_wal(connection)
             wait_until(lambda: (first.lsn().replayed or 0) >= made, 20, "the table")
             with pytest.raises(BadInput) as refused:
-                asking.ask([read("TABLE fresh", "1.sql")], [primary, first, last], {}, 5.0)
+                validation.validate_scripts([parse_script("TABLE fresh", "1.sql")], [primary, first, last], {}, 5.0)
         finally:
             there.execute("SELECT pg_wal_replay_resume()")
             connection.execute("DROP TABLE IF EXISTS fresh")
@@ -114,7 +114,7 @@ def test_commits_that_would_wait_for_nobody_are_refused_at_once(cluster: Cluster
     try:
         wait_until(lambda: primary.settings(waiting) == waiting, 20, "the settings")
         with pytest.raises(ClusterError, match="no commit"):
-            own_queries.set_up(str(file), cluster)
+            user_scripts.create_tables(str(file), cluster)
     finally:
         primary.configure(before)
         wait_until(lambda: primary.settings(waiting) == before, 20, "the old settings")
@@ -122,18 +122,18 @@ def test_commits_that_would_wait_for_nobody_are_refused_at_once(cluster: Cluster
 
 def test_what_was_made_by_hand_does_not_go_with_what_a_setup_replaces(cluster: Cluster, tmp_path: Path) -> None:
     (file := tmp_path / "shop.sql").write_text(SHOP + "CREATE TYPE mood AS ENUM ('a');", encoding="utf-8")
-    own_queries.set_up(str(file), cluster)
+    user_scripts.create_tables(str(file), cluster)
     with cluster.primary().session() as connection:
         connection.execute("""
             CREATE TABLE shop.mine AS SELECT 1 AS n; CREATE TABLE diary AS SELECT 1 AS id, 'a'::mood AS m;
             ALTER TABLE shop.orders ADD note text; CREATE INDEX by_total ON shop.orders (total)""")
         with pytest.raises(Declined, match="would drop") as refused:
-            own_queries.set_up(str(file), cluster)
+            user_scripts.create_tables(str(file), cluster)
         named = "column note of table shop.orders, table shop.mine, column m of table diary, index shop.by_total"
         assert refused.value.reason.endswith(named)
         file.write_text("DROP TABLE shop.mine; CREATE TYPE mood AS ENUM ('b');", encoding="utf-8")
         with pytest.raises(Declined, match=": column m of table diary"):
-            own_queries.set_up(str(file), cluster)
+            user_scripts.create_tables(str(file), cluster)
         assert connection.execute("SELECT m, note FROM diary, shop.orders").rowcount == 100
         connection.execute("DROP SCHEMA shop CASCADE; DROP TABLE diary; DROP TYPE mood")
 
@@ -141,7 +141,7 @@ def test_what_was_made_by_hand_does_not_go_with_what_a_setup_replaces(cluster: C
 def test_a_kept_table_is_reported(cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (file := tmp_path / "kept.sql").write_text("CREATE TABLE IF NOT EXISTS guests (id int);" * 2, encoding="utf-8")
     for notices in (0, 1):
-        own_queries.set_up(str(file), cluster)
+        user_scripts.create_tables(str(file), cluster)
         assert capsys.readouterr().out.count("guests") == notices
     cluster.primary().sql("DROP TABLE guests")
 
@@ -149,5 +149,5 @@ def test_a_kept_table_is_reported(cluster: Cluster, tmp_path: Path, capsys: pyte
 def test_a_missing_extension_names_the_remedy(cluster: Cluster, tmp_path: Path) -> None:
     (file := tmp_path / "extension.sql").write_text("CREATE EXTENSION no_such_extension;", encoding="utf-8")
     with pytest.raises(Declined, match="lacks") as refused:
-        own_queries.set_up(str(file), cluster)
+        user_scripts.create_tables(str(file), cluster)
     assert ("LABKIT_PG_BIN" in str(refused.value)) == (cluster.provider == "embedded")

@@ -17,7 +17,7 @@ from labkit.loadgen.service import Service
 from labkit.metrics import Sampler, ServiceProbe
 from labkit.results.store import RunStore
 
-SOMEBODY = uuid.UUID(bytes=dataset.ids(DATA)[:16])
+SOMEBODY = uuid.UUID(bytes=dataset.generate_ids(DATA)[:16])
 POOL = {"size": 4, "in_use": 0, "idle": 4, "waiting": 0, "opened_total": 4}
 COLUMNS = ("id", "first_name", "second_name", "birthdate", "biography", "city")
 

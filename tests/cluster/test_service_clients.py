@@ -23,7 +23,7 @@ from psycopg.conninfo import make_conninfo
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
-from labkit.loadgen.service import Service, running
+from labkit.loadgen.service import Service, run_service
 
 ANSWER_S = 20.0
 CLIENTS = 40
@@ -33,7 +33,7 @@ SEARCH = b"GET /user/search?first_name=%D0%90&last_name=%D0%9A&limit=1000 HTTP/1
 @pytest.fixture(scope="module")
 def strict(served: Cluster) -> Iterator[Service]:
     """A service that has little patience."""
-    with running(spec_for([served.primary()], client_timeout_s=1.0, max_clients=CLIENTS)) as started:
+    with run_service(spec_for([served.primary()], client_timeout_s=1.0, max_clients=CLIENTS)) as started:
         yield started
 
 
@@ -121,7 +121,7 @@ def test_a_client_that_has_its_answer_and_sends_no_request_is_left(
 
 def test_clients_that_go_away_between_their_answers_leave_no_traceback(served: Cluster, tmp_path: Path) -> None:
     log = tmp_path / "service.log"
-    with running(spec_for([served.primary()]), log) as service:
+    with run_service(spec_for([served.primary()]), log) as service:
         for _ in range(5):
             with connect(service) as client:
                 client.sendall(3 * SEARCH)
@@ -161,7 +161,7 @@ def test_too_many_clients_are_told_so(strict: Service) -> None:
 def test_a_wrong_password_is_one_message_and_no_service(served: Cluster) -> None:
     spec = spec_for(served.replicas())
     wrong = replace(spec.nodes[0], conninfo=make_conninfo(spec.nodes[0].conninfo, password="wrong"))
-    with pytest.raises(LabkitError) as raised, running(replace(spec, nodes=(wrong, spec.nodes[1]))):
+    with pytest.raises(LabkitError) as raised, run_service(replace(spec, nodes=(wrong, spec.nodes[1]))):
         pass
     assert str(raised.value) == f'{wrong.name}: password authentication failed for user "labkit_app"'
     assert raised.value.exit_code == 2

@@ -19,14 +19,14 @@ from fix_cluster import paused, write_wal
 from fix_load import DATA
 from fix_service import metric, spec_for
 
+from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS, Node
-from labkit.clusters.powers import Killable
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen import dataset
-from labkit.loadgen.service import Service, running
+from labkit.loadgen.service import Service, run_service
 
-RAW = dataset.ids(DATA)
+RAW = dataset.generate_ids(DATA)
 PATHS = [f"/user/get/{uuid.UUID(bytes=RAW[16 * i : 16 * i + 16])}" for i in range(100)]
 ANSWER_S = 20.0  # the deadline of every wait
 
@@ -98,7 +98,7 @@ def test_a_replica_that_hangs_is_left_before_its_queries_time_out_and_fails_none
     served: Cluster, replica: Node
 ) -> None:
     spec = spec_for(served.replicas(), query_timeout_s=3 * ANSWER_S)
-    with running(spec) as service, connect(service) as client, readers(service) as statuses:
+    with run_service(spec) as service, connect(service) as client, readers(service) as statuses:
         answers_more(statuses)
         with paused(replica):
             is_away = lambda: client.get("/ready").json()["nodes"][replica.name] != "ready"  # noqa: E731
@@ -109,7 +109,7 @@ def test_a_replica_that_hangs_is_left_before_its_queries_time_out_and_fails_none
 
 def test_a_replica_that_is_behind_gets_no_reads_until_it_has_caught_up(served: Cluster, replica: Node) -> None:
     spec = spec_for(served.replicas(), max_lag_bytes=100_000)
-    with running(spec) as service, connect(service) as client, readers(service) as statuses:
+    with run_service(spec) as service, connect(service) as client, readers(service) as statuses:
         state = lambda: client.get("/ready").json()["nodes"][replica.name]  # noqa: E731
         with replica.session() as connection:
             connection.execute("SELECT pg_wal_replay_pause()")
@@ -128,7 +128,7 @@ def test_a_replica_that_is_behind_gets_no_reads_until_it_has_caught_up(served: C
 
 
 def test_no_node_answers_and_then_one_does(replica: Node) -> None:
-    with running(spec_for([replica])) as service, connect(service) as client:
+    with run_service(spec_for([replica])) as service, connect(service) as client:
         replica.control.stop()
         wait_until(lambda: client.get("/ready").status_code == 503, ANSWER_S, "the service to notice")
         answer = client.get(PATHS[0])
@@ -142,7 +142,7 @@ def test_no_node_answers_and_then_one_does(replica: Node) -> None:
 def test_a_service_that_starts_without_a_replica_finds_it_later(served: Cluster, replica: Node) -> None:
     spec = spec_for(served.replicas())
     replica.control.stop()
-    with running(spec) as service, connect(service) as client:
+    with run_service(spec) as service, connect(service) as client:
         states = lambda: client.get("/ready").json()["nodes"]  # noqa: E731
         assert [name for name, state in states().items() if state != "ready"] == [replica.name]
         assert client.get(PATHS[0]).status_code == 200
@@ -153,7 +153,7 @@ def test_a_service_that_starts_without_a_replica_finds_it_later(served: Cluster,
 def test_a_node_that_takes_no_more_connections_serves_with_those_there_are(served: Cluster) -> None:
     replica, role = served.replicas()[0], USERS["app"]
     with (
-        running(spec_for([replica])) as service,
+        run_service(spec_for([replica])) as service,
         connect(service) as client,
         served.primary().session() as on_primary,
         replica.session() as session,
@@ -181,7 +181,7 @@ def test_a_node_that_takes_no_more_connections_serves_with_those_there_are(serve
 def test_a_full_queue_is_refused_at_once_and_those_in_it_are_served(served: Cluster) -> None:
     primary = served.primary()
     with (
-        running(spec_for([primary], connections=1, max_waiting=1)) as service,
+        run_service(spec_for([primary], connections=1, max_waiting=1)) as service,
         connect(service) as client,
         primary.connect() as locking,
         ThreadPoolExecutor(2) as executor,
@@ -200,7 +200,7 @@ def test_a_full_queue_is_refused_at_once_and_those_in_it_are_served(served: Clus
 
 def test_sigterm_lets_requests_end_and_takes_no_more(served: Cluster) -> None:
     primary = served.primary()
-    with running(spec_for([primary])) as service:
+    with run_service(spec_for([primary])) as service:
         with primary.connect() as locking, connect(service) as client, ThreadPoolExecutor(1) as executor:
             locking.execute("BEGIN")
             locking.execute("LOCK TABLE users")
@@ -222,7 +222,7 @@ def test_sigterm_lets_requests_end_and_takes_no_more(served: Cluster) -> None:
 
 _PARENT = """
 import sys, time
-from labkit.loadgen.service import ServiceSpec, running
+from labkit.loadgen.service import ServiceSpec, run_service as running
 with running(ServiceSpec.from_json(sys.stdin.readline())) as service:
     print(service.pid, flush=True)
     time.sleep(600)

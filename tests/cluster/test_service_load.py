@@ -7,11 +7,11 @@ from pathlib import Path
 
 from fix_load import DATA, load_on
 
-from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.service import Service
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
-from labkit.results.parts import Tables
+from labkit.results.parquet import Tables
 
 
 def test_two_processes_ask_the_service_and_compare_every_answer(service: Service, tmp_path: Path) -> None:
@@ -19,7 +19,7 @@ def test_two_processes_ask_the_service_and_compare_every_answer(service: Service
     search = replace(
         spec, workload=SearchUsers(DATA, hit_ratio=0.5), part=tmp_path / "ops" / "searches.parquet", beside=None
     )
-    with Generators(processes=2) as generators:
+    with GeneratorPool(processes=2) as generators:
         users = generators.load(spec)
         searches = generators.load(search)
     assert [shard.problems for shard in (*users, *searches)] == [{}] * 4

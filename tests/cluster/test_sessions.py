@@ -11,13 +11,15 @@ from labkit import ReadConsistency
 from labkit._internal.names import ReadPolicy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.driving import sessions
-from labkit.loadgen.generator.sessions.spec import SessionWork
-from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.sessions.background import background_sessions
+from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.results.store import Run, RunStore
 
-ASKED = SessionWork.of(ReadConsistency(sessions=6, registers=3, levels="on,off", warmup_s=0), seed=1, scripts=None)
+ASKED = SessionWorkload.from_parameters(
+    ReadConsistency(sessions=6, registers=3, levels="on,off", warmup_s=0), seed=1, scripts=None
+)
 
 
 @pytest.fixture
@@ -25,11 +27,13 @@ def run(tmp_path: Path) -> Run:
     return RunStore(tmp_path).create("read-consistency", {})
 
 
-def drive(cluster: Cluster, run: Run, generators: Generators, policy: ReadPolicy, block: int = 0) -> pd.DataFrame:
+def drive(cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPolicy, block: int = 0) -> pd.DataFrame:
     """Run sessions until 100 writes are committed, and return their operations in the order in which they began."""
-    registers.prepare(cluster, ASKED.registers + ASKED.sessions)
+    registers.create_table(cluster, ASKED.registers + ASKED.sessions)
     with (
-        sessions(cluster, run, generators, policy, ASKED, block, [node.name for node in cluster.nodes]) as load,
+        background_sessions(
+            cluster, run, generators, policy, ASKED, block, [node.name for node in cluster.nodes]
+        ) as load,
         cluster.primary().session() as connection,
     ):
         enough = f"SELECT FROM {registers.TABLE} HAVING sum(version) >= 100"
@@ -39,7 +43,9 @@ def drive(cluster: Cluster, run: Run, generators: Generators, policy: ReadPolicy
     return run.table("sessions", block=block).sort_values("start_ns")
 
 
-def test_versions_count_up_and_every_operation_is_recorded(cluster: Cluster, run: Run, generators: Generators) -> None:
+def test_versions_count_up_and_every_operation_is_recorded(
+    cluster: Cluster, run: Run, generators: GeneratorPool
+) -> None:
     done = drive(cluster, run, generators, "round-robin")
     assert (done["end_ns"] > done["start_ns"]).all()
     assert set(done["node"]) == {"pg1", "pg2", "pg3"}
@@ -52,14 +58,14 @@ def test_versions_count_up_and_every_operation_is_recorded(cluster: Cluster, run
     assert {key: rows[key] for key in writes["key"]} == writes.groupby("key")["version"].max().to_dict()
     snapshots = run.table("snapshots", block=0)
     assert {len(versions) for versions in snapshots["versions"]} == {ASKED.registers}
-    registers.drop(cluster)
+    registers.drop_table(cluster)
 
 
 @pytest.mark.parametrize("policy", ["primary-only", "token-skip", "token-wait"])
 def test_who_reads_by_a_token_sees_what_it_wrote(
-    cluster: Cluster, run: Run, generators: Generators, policy: ReadPolicy
+    cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPolicy
 ) -> None:
     done = drive(cluster, run, generators, policy)
     for _, own in done[done["key"] >= ASKED.registers].groupby("session"):
         assert list(own["version"]) == sorted(own["version"])
-    registers.drop(cluster)
+    registers.drop_table(cluster)

@@ -23,8 +23,8 @@ from fix_cluster import MakeCluster, server
 
 import labkit
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.system import account, processes, procfs, programs, shared_memory
-from labkit.clusters.system.agents import Agent
+from labkit.clusters.system import account, external_commands, processes, procfs, shared_memory
+from labkit.clusters.system.background_agents import Agent
 from labkit.clusters.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -70,14 +70,14 @@ def darwin_ipcs(*command: str) -> SimpleNamespace:
 def system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Present this kernel's real segments in the formats of macOS, and turn off the branches that read /proc."""
     if request.param == "as-macos":
-        monkeypatch.setattr(procfs, "HERE", False)
+        monkeypatch.setattr(procfs, "AVAILABLE", False)
         monkeypatch.setattr(shared_memory, "sys", SimpleNamespace(platform="darwin"))
-        monkeypatch.setattr(shared_memory, "programs", SimpleNamespace(ask=darwin_ipcs))
+        monkeypatch.setattr(shared_memory, "external_commands", SimpleNamespace(ask=darwin_ipcs))
         monkeypatch.setattr(shared_memory._LIBC, "shmctl", darwin_shmctl)
 
 
 def exists(segment: int) -> bool:
-    return str(segment) in re.findall(r"(?m)^\S+ +(\d+) ", programs.ask("ipcs", "-m").stdout)
+    return str(segment) in re.findall(r"(?m)^\S+ +(\d+) ", external_commands.run_and_capture("ipcs", "-m").stdout)
 
 
 def segment_of(running: EmbeddedServer) -> int:
@@ -91,7 +91,7 @@ def dynamic_memory_of(running: EmbeddedServer) -> set[Path]:
     if sys.platform != "linux":
         return set()
     mapped = ""
-    for process in processes.tree(psutil.Process(running.pid())):
+    for process in processes.process_tree(psutil.Process(running.pid())):
         with contextlib.suppress(OSError):  # a backend that has just exited
             mapped += Path(f"/proc/{process.pid}/maps").read_text()
     files = set(map(Path, re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped)))
@@ -101,7 +101,7 @@ def dynamic_memory_of(running: EmbeddedServer) -> set[Path]:
 
 def kill_from_outside(running: EmbeddedServer) -> None:
     members, _ = processes.signal_tree(psutil.Process(running.pid()), signal.SIGKILL)
-    processes.wait_gone(members, 30, "the server")
+    processes.wait_for_exit(members, 30, "the server")
 
 
 def test_kill_frees_the_memory_of_that_server_only(make_cluster: MakeCluster) -> None:
@@ -185,7 +185,7 @@ def test_killing_an_agent_frees_its_private_segment(tmp_path: Path) -> None:
     """Pgpool-II creates such segments."""
     agent = Agent("agent", tmp_path)
     program = "import ctypes, time; print(ctypes.CDLL(None).shmget(0, 4096, 0o600), flush=True); time.sleep(60)"
-    agent.start([sys.executable, "-c", program], account.own())
+    agent.start([sys.executable, "-c", program], account.current_account())
     segment = int(wait_until(agent.log_tail, 20, "the id of its segment"))
     assert exists(segment)
     agent.kill()
@@ -215,7 +215,7 @@ def test_a_stale_pid_file_removes_no_other_segment(tmp_path: Path, unattached: t
     assert survives(pid, f"{key} {segment + 2**32}")
     assert survives(pid, "")
     assert survives("", f"{key} {segment}")
-    with shared_memory.released_after({pid}):  # an earlier process with this pid could have created it
+    with shared_memory.release_after_kill({pid}):  # an earlier process with this pid could have created it
         pass
     assert exists(segment)
     assert not survives(-pid, f"{key} {segment}")

@@ -48,7 +48,7 @@ def test_cut_off_after_the_first_trial_nothing_is_left_and_the_run_goes_on(provi
     cut_off = runs.latest("managed-failover")
     assert (cut_off.status, cut_off.problem) == ("failed", "interrupted by SIGTERM")
     assert [name for name in provider.names() if name.startswith("beside")] == []
-    assert [each for each in processes.within(paths.clusters()) if "beside" in each.cwd()] == []
+    assert [each for each in processes.find_in_folder(paths.clusters()) if "beside" in each.cwd()] == []
 
     run = labkit.managed_failover(labkit.ManagedFailover.build({"resume": str(cut_off.path)}))
 

@@ -9,10 +9,10 @@ import pytest
 from fix_cluster import data_in, folder_for_servers, in_memory
 from fix_stage import audited, buttons, click, idle, make_whole, settled_price, shown, until, walk
 
-from labkit.analysis.animation import Frame, spoken
-from labkit.course.playground import onlooker, orders
+from labkit.analysis.animation import Frame, to_plain_text
+from labkit.course.playground import monitor, orders
+from labkit.course.playground.engine import PlaygroundEngine
 from labkit.course.playground.settings import QUESTS, Settings
-from labkit.course.playground.stage import LiveStage
 from labkit.ha.failover import readback
 from labkit.results import ledger
 
@@ -20,19 +20,19 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 
 
 @pytest.fixture(scope="module")
-def stage() -> Iterator[LiveStage]:
+def stage() -> Iterator[PlaygroundEngine]:
     with folder_for_servers(in_memory()) as folder, data_in(folder):
-        with LiveStage(Settings.of(QUESTS)) as live:
+        with PlaygroundEngine(Settings.from_options(QUESTS)) as live:
             yield live
             live.act("kill", "pg2")  # the end comes in the middle of a verb
         assert not live.machines.links.folder.exists()
         assert "not run" in live.act("start", "pg2")
 
 
-def missing_on(stage: LiveStage, name: str) -> set[int]:
+def missing_on(stage: PlaygroundEngine, name: str) -> set[int]:
     """By the ledger's file and the table alone."""
     written, _ = ledger.read(stage.machines.links.folder / "customers.ledger")
-    present, _ = readback.promoted(stage.machines.cluster.node(name), orders.TABLE)
+    present, _ = readback.read_primary_rows(stage.machines.cluster.node(name), orders.TABLE)
     return set(np.setdiff1d(written["key"][written["outcome"][0] == ledger.OK], present).tolist())
 
 
@@ -40,7 +40,7 @@ def done(frame: Frame) -> set[str]:
     return {quest.name for quest in frame.quests if quest.done}
 
 
-def follow_hints(stage: LiveStage, quest: str) -> Frame:
+def follow_hints(stage: PlaygroundEngine, quest: str) -> Frame:
     for _ in range(12):
         frame = until(stage, lambda each: not each.doing and (quest in done(each) or buttons(each, urged=True)))
         if quest in done(frame):
@@ -49,7 +49,7 @@ def follow_hints(stage: LiveStage, quest: str) -> Frame:
     raise AssertionError(f"the hints do not lead to {quest}: {stage.situation}")
 
 
-def test_a_promotion_loses_what_its_button_said(stage: LiveStage) -> None:
+def test_a_promotion_loses_what_its_button_said(stage: PlaygroundEngine) -> None:
     assert buttons(idle(stage), urged=True) == [("unplug", "pg1")]
     click(stage, "cut", "pg3")
     until(stage, lambda frame: (shown(frame, "pg3").lacks or 0) > (shown(frame, "pg2").lacks or 0) + 30)
@@ -67,13 +67,13 @@ def test_a_promotion_loses_what_its_button_said(stage: LiveStage) -> None:
     frame, missing = idle(stage), missing_on(stage, "pg3")
     (gone,) = frame.audit
     assert gone.count == len(missing) == price
-    assert set(gone.rows) <= {orders.told(key) for key in missing}
-    assert f"{price} confirmed order" in spoken(frame.story)
+    assert set(gone.rows) <= {orders.describe_order(key) for key in missing}
+    assert f"{price} confirmed order" in to_plain_text(frame.story)
     assert "lose" in done(frame)
     make_whole(stage)
 
 
-def test_the_hints_lead_through_the_quests_and_every_lost_order_is_told(stage: LiveStage) -> None:
+def test_the_hints_lead_through_the_quests_and_every_lost_order_is_told(stage: PlaygroundEngine) -> None:
     before = missing_on(stage, stage.situation.primary.name)
     follow_hints(stage, "keep")
     assert missing_on(stage, stage.situation.primary.name) == before
@@ -86,17 +86,19 @@ def test_the_hints_lead_through_the_quests_and_every_lost_order_is_told(stage: L
     old, new = (each.name for each in stage.situation.primaries)
     for listing, other in zip(frame.audit, (new, old), strict=True):
         assert listing.rows
-        assert set(listing.rows) <= {orders.told(key) for key in missing_on(stage, other)}
+        assert set(listing.rows) <= {orders.describe_order(key) for key in missing_on(stage, other)}
     click(stage, "rejoin", old)
     assert audited(stage) == len(missing_on(stage, new) - before) > 0
     make_whole(stage)
 
 
-def test_while_orders_need_a_copy_none_is_confirmed_without_one(stage: LiveStage) -> None:
-    old, (ahead, behind) = stage.situation.primary.name, (each.name for each in stage.situation.copies)
+def test_while_orders_need_a_copy_none_is_confirmed_without_one(stage: PlaygroundEngine) -> None:
+    old, (ahead, behind) = stage.situation.primary.name, (each.name for each in stage.situation.replicas)
 
     def confirmed(holds: str) -> int:
-        frame = until(stage, lambda each: holds in spoken(each.story) and each.writers and not each.writers.per_s)
+        frame = until(
+            stage, lambda each: holds in to_plain_text(each.story) and each.writers and not each.writers.per_s
+        )
         assert frame.writers is not None
         return frame.writers.confirmed
 
@@ -113,31 +115,33 @@ def test_while_orders_need_a_copy_none_is_confirmed_without_one(stage: LiveStage
     # The other copy has come too far to follow: it must not answer for orders that it never gets.
     for step in (("unplug", old), ("reconnect", ahead), ("reconnect", behind), ("promote", behind)):
         click(stage, *step)
-    waiting_s = until(stage, lambda each: "Every customer waits" in spoken(each.story)).time_s
+    waiting_s = until(stage, lambda each: "Every customer waits" in to_plain_text(each.story)).time_s
     until(stage, lambda each: each.time_s > waiting_s + 1)  # it would have connected by now
     assert confirmed("Every customer waits") == before
     click(stage, "distance", "room")
     make_whole(stage)
 
 
-def test_after_any_clicks_everything_comes_back(stage: LiveStage) -> None:
+def test_after_any_clicks_everything_comes_back(stage: PlaygroundEngine) -> None:
     click(stage, "distance", "room")
     walk(stage, seed=3, steps=6)
 
 
-def test_the_tables_stay_small_also_while_a_copy_is_away(stage: LiveStage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_tables_stay_small_also_while_a_copy_is_away(
+    stage: PlaygroundEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for switch, value in (("confirm", "primary"), ("distance", "room"), ("readers", "copies")):
         click(stage, switch, value)
-    primary, copy = stage.machines.cluster.node(stage.situation.primary.name), stage.situation.copies[0].name
-    monkeypatch.setattr(onlooker, "KEPT_ORDERS", 50)
-    until(stage, lambda _: len(readback.promoted(primary, orders.TABLE)[0]) < 200)
-    monkeypatch.setattr(onlooker, "MOST_ORDERS", 450)
+    primary, copy = stage.machines.cluster.node(stage.situation.primary.name), stage.situation.replicas[0].name
+    monkeypatch.setattr(monitor, "KEPT_ORDERS", 50)
+    until(stage, lambda _: len(readback.read_primary_rows(primary, orders.TABLE)[0]) < 200)
+    monkeypatch.setattr(monitor, "MAX_ORDERS", 450)
     click(stage, "cut", copy)
     frame = until(stage, lambda each: stage.situation.full and each.writers and not each.writers.per_s)
     assert buttons(frame, urged=True) == [("reconnect", copy)]
     assert frame.readers is not None
     assert frame.readers.stale_share
     click(stage, "reconnect", copy)
-    frame = until(stage, lambda _: stage.situation.is_whole)
+    frame = until(stage, lambda _: stage.situation.is_healthy)
     assert (shown(frame, primary.name).has or 0) > 450
     assert {"behind", "past", "mend"} <= done(frame)

@@ -38,7 +38,7 @@ def test_a_run_of_a_release_is_read(path: Path, tmp_path: Path) -> None:
     assert tables >= {"ops", "samples"}
     for table in tables:
         assert set(lists.read(path.parents[2])["fields"][table].split(", ")) <= set(run.table(table).columns)
-    assert len(catalogue.experiment(run.experiment).findings.headline(run))
+    assert len(catalogue.get_experiment(run.experiment).findings.headline(run))
     assert DRAWN[run.experiment](run).axes
     if run.has("writes"):
         assert invoke("audit", str(run.path)).exit_code == 0
@@ -55,7 +55,7 @@ def unpack(release: Path, clusters: Path) -> None:
     for file in [home / "cluster.json", *home.glob("servers/*/data/postgresql.auto.conf")]:
         text = file.read_text(encoding="utf-8")
         file.write_text(text.replace(str(recorded.servers), str(home / "servers")), encoding="utf-8")
-    owner = account.choose()
+    owner = account.choose_server_account()
     subprocess.run(["chown", "-R", f"{owner.uid}:{owner.gid}", *home.glob("servers/*")], check=True)
 
 

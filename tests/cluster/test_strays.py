@@ -11,10 +11,10 @@ from fix_cli import on_own
 from fix_cluster import MakeCluster, insert, rows, write_wal
 
 from labkit._internal.replication import Replication
-from labkit.clusters import history
+from labkit.clusters import timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.ha.failover import FailoverSteps, Refused, faults, offline_state, strays
+from labkit.ha.failover import FailoverSteps, Refused, divergence, faults, offline_state
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -55,14 +55,14 @@ def recycle(node: Node) -> None:
         for _ in range(3):
             connection.execute("SELECT pg_logical_emit_message(true, 'filler', 'x'), pg_switch_wal()")
             connection.execute("CHECKPOINT")
-        assert history.of_server(connection).forks[2].checksum is None
+        assert timeline_history.read_from_server(connection).forks[2].checksum is None
 
 
 @pytest.mark.parametrize("same_lsn", [True, False])
 def test_a_twin_with_more_wal_is_not_promoted(own_cluster: Cluster, same_lsn: bool) -> None:
     _, pg2, pg3 = own_cluster.nodes
     twins(own_cluster, same_lsn=same_lsn)
-    one, other = (offline_state.history(node).forks[2] for node in (pg2, pg3))
+    one, other = (offline_state.read_history(node).forks[2] for node in (pg2, pg3))
     assert (one.at == other.at, one.checksum == other.checksum) == (same_lsn, False)
     assert told("failover", "--old", "pg2")["lost"] is not None
     start(pg2)
@@ -121,7 +121,7 @@ def test_a_replica_that_was_copied_anew_is_no_stray(make_cluster: MakeCluster) -
     twins(cluster)
     recycle(cluster.node("pg3"))
     assert [told("rejoin", node)["discarded_commits"] for node in ("pg4", "pg2")] == [None, None]
-    assert strays.beside(cluster, cluster.node("pg3")) == set()
+    assert divergence.refresh_diverged(cluster, cluster.node("pg3")) == set()
 
 
 def test_of_two_that_were_promoted_by_hand_the_dead_one_is_named(own_cluster: Cluster) -> None:

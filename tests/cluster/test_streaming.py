@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from labkit.clusters.providers.provisioning import Provider
+from labkit.clusters.providers.interface import Provider
 from labkit.clusters.system import procfs
 from labkit.experiments.streaming_replication import findings as replication
 from labkit.experiments.streaming_replication.drive import streaming_replication
@@ -29,7 +29,7 @@ def lesson(each_provider: Provider) -> Run:
 def test_the_lesson_is_valid_and_every_replica_streams_afterwards(lesson: Run) -> None:
     assert lesson.status == "complete"
     assert replication.validity(lesson) == []
-    assert all(block.host_cpu is not None for block in lesson.blocks) or not procfs.HERE
+    assert all(block.host_cpu is not None for block in lesson.blocks) or not procfs.AVAILABLE
     after = replication.topology(lesson, when="after")
     replicas = 1 if lesson.record.provider == "docker" else 2
     assert list(after["role"]) == ["primary", *["replica"] * replicas]

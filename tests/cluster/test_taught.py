@@ -11,7 +11,7 @@ from fix_cluster import MakeCluster, insert, rows, write_wal
 
 from labkit._internal.lsn import parse_lsn
 from labkit.clusters import sql
-from labkit.clusters.powers import Repairable
+from labkit.clusters.capabilities import Repairable
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import faults
 

@@ -20,11 +20,11 @@ from fix_cluster import data_in, folder_for_servers, in_memory, lose_disk, serve
 
 import labkit
 from labkit import BadInput, ClusterError, Node, Refused, TemporaryCluster
-from labkit.clusters import synchronize
+from labkit.clusters import sync_replication
+from labkit.clusters.relays import control
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.ha.failover import FailoverSteps, faults, note
-from labkit.ha.managers import links
+from labkit.ha.failover import FailoverSteps, faults, journal
 
 ORDER, ORDERS, WHO = "INSERT INTO orders VALUES (1)", "TABLE orders", "SHOW cluster_name"
 WAITS = "SHOW synchronous_standby_names"
@@ -205,8 +205,8 @@ def test_commits_from_before_a_rejoin_are_kept_or_the_failover_is_refused(
     temporary.primary().kill()
     temporary.failover("pg2", accept_data_loss=True)
     assert "ANY 1 instead of ANY 2" in caplog.text
-    wait_kept = synchronize.wait_kept
-    monkeypatch.setattr(synchronize, "wait_kept", after_a_late_commit)
+    wait_kept = sync_replication.wait_until_enforced
+    monkeypatch.setattr(sync_replication, "wait_until_enforced", after_a_late_commit)
     with contextlib.suppress(InterruptedError):
         temporary.rejoin("pg1")
     temporary.cut("pg2")
@@ -249,11 +249,11 @@ def test_a_rejoin_counts_no_replica_that_is_cut_off_and_is_undone_on_a_timeout(
     assert ask(temporary.url, WAITS) == ["ANY 1 (pg1, pg3)"]
     ask(temporary.url, ORDER)
     with monkeypatch.context() as patched:
-        patched.setattr(synchronize, "wait_kept", Mock(side_effect=WaitTimeout("too slow")))
+        patched.setattr(sync_replication, "wait_until_enforced", Mock(side_effect=WaitTimeout("too slow")))
         with pytest.raises(WaitTimeout, match="were restored"):
             temporary.rejoin("pg3")
     wait_until(lambda: ask(temporary.url, WAITS) == ["ANY 1 (pg1, pg3)"], 20, "the reload")
-    assert not note.returning(temporary, "pg3").raising
+    assert not journal.read_rejoin(temporary, "pg3").raising
     temporary.rejoin("pg3")
     assert ask(temporary.url, WAITS) == ["ANY 2 (pg1, pg3)"]
 
@@ -270,7 +270,7 @@ def test_synchronous_counts_no_replica_that_is_cut_off(temporary: TemporaryClust
 def test_an_interrupted_synchronous_proves_nothing(
     temporary: TemporaryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(synchronize, "wait_kept", Mock(side_effect=InterruptedError))
+    monkeypatch.setattr(sync_replication, "wait_until_enforced", Mock(side_effect=InterruptedError))
     for _ in range(2):  # the second finds the primary set already
         with pytest.raises(InterruptedError):
             temporary.synchronous("ANY", 1)
@@ -358,7 +358,7 @@ def _half_failed_over(cluster: TemporaryCluster, _: contextlib.ExitStack) -> Non
     with contextlib.closing(FailoverSteps(cluster)) as steps:
         for step in (steps.survey, steps.decide, steps.preflight, steps.fence, steps.promote, steps.repair):
             step()
-    relays = links.find(server(cluster).state.folder.parent)
+    relays = control.find_relays(server(cluster).state.folder.parent)
     assert relays is not None
     relays.agent.kill()
 
@@ -383,8 +383,8 @@ def test_a_reset_undoes_whatever_was_done(temporary: TemporaryCluster, damage: D
         damage(temporary, left_open)
         temporary.reset()
         assert [ask(url, each) for each in seen] == before
-    assert (temporary.roles(), note.unfinished(temporary)) == (WHOLE, None)
-    assert note.returning(temporary, "pg1") == note.Return()
+    assert (temporary.roles(), journal.describe_unfinished(temporary)) == (WHOLE, None)
+    assert journal.read_rejoin(temporary, "pg1") == journal.RejoinState()
     ask(temporary.url, ORDER)
     temporary.wait_for_catchup(4)
     assert [ask(node.url, ORDERS) for node in temporary.nodes] == [[1], [1], [1]]

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from fix_cluster import MakeCluster, commits, insert, lose_disk, rows
 
-from labkit.clusters import synchronize
+from labkit.clusters import sync_replication
+from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Killable
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.ha.failover import FailoverSteps, Refused, faults, rejoining
-from labkit.ha.failover.watching import Watch
+from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.ha.managers.builtin.watcher import Watcher
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -25,7 +25,7 @@ TIMINGS = {"interval_ms": 20, "patience_ms": 1000}
 
 def promises(node: Node) -> int:
     with node.session() as connection:
-        return synchronize.current(connection).promises
+        return sync_replication.read_setting(connection).guaranteed_replicas
 
 
 def watched(watcher: Watcher, primary: Node, between_two_looks: Callable[[], object]) -> Node:
@@ -71,12 +71,12 @@ def test_the_watcher_ends_a_rejoin_that_was_cut_off(make_cluster: MakeCluster, t
         raise SystemExit
 
     with pytest.MonkeyPatch.context() as patch, contextlib.suppress(SystemExit):
-        patch.setattr(rejoining, "promise_again", ended)
+        patch.setattr(rejoining, "restore_sync_replication", ended)
         first._bring_back(pg1, pg2)
     assert promises(pg2) == 0
     second = Watcher(cluster, TIMINGS, tmp_path)
-    with Watch(pg2) as watch:
-        second._look(watch, watch.streaming() or set())
+    with FailureDetector(pg2) as watch:
+        second._look(watch, watch.streaming_replicas() or set())
     if second._returning is not None:
         second._returning.join(60)
     wait_until(lambda: promises(pg2) == 1, 20, "commits to wait again")

@@ -15,20 +15,20 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen import dataset
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.routing import Serving
-from labkit.loadgen.routing.watch import watching
-from labkit.loadgen.routing.ways import WatchedNodes, by_libpq
+from labkit.loadgen.routing import ServingNodes
+from labkit.loadgen.routing.load_targets import WatchedNodes, replicas_via_libpq
+from labkit.loadgen.routing.replica_watcher import watch_replicas
 
 
 def test_by_every_policy_and_by_libpq_all_replicas_answer(load: LoadSpec, seeded: Cluster) -> None:
     replicas = seeded.replicas()
-    short = replace(load, arrivals=Closed(20, think_s=0.01))
-    ways = [Serving(replicas, 8, policy) for policy in get_args(Policy)]
-    for number, way in enumerate([*ways, by_libpq(replicas, 20)]):
+    short = replace(load, arrivals=ClosedLoop(20, think_s=0.01))
+    ways = [ServingNodes(replicas, 8, policy) for policy in get_args(Policy)]
+    for number, way in enumerate([*ways, replicas_via_libpq(replicas, 20)]):
         spec = replace(short, targets=way.targets, part=load.part.with_name(f"{number}.parquet"))
-        result, ops = drive_until(way.sends(spec), 300)
+        result, ops = drive_until(way.apply_routing(spec), 300)
         mine = ops[ops["start_ns"] >= result.from_ns]
         assert set(mine["node"]) == {"pg2", "pg3"}, way
         assert (mine["outcome"] == "ok").all()
@@ -43,9 +43,9 @@ def test_a_watched_replica_that_hangs_or_lags_is_asked_nothing_until_it_is_fit_a
     way = WatchedNodes(replicas, 8, route=tmp_path / "route")
     lagging, hanging = replicas
 
-    spec = way.sends(replace(load, arrivals=Closed(20, think_s=0.01), targets=way.targets, timeout_s=60))
+    spec = way.apply_routing(replace(load, arrivals=ClosedLoop(20, think_s=0.01), targets=way.targets, timeout_s=60))
     with (
-        watching(own_cluster.nodes, replicas, tmp_path / "route", max_lag_bytes=100_000),
+        watch_replicas(own_cluster.nodes, replicas, tmp_path / "route", max_lag_bytes=100_000),
         running_load(spec) as running,
     ):
 

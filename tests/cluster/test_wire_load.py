@@ -22,15 +22,15 @@ from psycopg.conninfo import make_conninfo
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.loadgen.generator import postgres, records, wire
-from labkit.loadgen.generator.arrivals import Arrivals, Closed, Open
-from labkit.loadgen.generator.clients import pools
+from labkit.loadgen.generator import postgres, records, wire_protocol
+from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
+from labkit.loadgen.generator.client_pools import build_pools
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.generator.transports import protocol
+from labkit.loadgen.generator.transports import create_transport
 from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.workloads.get_user import GetUser
-from labkit.loadgen.workloads.script.reading import read
-from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.loadgen.workloads.script.parser import parse_script
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.schema import LoadFigures
 
 REQUESTS = 300
@@ -64,16 +64,16 @@ def odd(cluster: Cluster) -> Iterator[Node]:
 @pytest.fixture(autouse=True)
 def handed_back(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Gets an entry whenever libpq has to catch up. Every request tries to go past it."""
-    seen, stand_in = [], wire._stand_in
-    monkeypatch.setattr(wire, "_PAUSE", 0)
-    monkeypatch.setattr(wire, "_stand_in", lambda fd: seen.append(fd) or stand_in(fd))
+    seen, stand_in = [], wire_protocol._fake_server
+    monkeypatch.setattr(wire_protocol, "_LIBPQ_FALLBACK_REQUESTS", 0)
+    monkeypatch.setattr(wire_protocol, "_fake_server", lambda fd: seen.append(fd) or stand_in(fd))
     return seen
 
 
 def asking(conninfo: str, first: int, last: int, when: Arrivals, folder: Path) -> LoadSpec:
-    script = read(f"\\set n random({first}, {last})\nSELECT odd(:n);\n-- expect rows>0\n", "odd.sql")
+    script = parse_script(f"\\set n random({first}, {last})\nSELECT odd(:n);\n-- expect rows>0\n", "odd.sql")
     script = replace(script, steps=(script.steps[0], replace(script.steps[1], binary=True)))
-    load = Scripted("odd", (script,), (1,), first=("LISTEN news",))
+    load = ScriptWorkload("odd", (script,), (1,), first=("LISTEN news",))
     return a_spec(load, [Target("pg1", conninfo, 1)], when, folder, duration_s=60, timeout_s=30)
 
 
@@ -84,7 +84,7 @@ def first_requests(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFram
 
 def by_libpq(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFrame]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(postgres, "is_in_the_clear", lambda _: False)
+        patch.setattr(postgres, "is_unencrypted", lambda _: False)
         return first_requests(replace(spec, part=spec.part.parents[2] / "libpq" / "ops" / "part.parquet"), count)
 
 
@@ -92,7 +92,7 @@ def endings(ops: pd.DataFrame) -> list[tuple[str, str, int]]:
     return list(zip(ops["outcome"], ops["sqlstate"], ops["rows"], strict=True))
 
 
-@pytest.mark.parametrize("when", [Closed(3), Open(1000)], ids=["closed", "open"])
+@pytest.mark.parametrize("when", [ClosedLoop(3), OpenLoop(1000)], ids=["closed", "open"])
 def test_errors_notices_and_large_answers_end_as_with_libpq(
     odd: Node, tmp_path: Path, handed_back: list[int], when: Arrivals
 ) -> None:
@@ -108,14 +108,14 @@ def test_errors_notices_and_large_answers_end_as_with_libpq(
 
 
 def test_a_backend_that_dies_under_a_request_is_named_as_libpq_does(odd: Node, tmp_path: Path) -> None:
-    spec = asking(odd.conninfo("app"), 7, 8, Closed(1), tmp_path / "run")
+    spec = asking(odd.conninfo("app"), 7, 8, ClosedLoop(1), tmp_path / "run")
     (_, by_it), (result, ops) = by_libpq(spec, 8), first_requests(spec, 8)
     assert endings(ops) == endings(by_it)
     assert "administrator command" in result.problems[records.CONNECTION_LOST]
 
 
 def test_a_read_that_is_given_up_is_cancelled(odd: Node, tmp_path: Path, handed_back: list[int]) -> None:
-    spec = replace(asking(odd.conninfo("app"), 9, 9, Closed(1), tmp_path / "run"), timeout_s=0.3, duration_s=0.1)
+    spec = replace(asking(odd.conninfo("app"), 9, 9, ClosedLoop(1), tmp_path / "run"), timeout_s=0.3, duration_s=0.1)
     result, _ = drive(spec)
     assert result.sqlstates.keys() == {records.DEADLINE}
     assert handed_back
@@ -153,7 +153,7 @@ def in_pieces(node: Node) -> Iterator[str]:
 
 def test_an_answer_may_be_cut_anywhere(odd: Node, tmp_path: Path, handed_back: list[int]) -> None:
     with in_pieces(odd) as conninfo:
-        result, ops = first_requests(asking(conninfo, 0, 0, Closed(1), tmp_path / "run"), REQUESTS)
+        result, ops = first_requests(asking(conninfo, 0, 0, ClosedLoop(1), tmp_path / "run"), REQUESTS)
     assert (result.sqlstates, set(ops["rows"])) == ({}, {1})
     assert handed_back
 
@@ -175,11 +175,11 @@ def test_another_users_row_is_wrong_after_many_right_ones(load: LoadSpec, handed
 def test_scripts_at_a_rate_take_turns_on_the_connections_that_the_warm_up_warms(
     tmp_path: Path, rate: int, scripts: int, used: int
 ) -> None:
-    load = Scripted("own", (read("SELECT 1;", "own.sql"),) * scripts, (1,) * scripts)
-    spec = a_spec(load, [Target("pg1", "", 32)], Open(rate), tmp_path, warmup_s=0.5)
-    speaking = protocol(spec)
+    load = ScriptWorkload("own", (parse_script("SELECT 1;", "own.sql"),) * scripts, (1,) * scripts)
+    spec = a_spec(load, [Target("pg1", "", 32)], OpenLoop(rate), tmp_path, warmup_s=0.5)
+    speaking = create_transport(spec)
     with contextlib.closing(speaking.poller()) as poller:
-        (pool,) = pools(spec, speaking, poller)
+        (pool,) = build_pools(spec, speaking, poller)
     pool.idle.extend(pool.slots)
     asked = set()
     for _ in range(100):
@@ -198,12 +198,12 @@ def test_through_pgbouncer_all_is_answered(load: LoadSpec, seeded: Cluster, tmp_
 
 @pytest.mark.parametrize("formats", [None, [1, 1]])
 def test_a_request_has_the_bytes_that_libpq_sends(odd: Node, formats: list[int] | None) -> None:
-    statement = wire.PreparedStatement(b"100%b", formats, 1)
+    statement = wire_protocol.PreparedStatement(b"100%b", formats, 1)
     requests = [[b"%" * 37, b""], [b"a", b"%b"]] if formats else [None, [b"1"], [b"12", b"3", b"4"]]
     for some in [requests, *([each] for each in requests)]:
         for values, message in zip(some, statement.messages(some), strict=True):
             pgconn = pq.PGconn.connect(odd.conninfo("app").encode())
-            with wire._stand_in(pgconn.socket) as server:
+            with wire_protocol._fake_server(pgconn.socket) as server:
                 pgconn.send_query_prepared(statement.name, values, formats, 1)
                 assert server.recv(4096) == message
             pgconn.finish()

@@ -11,7 +11,7 @@ import pytest
 from fix_cli import invoke
 from fix_driven import command, interrupted, nodes_running, with_parameters
 
-from labkit.results.schema.trial_events import WritingAgain
+from labkit.results.schema.trial_events import WritesResumed
 from labkit.results.store import Run, RunStore
 
 RUN_S = 150
@@ -54,7 +54,7 @@ def test_a_refused_promotion_ends_the_drill_and_its_servers(data: Path) -> None:
 
 def in_stop_writing(run: Run) -> bool:
     """Whether the step after repoint has begun: it takes 600 s, and the one before ends soon after its event."""
-    return any(run.now_ns() - event.t_ns > 3e9 for event in run.events_of(WritingAgain))
+    return any(run.now_ns() - event.t_ns > 3e9 for event in run.events_of(WritesResumed))
 
 
 def ctrl_c(pid: int) -> None:

@@ -16,7 +16,7 @@ from matplotlib.image import imread
 from nbconvert import HTMLExporter
 
 from labkit._internal import paths
-from labkit.analysis.charts import Bar, Bars
+from labkit.analysis.charts import Bar, BarChart
 from labkit.analysis.charts.markup import COLOURS
 from labkit.course import outline
 from labkit.experiments import catalogue
@@ -68,7 +68,7 @@ def test_a_lesson_is_readable_in_every_export(number, sample, in_person, execute
 
 
 def test_the_image_of_a_chart_has_bars_as_long_as_their_values():
-    chart = Bars("$costs$ <b>", [Bar("one", 1.0, tone="blue"), Bar(r"$\three$", 3.0, tone="red")])
+    chart = BarChart("$costs$ <b>", [Bar("one", 1.0, tone="blue"), Bar(r"$\three$", 3.0, tone="red")])
     (output,) = chart.outputs()
     pixels = imread(io.BytesIO(base64.b64decode(output.data["image/png"])))[..., :3]
     blue, red = ((abs(pixels - to_rgb(COLOURS[tone])).max(axis=2) < 0.01).sum() for tone in ("blue", "red"))

@@ -25,7 +25,7 @@ from fix_notebooks import figures, smallest_px
 from fix_runs import Recipe, build
 
 from labkit._internal import paths
-from labkit.analysis.report.sections import IN_PERSON
+from labkit.analysis.report.sections import INTERACTIVE_TAGS
 from labkit.course import outline
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.results.schema import Scalar
@@ -171,7 +171,9 @@ def drawn(home: Path, name: str) -> int:
     """The number of figures and charts of an executed lesson; their text has nine pixels on a narrow page."""
     document = nbformat.read(home / f"done-{name}.ipynb", as_version=4)
     assert all(smallest_px(output.data["image/svg+xml"], 400) >= 9 for output in figures(document)), name
-    document.cells = [cell for cell in document.cells if not {"lesson", *IN_PERSON} & {*cell.metadata.get("tags", [])}]
+    document.cells = [
+        cell for cell in document.cells if not {"lesson", *INTERACTIVE_TAGS} & {*cell.metadata.get("tags", [])}
+    ]
     shown = [output.get("data", {}) for cell in document.cells for output in cell.get("outputs", [])]
     return len(figures(document)) + sum('<div class="lk">' in data.get("text/html", "") for data in shown)
 

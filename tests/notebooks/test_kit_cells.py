@@ -12,7 +12,7 @@ from labkit._internal import paths
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.course import outline
-from labkit.ha.temporary.making import SETTINGS
+from labkit.ha.temporary.factory import DEFAULT_SETTINGS
 
 CELLS = {
     path.name[:2]: cell.source
@@ -63,7 +63,7 @@ def copied_clusters(lab_data):
     del lab_data
     with folder_for_servers(in_memory()) as folder, pytest.MonkeyPatch.context() as patch:
         with data_in(folder):
-            template = prepare("template", 2, SETTINGS)
+            template = prepare("template", 2, DEFAULT_SETTINGS)
 
         def copy(provider, spec):
             template.copy(paths.clusters(), spec.name, spec.replicas)

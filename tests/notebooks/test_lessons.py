@@ -15,14 +15,16 @@ from fix_notebooks import Jupyter
 import labkit
 from labkit._internal import paths
 from labkit.course import outline
-from labkit.course.runtime.declared import declared
+from labkit.course.runtime.lesson_spec import load_lesson
 from labkit.errors import BadInput
-from labkit.experiments import quick
+from labkit.experiments import quick_preset
 from labkit.results.store import RUN_MIME, RunStore
 
 CLEAR, UNCLEAR = "bda1f1", "777bd0"
 """Samples of read-scaling: one shows that there is no gain, in the other the machine's speed changed."""
-DRIVING = [notebook for notebook in outline.LESSONS if "run_id" in outline.defaults(paths.notebooks() / notebook)]
+DRIVING = [
+    notebook for notebook in outline.LESSONS if "run_id" in outline.parameter_defaults(paths.notebooks() / notebook)
+]
 
 
 def cell(notebook: str = outline.LESSONS[1]) -> str:
@@ -33,7 +35,7 @@ def cell(notebook: str = outline.LESSONS[1]) -> str:
 
 def earlier_cell(notebook: str = outline.LESSONS[1]) -> str:
     """The parameter cell of a copy that was saved from labkit 0.3."""
-    lines = [f"{name} = {value!r}\n" for name, value in declared(notebook).earlier_cell().items()]
+    lines = [f"{name} = {value!r}\n" for name, value in load_lesson(notebook).legacy_cell_values().items()]
     return "".join(["quick = True  # the short version, about 35 s; False: the full one\n", *lines[1:]])
 
 
@@ -61,12 +63,12 @@ def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 @pytest.mark.parametrize("notebook", DRIVING)
 @pytest.mark.parametrize("cell", [cell, earlier_cell])
 def test_a_batch_runs_the_full_version_unless_it_is_given_quick(jupyter: Jupyter, notebook: str, cell) -> None:
-    lesson, number = declared(notebook), notebook.partition("_")[0]
+    lesson, number = load_lesson(notebook), notebook.partition("_")[0]
     full = taken(jupyter, cell(notebook), number=number)
     assert full.p == lesson.parameters.build(lesson.defaults)
     assert not full.live
     short = taken(jupyter, cell(notebook), "# Parameters\nquick = True\ncluster = 'mine'", number=number)
-    assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short(), "cluster": "mine"})
+    assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short_values(), "cluster": "mine"})
 
 
 @pytest.mark.parametrize("notebook", DRIVING)
@@ -123,8 +125,10 @@ def test_what_is_not_shown_is_checked_too_and_all_at_once(jupyter: Jupyter) -> N
 
 
 def test_quick_outside_of_notebooks_fills_in_what_is_not_given() -> None:
-    p = labkit.ReadScaling.build(quick.shortened(labkit.ReadScaling, {"quick": "true", "users": 7000, "rate": 100}))
-    assert (p.users, p.rounds, p.vus) == (7000, int(quick.preset(labkit.ReadScaling)["rounds"]), 0)
+    p = labkit.ReadScaling.build(
+        quick_preset.apply_preset(labkit.ReadScaling, {"quick": "true", "users": 7000, "rate": 100})
+    )
+    assert (p.users, p.rounds, p.vus) == (7000, int(quick_preset.load_preset(labkit.ReadScaling)["rounds"]), 0)
     assert labkit.run("read-scaling", quick=True, run_id=CLEAR).id.endswith(CLEAR)
     assert "quick: 'soon'" in invoke("run", "failover", "-p", "quick=soon").output
     with pytest.raises(BadInput, match="2 problems"):
@@ -171,7 +175,7 @@ def test_a_section_is_computed_when_it_is_opened(jupyter: Jupyter, person: list[
 
 @pytest.mark.parametrize("notebook", DRIVING)
 def test_the_sample_of_a_lesson_answers_its_first_question(notebook: str) -> None:
-    lesson, samples = declared(notebook), RunStore(paths.sample_runs())
+    lesson, samples = load_lesson(notebook), RunStore(paths.sample_runs())
     name = [name for name in samples.ids(lesson.experiment) if lesson.sample in name][-1]
     first = lesson.questions[0]
     seen = first.find(labkit.open_run(samples.root / name))

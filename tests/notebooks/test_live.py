@@ -14,9 +14,9 @@ from jupyter_client.kernelspec import KernelSpec, KernelSpecManager
 from jupyter_client.manager import KernelManager
 
 from labkit.clusters.cluster import Cluster
-from labkit.loadgen.generator.live import LiveReader, LiveWriter
+from labkit.loadgen.generator.live_stats import LiveReader, LiveWriter
 from labkit.loadgen.generator.records import FAIL, OK, Recorder
-from labkit.results.parts import PartWriter
+from labkit.results.parquet import PartWriter
 
 RUN = """
 import labkit

@@ -15,7 +15,17 @@ from fix_browser import Browser
 from fix_programs import needs
 
 from benchmarks.visitor import Visitor, verb
-from labkit.analysis.animation import Doing, Frame, Listing, Offer, Quest, Reel, replay_html, script, to_json
+from labkit.analysis.animation import (
+    ActionButton,
+    ActionStatus,
+    AuditListing,
+    Clip,
+    Frame,
+    Quest,
+    build_script,
+    replay_html,
+    to_json,
+)
 
 pytestmark = needs("chromium")
 
@@ -61,11 +71,11 @@ def no_complaints(browser: Browser) -> Iterator[None]:
 
 @pytest.fixture
 def live(browser: Browser, tmp_path: Path) -> Watcher:
-    opened(browser, tmp_path, f"<main></main><script>{script()}{_MOUNT}</script>")
+    opened(browser, tmp_path, f"<main></main><script>{build_script()}{_MOUNT}</script>")
     return Watcher(browser)
 
 
-def with_offers(frame: Frame, offers: Sequence[Offer]) -> Frame:
+def with_offers(frame: Frame, offers: Sequence[ActionButton]) -> Frame:
     return replace(frame, servers=(replace(frame.servers[0], offers=tuple(offers)), *frame.servers[1:]))
 
 
@@ -105,7 +115,7 @@ def test_focus_outlives_redraws_and_never_passes_to_another_verb(live: Watcher) 
 
     live.add(made.running(1))
     live.focus(verb("freeze", "pg3"))
-    live.add(replace(made.running(2), doing=Doing("Killing pg2", "pg2")))
+    live.add(replace(made.running(2), doing=ActionStatus("Killing pg2", "pg2")))
     live.browser.press("Enter")
     live.sees(".notice", "One thing at a time")
     live.add(made.taken_over(3))
@@ -125,7 +135,7 @@ def test_a_click_goes_to_the_button_that_was_seen(live: Watcher) -> None:
     live.add(made.running(1))
     at = live.spot(verb("unplug", "pg1"))
     live.mouse("mousePressed", at)
-    live.add(with_offers(made.running(2), [Offer("start", "Start it again")]))
+    live.add(with_offers(made.running(2), [ActionButton("start", "Start it again")]))
     live.mouse("mouseReleased", at)
     assert live.clicks == [["unplug", "pg1"]]
 
@@ -144,7 +154,7 @@ def test_spare_buttons_are_shown_on_request_and_until_the_trouble_is_over(live: 
     def verbs() -> list[str]:
         return live.each("[data-server=pg1] .offer", "one.dataset.verb")
 
-    offers = [Offer("thaw", "Thaw it", wide=True), Offer("kill", "kill -9", spare=True)]
+    offers = [ActionButton("thaw", "Thaw it", wide=True), ActionButton("kill", "kill -9", spare=True)]
     live.add(with_offers(made.running(1), offers))
     assert (verbs(), len(live.each(".more", "0"))) == (["thaw"], 1)
     live.click(".more")
@@ -265,9 +275,9 @@ def test_an_hour_takes_no_more_memory_than_ten_minutes(live: Watcher) -> None:
 
 def test_replays_need_no_network_and_go_their_own_ways(browser: Browser, tmp_path: Path) -> None:
     frames = [made.recorded(each) for each in made.failover()]
-    first = replay_html([Reel("Trial 1", frames, 12, "As recorded."), Reel("Trial 2", frames, 16)])
+    first = replay_html([Clip("Trial 1", frames, 12, "As recorded."), Clip("Trial 2", frames, 16)])
     opened(
-        browser, tmp_path, first + replay_html([Reel("short", frames[138:142])]) + replay_html([Reel("", frames[:1])])
+        browser, tmp_path, first + replay_html([Clip("short", frames[138:142])]) + replay_html([Clip("", frames[:1])])
     )
     one, other, still = (Visitor(browser, number) for number in range(3))
     assert "26 rows lost" in one.text("[data-server=pg2] .forecast")
@@ -291,10 +301,10 @@ def test_text_stays_text(browser: Browser, tmp_path: Path) -> None:
         frame,
         story=(odd,),
         servers=(replace(frame.servers[0], name=odd), *frame.servers[1:]),
-        audit=(Listing(odd, 1, (odd,)),),
+        audit=(AuditListing(odd, 1, (odd,)),),
         quests=(Quest("q", odd, True, odd, odd, " javascript:void 0"),),
     )
-    opened(browser, tmp_path, replay_html([Reel(odd, [frame], note=odd)] * 2))
+    opened(browser, tmp_path, replay_html([Clip(odd, [frame], note=odd)] * 2))
     visitor = Visitor(browser)
     for selector in (".story", ".name", ".listing li", ".quest", ".moral a", ".source", ".reels button"):
         assert odd in visitor.each(selector, "one.textContent"), selector

@@ -65,7 +65,7 @@ def test_it_ends_with_the_next_one_with_a_measurement_and_with_the_kernel():
         kernel.shell_channel.send(kernel.session.msg("comm_msg", {"comm_id": widget, "data": click}))
         until(kernel, "comm_msg", lambda message: "pg1 is dead" in told(message))
 
-        kernel.execute("from labkit._internal import quiet\nquiet.make()\nprint('quiet')")
+        kernel.execute("from labkit._internal import background_tasks as quiet\nquiet.make()\nprint('quiet')")
         ended = until(kernel, "comm_msg", lambda message: message["data"].get("state", {}).get("ended"))
         assert "measurement" in ended["data"]["state"]["ended"]
         until(kernel, "stream", bool)

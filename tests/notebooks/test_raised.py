@@ -12,7 +12,7 @@ import pytest
 from labkit._internal import interrupts
 from labkit._internal.remedies import Remedy
 from labkit.analysis.report import report
-from labkit.cli import wording
+from labkit.cli import error_text
 from labkit.errors import LabkitError, RunError
 
 RAISES = """
@@ -24,7 +24,7 @@ raise error
 """
 INTERRUPTED = """
 import os, signal
-from labkit.loadgen.generator.shards import LoadInterrupted
+from labkit.loadgen.generator.generator_pool import LoadInterrupted
 try:
     os.kill(os.getpid(), signal.SIGTERM)
 except KeyboardInterrupt as interrupt:
@@ -44,7 +44,7 @@ def test_it_comes_back_with_its_fields_and_in_the_shell_s_words(tmp_path: Path) 
     error = caught.value
     assert (error.reason, error.node, error.log_tail) == ("it hangs", "pg1", "FATAL")
     assert error.remedy == Remedy("rejoin", "helps", node="pg1", name="own")
-    assert wording.explain(error).splitlines() == [
+    assert error_text.format_error(error).splitlines() == [
         f"pg1: it hangs; `labkit rejoin pg1 --name own` helps, or see the executed notebook, {copy}",
         "  last lines of the log of pg1:",
         "    FATAL",
@@ -69,7 +69,7 @@ def test_a_bug_keeps_its_traceback(tmp_path: Path) -> None:
 
 
 def test_sigterm_ends_a_notebook_as_it_ends_a_command(tmp_path: Path) -> None:
-    with pytest.raises(KeyboardInterrupt) as caught, interrupts.sigterm(then_end=False):
+    with pytest.raises(KeyboardInterrupt) as caught, interrupts.raise_on_sigterm(then_end=False):
         report.execute(notebook(INTERRUPTED), {}, output=tmp_path / "copy.ipynb")
     assert interrupts.exit_code(caught.value) == 143
 

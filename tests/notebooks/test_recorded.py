@@ -20,7 +20,7 @@ from fix_runs import Recipe, build
 from papermill.exceptions import PapermillExecutionError
 
 from labkit._internal import paths
-from labkit.analysis.answers import two_runs
+from labkit.analysis.answers import run_comparison
 from labkit.analysis.report import report
 from labkit.course.site import lessons
 from labkit.results.store import RUN_MIME, Run
@@ -134,16 +134,16 @@ def test_a_report_of_read_scaling_loads_nothing_slow(runs: tuple[Run, Run]) -> N
 def test_two_runs_side_by_side(runs: tuple[Run, Run], tmp_path: Path) -> None:
     """As `labkit compare` shows them, and the site as soon as it has two samples of the same load."""
     notebook = paths.notebooks() / "16_compare_runs.ipynb"
-    assert lessons.samples_for(notebook, runs[:1]) == {}
-    assert lessons.samples_for(notebook, runs[::-1]) == {"runs_a": runs[0], "runs_b": runs[1]}
-    written = report.compared(runs[:1], runs[1:], two_runs.answer(*runs))
+    assert lessons.choose_sample_runs(notebook, runs[:1]) == {}
+    assert lessons.choose_sample_runs(notebook, runs[::-1]) == {"runs_a": runs[0], "runs_b": runs[1]}
+    written = report.write_comparison(runs[:1], runs[1:], run_comparison.build_answer(*runs))
     text = written.read_text(encoding="utf-8")
     found = BeautifulSoup(text, "html.parser")
-    assert found.find(class_="says").text.split() == two_runs.answer(*runs).heading.split()
+    assert found.find(class_="says").text.split() == run_comparison.build_answer(*runs).heading.split()
     assert [plot["data-name"] for plot in found.find(class_="in-line").select(".plot")] == ["A", "B"]
     assert not ANYWHERE_ELSE.findall(text)
     shown = [lessons.ShownRun("a/1", "1.html"), lessons.ShownRun("a/2", "2.html")]
-    lessons.write(written.with_suffix(".ipynb"), tmp_path / "lesson.md", shown)
+    lessons.write_page(written.with_suffix(".ipynb"), tmp_path / "lesson.md", shown)
     lesson = (tmp_path / "lesson.md").read_text(encoding="utf-8")
     below = 'From run <a href="1.html#made">a/1</a> and run <a href="2.html#made">a/2</a>'
     assert lesson.count(below) == lesson.count("<figure>") >= 2

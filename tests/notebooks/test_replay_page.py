@@ -26,7 +26,9 @@ def page_of(run: Run, folder: Path, *shown: str) -> Path:
     outputs = [{"output_type": "display_data", "data": {"text/html": each}, "metadata": {}} for each in shown]
     cells = [{"cell_type": "code", "metadata": {}, "source": "", "outputs": outputs}]
     (notebook := folder / "notebook.ipynb").write_text(json.dumps({"cells": cells, "metadata": {}}), encoding="utf-8")
-    return report.export_run(notebook, folder / "report.html", run, catalogue.summary(run), catalogue.picture(run))
+    return report.export_run(
+        notebook, folder / "report.html", run, catalogue.build_summary(run), catalogue.answer_chart(run)
+    )
 
 
 @pytest.fixture(scope="module")

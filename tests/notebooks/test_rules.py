@@ -14,15 +14,15 @@ from papermill.translators import PythonTranslator
 from labkit._internal import paths
 from labkit.analysis.report.template import read_cells
 from labkit.course import outline
-from labkit.course.runtime.declared import declared
-from labkit.experiments.catalogue import EXPERIMENTS, defaults
+from labkit.course.runtime.lesson_spec import load_lesson
+from labkit.experiments.catalogue import EXPERIMENTS, default_parameters
 from labkit.loadgen.generator.sessions import registers
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
 
 NOTEBOOKS = sorted(path for path in paths.notebooks().glob("*.ipynb") if not path.is_symlink())
-DRIVING = [path for path in outline.notebooks() if "run_id" in outline.defaults(path)]
+DRIVING = [path for path in outline.notebooks() if "run_id" in outline.parameter_defaults(path)]
 EACH = pytest.mark.parametrize("path", outline.notebooks(), ids=lambda path: path.stem)
 MOST_LINES = 10
 MOST_LINES_OF_KIT_CELL = 16  # with its own imports
@@ -45,7 +45,7 @@ def tagged(notebook: nbformat.NotebookNode, *tags: str) -> list[nbformat.Noteboo
 
 def with_more(path: Path) -> list[nbformat.NotebookNode]:
     """The cells of a lesson, then those that open on request."""
-    more = read_cells(outline.more(path.name))
+    more = read_cells(outline.extra_sections_template(path.name))
     return [*nbformat.read(path, as_version=4).cells, *map(nbformat.from_dict, more)]
 
 
@@ -62,7 +62,7 @@ def test_the_first_heading_is_a_question(notebook: nbformat.NotebookNode) -> Non
 
 @EACH
 def test_a_lesson_asks_three_questions_shows_one_picture_and_answers(path: Path) -> None:
-    notebook, lesson = nbformat.read(path, as_version=4), declared(path.name)
+    notebook, lesson = nbformat.read(path, as_version=4), load_lesson(path.name)
     text = "\n".join(cell.source for cell in code(notebook))
     assert f'lesson = labkit.lesson("{path.name.partition("_")[0]}", globals())' in text
     assert re.findall(r"(?m)^lesson\.(guess|picture|answers|more)\(", text) == ["guess", "picture", "answers", "more"]
@@ -81,9 +81,15 @@ def test_its_code_cell_of_parameters_begins_with_three_to_five_and_comments_on_a
 
 @pytest.mark.parametrize("path", DRIVING, ids=lambda path: path.stem)
 def test_papermill_knows_every_parameter(path: Path) -> None:
-    (cell,), lesson = tagged(nbformat.read(path, as_version=4), "parameters"), declared(path.name)
-    assert {each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(cell)} == lesson.cell()
-    assert outline.defaults(path) == {"quick": None, **defaults(lesson.experiment), **lesson.defaults}
+    (cell,), lesson = tagged(nbformat.read(path, as_version=4), "parameters"), load_lesson(path.name)
+    assert {
+        each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(cell)
+    } == lesson.cell_values()
+    assert outline.parameter_defaults(path) == {
+        "quick": None,
+        **default_parameters(lesson.experiment),
+        **lesson.defaults,
+    }
 
 
 @EACH
@@ -120,7 +126,7 @@ def test_a_batch_ends_with_the_verdicts_and_no_cell_takes_the_name_of_a_paramete
     notebook = nbformat.read(path, as_version=4)
     later = ast.parse("\n".join(cell.source for cell in code(notebook) if cell not in tagged(notebook, "parameters")))
     names = {node.id for node in ast.walk(later) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    assert not outline.defaults(path).keys() & names
+    assert not outline.parameter_defaults(path).keys() & names
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
@@ -130,7 +136,7 @@ def test_a_report_states_the_declared_duration(name: str) -> None:
 
 
 def test_the_short_versions_together_take_a_quarter_of_an_hour_at_most() -> None:
-    assert sum(declared(path.name).quick_s for path in outline.notebooks()) <= 15 * 60
+    assert sum(load_lesson(path.name).quick_s for path in outline.notebooks()) <= 15 * 60
 
 
 def test_git_holds_no_outputs_and_any_python_runs_it(notebook: nbformat.NotebookNode) -> None:

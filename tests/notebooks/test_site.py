@@ -27,8 +27,8 @@ from sphinx.search.en import SearchEnglish
 from labkit._internal import paths
 from labkit.analysis import frames, plots
 from labkit.analysis.report import report
-from labkit.course.site import build, drawing, gallery
-from labkit.course.site.collect import SAMPLES, CollectedRun, Unreadable, collect
+from labkit.course.site import build, gallery, notebook_cache
+from labkit.course.site.collect import SAMPLES, CollectedRun, UnreadableRun, collect
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.experiments.catalogue import EXPERIMENTS
@@ -133,7 +133,7 @@ def copy(run: Path, store: Path) -> None:
 
 
 def lesson(run: Run) -> str:
-    return catalogue.experiment(run.experiment).notebook_path.stem
+    return catalogue.get_experiment(run.experiment).notebook_path.stem
 
 
 def elements(page: Path) -> list[tuple[str, dict[str, str | None]]]:
@@ -253,7 +253,7 @@ def test_the_value_of_a_bar_is_shown_while_the_mouse_is_over_it(
     sheets = [plots.headline(rounds, rounds[:0]), plots.beside(frames.ecdf(recorded_run), plots.ECDF)]
     drawn = [new_output("display_data", data, metadata=more) for data, more in (s._repr_mimebundle_() for s in sheets)]
     nbformat.write(new_notebook(cells=[new_code_cell("figures", outputs=drawn)]), tmp_path / "drawn.ipynb")
-    page = report.export(tmp_path / "drawn.ipynb", tmp_path / "drawn.html")
+    page = report.export_notebook(tmp_path / "drawn.ipynb", tmp_path / "drawn.html")
     for width in WIDTHS:
         browser.open(page, width)
         browser.value(UNFOLD)
@@ -308,7 +308,7 @@ def test_a_class_is_a_folder_for_each_student(tmp_path: Path, monkeypatch: pytes
     (tmp_path / "class" / "eve").symlink_to("/")
     found = collect([str(tmp_path / name) for name in ("class", "alone", "dan/data/runs")])
     assert {each.machine for each in found} == {SAMPLES, "ann", "ben", "cy", "eve", "alone", "dan"}
-    (linked,) = (each for each in found if isinstance(each, Unreadable))
+    (linked,) = (each for each in found if isinstance(each, UnreadableRun))
     assert linked.machine == "eve"
     assert "link" in linked.reason
     samples = {each.path: SAMPLES for each in collect([])}
@@ -324,24 +324,28 @@ def test_a_run_is_not_judged_before_its_end(make_run: Callable[..., Run], tmp_pa
     run, notebook = make_run(rounds=1, workloads=("get-user",), wrong=3, status="measured"), tmp_path / "drawn.ipynb"
     nbformat.write(new_notebook(), notebook)
     with run.driven():
-        assert gallery.card(CollectedRun(run, "ann"), notebook, tmp_path).state == "running"
+        assert gallery.build_card(CollectedRun(run, "ann"), notebook, tmp_path).state == "running"
     run.mark("complete")
-    assert gallery.card(CollectedRun(run, "ann"), notebook, tmp_path).state == "not valid"
+    assert gallery.build_card(CollectedRun(run, "ann"), notebook, tmp_path).state == "not valid"
 
 
 def test_a_drawing_is_made_again_after_a_change_of_what_draws(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paths, "PACKAGE", tmp_path)
-    digests = [drawing._code.__wrapped__()]
-    for name, draws in (("_internal/units.py", True), ("analysis/plots/style.py", True), ("cli/runs.py", False)):
+    digests = [notebook_cache._source_digest.__wrapped__()]
+    for name, draws in (
+        ("_internal/units.py", True),
+        ("analysis/plots/style.py", True),
+        ("cli/report_commands.py", False),
+    ):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("changed = True")
-        digests.append(drawing._code.__wrapped__())
+        digests.append(notebook_cache._source_digest.__wrapped__())
         assert (digests[-1] != digests[-2]) == draws, name
 
 
 def test_a_lesson_without_its_results_is_mentioned(tmp_path: Path) -> None:
-    notebook, shown = catalogue.experiment(MEASURED.parent.name).notebook_path, {"run_id": read_run(MEASURED)}
-    failed = {drawing.of(notebook, shown): "its kernel died"}
+    notebook, shown = catalogue.get_experiment(MEASURED.parent.name).notebook_path, {"run_id": read_run(MEASURED)}
+    failed = {notebook_cache.make_job(notebook, shown): "its kernel died"}
     lacks = build._write_lessons(tmp_path, {notebook: shown}, failed)
     (lacking,) = lacks
     assert "10_quorum_commit.ipynb" in lacking
@@ -369,7 +373,7 @@ def test_a_folder_of_something_else_is_not_overwritten(tmp_path: Path) -> None:
 @pytest.mark.parametrize("sample", list(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.parent.name)
 def test_the_command_of_a_run_gives_its_parameters_again(sample: Path) -> None:
     run = read_run(sample)
-    words = re.findall(r"-p ('[^']+'|\S+)", catalogue.command(run))
+    words = re.findall(r"-p ('[^']+'|\S+)", catalogue.rerun_command(run))
     given = dict(word.strip("'").split("=", 1) for word in words)
     kind = EXPERIMENTS[run.experiment].parameters
     known = {name: value for name, value in run.parameters.items() if name in kind.model_fields and name != "run_id"}

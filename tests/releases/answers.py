@@ -16,7 +16,7 @@ from releases.storing import CLUSTER
 
 import labkit
 from labkit import cli
-from labkit.cli import runs
+from labkit.cli import report_commands
 from labkit.experiments import catalogue
 
 REPORTED = ("read-scaling", "failover", "durability-matrix", "managed-failover", "quorum-commit")
@@ -80,7 +80,7 @@ def invoke(line: str) -> tuple[int, Any]:
     """Exit code, and what was printed as JSON, if it was. Pages are not drawn: they take ten seconds each."""
     if line.startswith("labkit failover"):
         labkit.up(CLUSTER, 1).node("pg1").control.kill()
-    with mock.patch.object(catalogue, "report", lambda run, _: run.page), mock.patch.object(runs, "_report"):
+    with mock.patch.object(catalogue, "report", lambda run, _: run.page), mock.patch.object(report_commands, "_report"):
         done = CliRunner().invoke(cli.main, shlex.split(line)[1:], prog_name="labkit")
     if done.exception is not None and not isinstance(done.exception, SystemExit):
         raise done.exception

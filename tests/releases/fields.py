@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from labkit.clusters.providers.embedded import state
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.results import event_types, layout
-from labkit.results.parts import SCHEMAS
+from labkit.results.parquet import SCHEMAS
 from labkit.results.schema import BLOCKS, RunRecord, Summary
 
 
@@ -40,7 +40,7 @@ def stored() -> Mapping[str, str]:
     found = dict(_fields(RunRecord, "run.json"))
     for experiment, block in BLOCKS.items():
         found |= _fields(block, f"run.json blocks {experiment}")
-    for kind, event in event_types.known().items():
+    for kind, event in event_types.types_by_kind().items():
         found |= _fields(event, f"events.jsonl {kind}")
     found |= _fields(Summary, "summary.json")
     found |= {table: ", ".join(schema.names) for table, schema in SCHEMAS.items()}

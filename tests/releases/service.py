@@ -13,8 +13,8 @@ from labkit.loadgen.service.metrics import Metrics
 def routes() -> Mapping[str, str]:
     """Routes that are answered, as the OpenAPI document describes them, and the metrics."""
     metrics = Metrics()
-    app = make_app(None, metrics)  # type: ignore[arg-type]  nobody asks it for a row
-    paths, records = openapi.document()["paths"], openapi.document()["components"]["schemas"]
+    app = make_app(None, metrics)
+    paths, records = openapi.build_document()["paths"], openapi.build_document()["components"]["schemas"]
     found = {}
     for route in app.routes:
         for method, operation in paths.get(route.path, {"get": {}}).items():

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit.results.checkers.acknowledged import spans
-from labkit.results.schema import Acknowledged
+from labkit.results.checkers.outages import acknowledgement_spans
+from labkit.results.schema import AcknowledgementSpan
 
 SECOND = 1_000_000_000
 
@@ -24,17 +24,19 @@ def test_a_pause_ends_a_span_and_what_failed_is_in_none() -> None:
     written = ledger(
         ("pg1", 2.0, "ok"), ("pg1", 1.2, "ok"), ("pg2", 1.5, "ok"), ("pg1", 1.6, "fail"), ("pg1", 9.0, "ok")
     )
-    first, second, third = spans(written, np.array([0, 4, 5, 8, 9]))
-    assert first == Acknowledged(node="pg1", from_ns=int(1.2 * SECOND), to_ns=2 * SECOND, rows=4, survived=1)
-    assert second == Acknowledged(node="pg2", from_ns=int(1.5 * SECOND), to_ns=int(1.5 * SECOND), rows=2, survived=2)
+    first, second, third = acknowledgement_spans(written, np.array([0, 4, 5, 8, 9]))
+    assert first == AcknowledgementSpan(node="pg1", from_ns=int(1.2 * SECOND), to_ns=2 * SECOND, rows=4, survived=1)
+    assert second == AcknowledgementSpan(
+        node="pg2", from_ns=int(1.5 * SECOND), to_ns=int(1.5 * SECOND), rows=2, survived=2
+    )
     assert (third.node, third.rows, third.survived) == ("pg1", 2, 2)
 
 
 def test_what_was_not_read_back_has_not_vanished() -> None:
-    (span,) = spans(ledger(("pg1", 1.0, "ok"), ("pg1", 1.1, "unknown")), None)
+    (span,) = acknowledgement_spans(ledger(("pg1", 1.0, "ok"), ("pg1", 1.1, "unknown")), None)
     assert (span.rows, span.survived) == (2, None)
 
 
 def test_nothing_acknowledged_is_no_span() -> None:
-    assert spans(ledger(("pg1", 1.0, "fail")), None) == []
-    assert spans(ledger(), np.array([1])) == []
+    assert acknowledgement_spans(ledger(("pg1", 1.0, "fail")), None) == []
+    assert acknowledgement_spans(ledger(), np.array([1])) == []

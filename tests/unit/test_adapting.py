@@ -6,7 +6,7 @@ import pytest
 
 from labkit import ConcurrencySweep, DurabilityMatrix, MaxThroughput, MeasuringHonestly, ReadScaling, ThroughAService
 from labkit.errors import BadInput
-from labkit.experiments.server_parameters import OnServers
+from labkit.experiments.server_parameters import ServerParameters
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ from labkit.experiments.server_parameters import OnServers
     ],
 )
 def test_what_was_not_given_adapts_to_what_was(
-    kind: type[OnServers], given: dict[str, object], adapted: dict[str, object]
+    kind: type[ServerParameters], given: dict[str, object], adapted: dict[str, object]
 ) -> None:
     defaults, p = kind().as_dict(), kind.build(given)
     assert p.as_dict() == defaults | given | adapted

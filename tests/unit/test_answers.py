@@ -14,12 +14,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import labkit
-from labkit.analysis.answers import changes, digits, html
-from labkit.analysis.charts import Axis, Bar, Bars, Changes, Grid, GridCell, Mark, Part, Phases, Plot, Series
-from labkit.analysis.words import Sentences
+from labkit.analysis.answers import formatting, html, paired_changes
+from labkit.analysis.charts import (
+    Annotation,
+    Axis,
+    Bar,
+    BarChart,
+    ChangeChart,
+    GridCell,
+    GridChart,
+    PhaseChart,
+    Plot,
+    Segment,
+    Series,
+)
+from labkit.analysis.formatting import Sentences
 from labkit.experiments import catalogue
 from labkit.results.schema import LoadBlock, TrialBlock
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run, read_run
 
 SHARES = st.floats(-0.95, 20) | st.floats(-0.02, 0.02)
@@ -34,7 +46,7 @@ def rows_of_one_measure(draw):
     better = draw(st.sampled_from(["more", "less"]))
     limits = draw(st.lists(st.tuples(SHARES, SHARES, SHARES).map(sorted), min_size=1, max_size=3))
     return [
-        Row(label="abc"[i], measure="m", before=1.0, value=1 + mid, change=mid, low=low, high=high, better=better)
+        KeyFigure(label="abc"[i], measure="m", before=1.0, value=1 + mid, change=mid, low=low, high=high, better=better)
         for i, (low, mid, high) in enumerate(limits)
     ]
 
@@ -44,7 +56,7 @@ def rows_of_one_measure(draw):
 def test_what_is_said_of_a_gain_holds_for_all_that_the_ranges_leave(rows):
     gains = [(row.low, row.high) if row.better == "more" else (-row.high, -row.low) for row in rows]
     least, most = 100 * min(low for low, _ in gains), 100 * max(high for _, high in gains)
-    said = changes.gain(rows)
+    said = paired_changes.assess_gain(rows)
     assert said.says.startswith("Yes") == (least > 0)
     assert said.says.startswith("No:") == (most < 0)
     assert said.says.startswith("In part") == (least <= 0 and any(low > 0 for low, _ in gains))
@@ -52,7 +64,7 @@ def test_what_is_said_of_a_gain_holds_for_all_that_the_ranges_leave(rows):
     if "at least" in said.adds:
         assert numbers(said.adds)[0] <= min(abs(least), abs(most)) + 1e-6
     if "under" in said.adds:
-        assert most <= numbers(said.adds)[0] + 1e-6 <= 100 * changes.TOO_WIDE + 1e-6
+        assert most <= numbers(said.adds)[0] + 1e-6 <= 100 * paired_changes.INCONCLUSIVE_GAIN + 1e-6
     if said.shown == "some gain":
         named = set(said.says.removesuffix(".").split()) & set("abc")
         assert named == {row.label for row, (low, _) in zip(rows, gains, strict=True) if low > 0}
@@ -61,9 +73,9 @@ def test_what_is_said_of_a_gain_holds_for_all_that_the_ranges_leave(rows):
 @settings(max_examples=150)
 @given(st.tuples(SHARES, SHARES).map(sorted), st.tuples(st.floats(0, 1e7), st.floats(1e-6, 1e7)).map(sorted))
 def test_a_range_as_it_is_written_holds_the_range(change, value):
-    low, high = numbers(digits.change_range(*change))
+    low, high = numbers(formatting.change_interval(*change))
     assert low - 1e-6 <= 100 * change[0] <= 100 * change[1] <= high + 1e-6
-    *lower, upper = numbers(digits.value_range(*value))
+    *lower, upper = numbers(formatting.value_interval(*value))
     assert sum(lower) <= value[0] * (1 + 1e-6)
     assert value[1] <= upper * (1 + 1e-6)
 
@@ -74,7 +86,7 @@ def test_a_gain_that_is_not_there_is_claimed_in_few_runs_and_its_bound_holds():
     for _ in range(400):
         speed, noise = rng.uniform(1, 2, 12), rng.lognormal(0, 0.1, (3, 12))
         same, better = (
-            changes.gain([changes.paired("a", "m", "more", speed * noise[0], speed * side)])
+            paired_changes.assess_gain([paired_changes.paired_row("a", "m", "more", speed * noise[0], speed * side)])
             for side in (noise[1], 1.05 * noise[2])
         )
         claimed += same.shown == "gain"
@@ -86,9 +98,9 @@ def test_a_gain_that_is_not_there_is_claimed_in_few_runs_and_its_bound_holds():
 
 @given(st.lists(st.tuples(st.floats(1, 1e5), st.floats(1, 1e5)), max_size=8))
 def test_the_two_sides_of_a_row_agree_with_its_change(rounds):
-    row = changes.paired("a", "m", "more", [a for a, _ in rounds], [b for _, b in rounds])
+    row = paired_changes.paired_row("a", "m", "more", [a for a, _ in rounds], [b for _, b in rounds])
     if len(rounds) < 3:
-        assert (row.change, row.low, changes.gain([row]).says) == (None, None, "Cannot tell.")
+        assert (row.change, row.low, paired_changes.assess_gain([row]).says) == (None, None, "Cannot tell.")
     elif row.change is not None:
         assert row.value / row.before == pytest.approx(1 + row.change)
 
@@ -96,16 +108,16 @@ def test_the_two_sides_of_a_row_agree_with_its_change(rounds):
 @pytest.mark.parametrize(
     ("said", "expected"),
     [
-        (digits.figure(13_249.7), "13,200"),
-        (digits.figure(7448), "7,448"),
-        (digits.figure(math.nan), "–"),
-        (digits.duration(86.6), "87 ms"),
-        (digits.duration(999.7), "1 s"),
-        (digits.duration(20_400), "20 s"),
-        (digits.percent(0.9996), "over 99 %"),
-        (digits.percent(1e-11), "below 0.001 %"),
-        (digits.value_range(0.0000000011, 0.54), "below 0.54"),
-        (digits.change_range(-0.057, 0.109), "−6 … +11"),
+        (formatting.number(13_249.7), "13,200"),
+        (formatting.number(7448), "7,448"),
+        (formatting.number(math.nan), "–"),
+        (formatting.duration(86.6), "87 ms"),
+        (formatting.duration(999.7), "1 s"),
+        (formatting.duration(20_400), "20 s"),
+        (formatting.percent(0.9996), "over 99 %"),
+        (formatting.percent(1e-11), "below 0.001 %"),
+        (formatting.value_interval(0.0000000011, 0.54), "below 0.54"),
+        (formatting.change_interval(-0.057, 0.109), "−6 … +11"),
     ],
 )
 def test_figures_have_two_or_three_digits(said, expected):
@@ -114,19 +126,24 @@ def test_figures_have_two_or_three_digits(said, expected):
 
 def test_what_users_named_stays_text():
     name = '<script>"mine"</script>'
-    row = Row(label=name, measure=name, before=1.0, value=2.0, change=1.0, low=0.5, high=1.5, better="more")
-    asked = Next(question=name, answer=f"`{name}`", section=name, command=name)
-    facts = {"doubts": [Doubt(phrase=name, tag=name)], "next": [asked], "problems": [name]}
+    row = KeyFigure(label=name, measure=name, before=1.0, value=2.0, change=1.0, low=0.5, high=1.5, better="more")
+    asked = FollowUp(question=name, answer=f"`{name}`", section=name, command=name)
+    facts = {"doubts": [Caveat(phrase=name, tag=name)], "next": [asked], "problems": [name]}
     answer = Answer(question=name, says=name, adds=name, short=name, **facts)
     assert "<script>" not in Sentences([name])._repr_html_()
     for chart in (
-        Changes([row], (name, name)),
-        Bars(name, [Bar(name, 1.0, name, name, parts=[Part(name, 1.0, name)])], name),
-        Phases(name, [Part(name, 1.0, name)]),
-        Grid(name, [name], {name: [GridCell(name, name)]}),
-        Plot(name, [Series(name, [1.0], [1.0], shape="dots", labels=[name])] * 2, Axis(name), marks=[Mark(name, 1.0)]),
+        ChangeChart([row], (name, name)),
+        BarChart(name, [Bar(name, 1.0, name, name, parts=[Segment(name, 1.0, name)])], name),
+        PhaseChart(name, [Segment(name, 1.0, name)]),
+        GridChart(name, [name], {name: [GridCell(name, name)]}),
+        Plot(
+            name,
+            [Series(name, [1.0], [1.0], shape="dots", labels=[name])] * 2,
+            Axis(name),
+            marks=[Annotation(name, 1.0)],
+        ),
     ):
-        page = html.in_notebook(answer, chart, name)
+        page = html.render_for_notebook(answer, chart, name)
         assert name not in page
         assert '"mine"' not in page
 
@@ -151,7 +168,7 @@ def test_the_limit_of_throughput_is_not_given_as_the_cause_of_a_latency(make_run
 def test_a_failover_names_the_lost_rows_and_its_phases_add_up_to_the_outage():
     run = labkit.open_run("3c6e03")
     assert re.search("7,448.*lost.*87 ms", run.answer.heading)
-    plot, phases = catalogue.experiment("failover").answers.picture(run).charts
+    plot, phases = catalogue.get_experiment("failover").answers.picture(run).charts
     assert sum(part.value for part in phases.parts) == pytest.approx(run.blocks[0].rto_ms)
     lost, kept, _ = (np.array(series.y) for series in plot.series)
     step = plot.series[0].x[1] - plot.series[0].x[0]

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from labkit.errors import BadInput
 from labkit.loadgen.dataset import DatasetSpec
-from labkit.loadgen.generator.arrivals import Closed, Open, Schedule
+from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop, Schedule
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.generator.targets import share
+from labkit.loadgen.generator.targets import even_share
 from labkit.loadgen.workloads.get_user import GetUser
 
 values = st.floats(0, 1000)
@@ -47,21 +47,21 @@ def test_all_that_is_wrong_with_the_stages_is_said_at_once() -> None:
 @given(rate=st.floats(0.5, 1000), kind=st.sampled_from(["constant", "poisson"]), seed=st.integers(0, 99))
 def test_arrivals_ascend_and_keep_the_rate(rate: float, kind: str, seed: int) -> None:
     n = 2000
-    times = list(itertools.islice(Open(rate, kind).times(np.random.default_rng(seed)), n))  # type: ignore[arg-type]
+    times = list(itertools.islice(OpenLoop(rate, kind).arrival_times(np.random.default_rng(seed)), n))  # type: ignore[arg-type]
     assert all(a <= b for a, b in itertools.pairwise(times))
     # n arrivals take n / rate seconds; a Poisson count is off by five standard deviations once in two million
     assert abs(times[-1] * rate / n - 1) < (1e-9 if kind == "constant" else 5 / n**0.5)
 
 
 def test_a_ramp_of_the_rate_gives_the_area_under_it() -> None:
-    arrivals = Open(0, "constant", stages=((100, 10), (0, 10)))
-    times = list(arrivals.times(np.random.default_rng(0)))
+    arrivals = OpenLoop(0, "constant", stages=((100, 10), (0, 10)))
+    times = list(arrivals.arrival_times(np.random.default_rng(0)))
     assert len(times) == 1000  # two triangles of 10 s by 100/s
     assert sum(t < 10 for t in times) == pytest.approx(500, abs=1)
 
 
 def test_a_rate_of_zero_has_no_arrivals() -> None:
-    assert list(Open(0).times(np.random.default_rng(0))) == []
+    assert list(OpenLoop(0).arrival_times(np.random.default_rng(0))) == []
 
 
 counts = st.integers(0, 1000)
@@ -87,7 +87,7 @@ def test_the_mean_of_a_rate_that_stays_is_that_rate_to_the_last_digit(rate: floa
 
 @given(users=counts, stages=st.lists(st.tuples(counts, st.floats(0, 9)), max_size=4), n=shards)
 def test_no_user_is_lost_between_shards(users: int, stages: list[tuple[float, float]], n: int) -> None:
-    parts = Closed(users, 0.5, tuple(stages)).split(n)
+    parts = ClosedLoop(users, 0.5, tuple(stages)).split(n)
     assert sum(part.users for part in parts) == users
     assert max(part.users for part in parts) - min(part.users for part in parts) <= 1
     for i, (value, seconds) in enumerate(stages):
@@ -98,7 +98,7 @@ def test_no_user_is_lost_between_shards(users: int, stages: list[tuple[float, fl
 @given(counts=st.lists(st.integers(0, 50), min_size=1, max_size=5), n=shards)
 def test_connections_of_shards_are_those_of_the_load_and_even(counts: list[int], n: int) -> None:
     targets = tuple(Target(f"pg{i}", "", count) for i, count in enumerate(counts))
-    spec = LoadSpec(GetUser(DatasetSpec(100)), targets, Closed(100), 1, 0, 1, 0, Path("part.parquet"))
+    spec = LoadSpec(GetUser(DatasetSpec(100)), targets, ClosedLoop(100), 1, 0, 1, 0, Path("part.parquet"))
     parts = spec.split(n)
     for i, count in enumerate(counts):
         mine = [part.targets[i].connections for part in parts]
@@ -110,7 +110,7 @@ def test_connections_of_shards_are_those_of_the_load_and_even(counts: list[int],
 
 @given(total=counts, n=shards)
 def test_what_remains_goes_to_the_first(total: int, n: int) -> None:
-    shares = [share(total, i, n) for i in range(n)]
+    shares = [even_share(total, i, n) for i in range(n)]
     assert sum(shares) == total
     assert sorted(shares, reverse=True) == shares
     assert shares[0] - shares[-1] <= 1
@@ -118,17 +118,17 @@ def test_what_remains_goes_to_the_first(total: int, n: int) -> None:
 
 @given(rate=st.floats(1, 1000), n=shards, again=shards)
 def test_constant_arrivals_of_shards_are_those_of_the_whole(rate: float, n: int, again: int) -> None:
-    parts = [small for part in Open(rate, "constant").split(n) for small in part.split(again)]
+    parts = [small for part in OpenLoop(rate, "constant").split(n) for small in part.split(again)]
     rng = np.random.default_rng(0)
-    joined = sorted(t for part in parts for t in itertools.islice(part.times(rng), 20))
-    whole = list(itertools.islice(Open(rate, "constant").times(rng), 20 * n * again))
+    joined = sorted(t for part in parts for t in itertools.islice(part.arrival_times(rng), 20))
+    whole = list(itertools.islice(OpenLoop(rate, "constant").arrival_times(rng), 20 * n * again))
     assert np.allclose(joined, whole)
-    assert sum(part.max_in_flight for part in parts) == Open(rate).max_in_flight
+    assert sum(part.max_in_flight for part in parts) == OpenLoop(rate).max_in_flight
 
 
 @given(start=st.floats(0, 50), stages=st.lists(st.tuples(st.floats(0, 50), st.floats(0, 5)), max_size=4))
 def test_as_many_arrivals_as_the_area_under_the_rate(start: float, stages: list[tuple[float, float]]) -> None:
-    arrivals = Open(start, "constant", stages=(*stages, (0, 0)))
+    arrivals = OpenLoop(start, "constant", stages=(*stages, (0, 0)))
     end = sum(seconds for _, seconds in stages)
     area = arrivals.schedule().mean(0, end) * end if end else 0
-    assert abs(len(list(arrivals.times(np.random.default_rng(0)))) - area) <= 1 + 1e-6
+    assert abs(len(list(arrivals.arrival_times(np.random.default_rng(0)))) - area) <= 1 + 1e-6

@@ -48,7 +48,7 @@ def test_planted_deletions_duplicates_and_inventions_are_all_found(outcomes: lis
     invented = set(data.draw(st.lists(st.integers(1000, 2000), unique=True, max_size=5)))
     present = data.draw(st.permutations([*kept, *twice, *invented]))
 
-    found = audit.judge(writes, keys(present))
+    found = audit.audit_writes(writes, keys(present))
 
     assert set(found.lost) == deleted
     assert set(found.duplicated) == twice
@@ -63,28 +63,28 @@ def test_planted_deletions_duplicates_and_inventions_are_all_found(outcomes: lis
 def test_every_row_of_a_transaction_counts(outcomes: list[str], rows: int) -> None:
     writes = _ledger(outcomes, rows)
     everything = keys(range(len(outcomes) * rows))
-    found = audit.judge(writes, everything)
+    found = audit.audit_writes(writes, everything)
     assert len(found.kept) == outcomes.count("ok") * rows
     assert len(found.contradicted) == outcomes.count("fail") * rows
 
 
 def test_a_promotion_that_failed_is_unknown_and_not_zero_lost() -> None:
-    found = audit.judge(_ledger(["ok"] * 5), None)
+    found = audit.audit_writes(_ledger(["ok"] * 5), None)
     assert found.verdict == "unknown"
     assert re.search("nothing.* 5 acknowledged", found.reason)
     assert set(found.counts.values()) == {None}
 
 
 def test_an_empty_table_lost_everything() -> None:
-    assert len(audit.judge(_ledger(["ok"] * 5), keys([])).lost) == 5
+    assert len(audit.audit_writes(_ledger(["ok"] * 5), keys([])).lost) == 5
 
 
 def test_nothing_acknowledged_shows_nothing() -> None:
-    assert audit.judge(_ledger(["unknown"] * 3), keys([])).verdict == "unknown"
+    assert audit.audit_writes(_ledger(["unknown"] * 3), keys([])).verdict == "unknown"
 
 
 def test_rows_read_before_the_last_acknowledgement_give_no_verdict() -> None:
-    found = audit.judge(_ledger(["ok"] * 5), keys([0, 1, 2]), read_ns=2)
+    found = audit.audit_writes(_ledger(["ok"] * 5), keys([0, 1, 2]), read_ns=2)
     assert found.verdict == "unknown"
     assert re.search("^2 rows.* after", found.reason)
 
@@ -93,17 +93,17 @@ def test_a_ledger_whose_lab_was_killed_is_read_as_unknown_where_it_ends(tmp_path
     run = RunStore(tmp_path).create("failover", {})
     book = ledger.Ledger(run.path / "ledger" / "block-00000.ledger", ["pg1", "pg2"], epoch_ns=0)
     for key in range(3):
-        book.intend(key, 1, 0, now=key)
-    book.settle(0, 1, 0, now=5, outcome=ledger.OK)
-    book.settle(2, 1, 0, now=6, outcome=ledger.FAIL, sqlstate="25006")
+        book.record_intent(key, 1, 0, now=key)
+    book.record_outcome(0, 1, 0, now=5, outcome=ledger.OK)
+    book.record_outcome(2, 1, 0, now=6, outcome=ledger.FAIL, sqlstate="25006")
     book.close()
     with (run.path / "ledger" / "block-00000.ledger").open("ab") as file:
         file.write(b"half a rec")
 
-    writes = ledger.written(run)
+    writes = ledger.read_writes(run)
 
     assert writes["outcome"].tolist() == ["ok", "unknown", "fail"]
     assert writes["done_ns"].tolist() == [5, -1, 6]
     assert writes["sqlstate"].tolist() == ["", ledger.LAB_KILLED, "25006"]
-    assert audit.left_open(run) == 1
-    assert audit.of_run(run).verdict == "unknown"
+    assert audit.count_in_flight(run) == 1
+    assert audit.audit_run(run).verdict == "unknown"

@@ -2,8 +2,8 @@
 
 import pytest
 
-from labkit.loadgen.routing.balancers.declared import READ, Frontend, Plan, Upstream
 from labkit.loadgen.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers.spec import READ, BalancerConfig, Frontend, Upstream
 
 
 @pytest.mark.parametrize(("version", "setting"), [("4.3.5", "socket_dir"), ("4.6.1", "unix_socket_directories")])
@@ -12,7 +12,7 @@ def test_pgpool_is_told_where_its_socket_goes_in_the_words_of_its_version(tmp_pa
     node = Upstream(
         name="pg1", host="h", port=1, private_host="h", application_name="pg1", is_replica=False, app=login, admin=login
     )
-    plan = Plan(
+    plan = BalancerConfig(
         version=version,
         mode="session",
         host="h",

@@ -12,7 +12,7 @@ from labkit.errors import ProviderUnavailable
 
 def pretend(folder: Path, version: str, without: str = "") -> Path:
     folder.mkdir(parents=True)
-    for program in binaries.PROGRAMS:
+    for program in binaries.REQUIRED_PROGRAMS:
         if program != without:
             file = folder / program
             file.write_text(f"#!/bin/sh\necho '{program} (PostgreSQL) {version}'\n", encoding="utf-8")
@@ -25,7 +25,7 @@ def nothing_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("LABKIT_PG_BIN", raising=False)
     monkeypatch.delenv("CONDA_PREFIX", raising=False)
     monkeypatch.setattr(binaries, "wheel_root", lambda: None)
-    monkeypatch.setattr(binaries, "_USUAL", ())
+    monkeypatch.setattr(binaries, "_SYSTEM_FOLDERS", ())
     monkeypatch.setenv("PATH", "/nowhere")
 
 
@@ -66,16 +66,16 @@ def test_a_client_may_be_newer_than_the_servers(tmp_path: Path, monkeypatch: pyt
         (folder / "psql").touch()
     monkeypatch.setenv("LABKIT_PG_BIN", str(chosen))
     monkeypatch.setenv("PATH", "/bin:/usr/bin")
-    assert binaries.newer_psql(16) == str(chosen / "psql"), "where there is no other"
+    assert binaries.find_psql_at_least(16) == str(chosen / "psql"), "where there is no other"
     monkeypatch.setattr(binaries, "wheel_root", lambda: tmp_path / "wheel")
-    assert binaries.newer_psql(16) == str(wheel / "psql")
-    assert binaries.psql() == str(chosen / "psql")
+    assert binaries.find_psql_at_least(16) == str(wheel / "psql")
+    assert binaries.find_psql() == str(chosen / "psql")
 
 
 def test_system_folders_come_last_and_newest_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for version in ("9.6", "14.9", "16.2"):
         pretend(tmp_path / "postgresql" / version.split(".")[0] / "bin", version)
-    monkeypatch.setattr(binaries, "_USUAL", (f"{tmp_path}/postgresql/*/bin",))
+    monkeypatch.setattr(binaries, "_SYSTEM_FOLDERS", (f"{tmp_path}/postgresql/*/bin",))
     monkeypatch.setenv("PATH", "/bin:/usr/bin")
     # Machines may have a PostgreSQL on PATH: take that away, and keep the shell that the pretended programs need.
     monkeypatch.setattr(binaries.shutil, "which", lambda _: None)
@@ -87,14 +87,14 @@ def test_without_any_the_line_that_installs_one_is_named(monkeypatch: pytest.Mon
     monkeypatch.setattr(binaries.sys, "prefix", "/nowhere")
     with pytest.raises(ProviderUnavailable) as error:
         binaries.find()
-    assert binaries.WHEEL in str(error.value)
+    assert binaries.WHEEL_REQUIREMENT in str(error.value)
     assert "LABKIT_PG_BIN" in str(error.value)
 
 
 def test_only_a_folder_with_the_extension_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for version in ("15.9", "16.2"):
         pretend(tmp_path / version / "bin", version)
-    monkeypatch.setattr(binaries, "_USUAL", (f"{tmp_path}/*/bin",))
+    monkeypatch.setattr(binaries, "_SYSTEM_FOLDERS", (f"{tmp_path}/*/bin",))
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(binaries.shutil, "which", lambda _: None)
     monkeypatch.setattr(binaries.sys, "prefix", "/nowhere")

@@ -10,11 +10,11 @@ import pytest
 from fix_records import a_host_cpu, a_load
 from fix_runs import MakeRun, as_if_asked
 
+from labkit.analysis.formatting import arm_label, percent_interval
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import bottleneck, interventions
-from labkit.analysis.words import arm_words, interval
-from labkit.results.checkers import offered
+from labkit.results.checkers import offered_load
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run, read_run
 
@@ -170,13 +170,13 @@ def test_an_arm_with_more_connections_is_heard_as_the_comparison_of_arms_is(make
     """The short rounds alone show nothing (SCATTERED), while the head says that more connections answered more."""
     run = with_more_connections(make_run, 1.2)
     (more,) = compare.arms(run, ["requests_per_s"]).itertuples()
-    said = interval(more.relative_low, more.relative_high)
+    said = percent_interval(more.relative_low, more.relative_high)
     limit, reason = on_the_primary(run)
     assert limit == "pool"
     assert reason.startswith("8 connections instead of 4 (+")
     assert f"95 % interval {said}, 4 measured rounds) raised throughput, with 1.95 of 2 cores" in reason
     assert bottleneck(run)["limit"].tolist() == ["pool", "unknown"], "nothing was tried on the arm that has them"
-    row = tables.bottleneck(run).loc[("get-user", arm_words(MORE[0]))]
+    row = tables.bottleneck(run).loc[("get-user", arm_label(MORE[0]))]
     assert row["more connections, in the measured rounds"].startswith("4 → 8: +")
     assert row["connections doubled"].startswith("+1"), "the short rounds stay in sight"
     assert on_the_primary(with_more_connections(make_run, 1.2, changes={}))[0] == "pool", "without short rounds too"
@@ -226,16 +226,20 @@ def test_users_who_think_are_their_own_limit_unless_the_machine_is(make_run: Mak
 
 def test_requests_that_were_dropped_were_not_answered() -> None:
     met = a_load(vus=None, offered_per_s=100.0, measured=100, requests=100)
-    assert offered.limit([met]) is not None
-    assert offered.limit([met.changed(dropped=1)]) is None
-    assert offered.limit([a_load(vus=4.0)]) is None, "users who do not think ask as fast as they are answered"
+    assert offered_load.explain_load_limit([met]) is not None
+    assert offered_load.explain_load_limit([met.changed(dropped=1)]) is None
+    assert offered_load.explain_load_limit([a_load(vus=4.0)]) is None, (
+        "users who do not think ask as fast as they are answered"
+    )
 
 
 def test_a_fifth_that_was_not_answered_is_no_chance_though_requests_are_few() -> None:
     """200 requests/s for 1.3 s, 0.3 s of it warm-up: three blocks that answered 162/s, as a busy machine did."""
     facts = {"vus": None, "offered_per_s": 200.0, "arrival": "poisson", "requests": 260}
     facts |= {"warm_until_ns": 300_000_000, "to_ns": 1_300_000_000}
-    assert offered.limit([a_load(**facts, measured=162)] * 3) is None
-    assert re.search("^200 requests/s.* 195 ", str(offered.limit([a_load(**facts, measured=195)] * 3)))
+    assert offered_load.explain_load_limit([a_load(**facts, measured=162)] * 3) is None
+    assert re.search(
+        "^200 requests/s.* 195 ", str(offered_load.explain_load_limit([a_load(**facts, measured=195)] * 3))
+    )
     fewer = facts | {"requests": 230}  # by chance fewer came, and all of them were answered
-    assert offered.limit([a_load(**fewer, measured=176)] * 3) is not None
+    assert offered_load.explain_load_limit([a_load(**fewer, measured=176)] * 3) is not None

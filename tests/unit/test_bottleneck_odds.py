@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from labkit.analysis.statistics import intervals
-from labkit.analysis.statistics.bottleneck import shows
+from labkit.analysis.statistics.bottleneck import classify_gain
 
 DRAWN = 4000
 Noise = Callable[[np.random.Generator, tuple[int, ...]], np.ndarray]
@@ -31,10 +31,10 @@ def odds(noise: Noise, gains: list[float], rounds: int = 4) -> Counter[str]:
     rng = np.random.default_rng(21)
     mood = np.exp(0.2 * rng.normal(size=(DRAWN, rounds, 1)))
     truth = 1 + np.array([0.0, *gains])
-    _, low, high = intervals.ratios_to_first(1000 * mood * truth * noise(rng, (DRAWN, rounds, len(truth))))
+    _, low, high = intervals.ratios_to_baseline(1000 * mood * truth * noise(rng, (DRAWN, rounds, len(truth))))
     found: Counter[str] = Counter()
     for lows, highs in zip(low - 1, high - 1, strict=True):
-        shown = list(map(shows, lows, highs))
+        shown = list(map(classify_gain, lows, highs))
         if "gain" in shown:
             found["right" if gains[int(np.argmax(lows))] > 0 else "wrong"] += 1
         else:
@@ -76,5 +76,5 @@ def test_an_arm_with_more_connections_adds_its_own_error_and_takes_one_of_the_ch
     rng = np.random.default_rng(23)
     short = np.exp(0.06 * rng.normal(size=(DRAWN, 4, 4)))
     rounds = np.exp(0.06 * rng.normal(size=(2, DRAWN, 6)))
-    gained = np.any(intervals.ratios_to_first(short)[1][:, 1:] > 1, axis=1)
-    assert 100 * (gained | (intervals.ratio_of_pairs(*rounds)[1] > 1)).mean() == pytest.approx(3.8, abs=0.8)
+    gained = np.any(intervals.ratios_to_baseline(short)[1][:, 1:] > 1, axis=1)
+    assert 100 * (gained | (intervals.paired_ratio(*rounds)[1] > 1)).mean() == pytest.approx(3.8, abs=0.8)

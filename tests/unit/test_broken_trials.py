@@ -9,8 +9,8 @@ from typing import Any, NoReturn
 import pytest
 
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.experiments.managed_failover import drive, lanes
-from labkit.experiments.managed_failover.lanes import Lane, Queue
+from labkit.experiments.managed_failover import drive
+from labkit.experiments.managed_failover.drive import Lane, TrialQueue
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.managed_failover.trial import is_abandoned
 from labkit.results.schema import events
@@ -45,9 +45,9 @@ def test_a_cluster_that_does_not_come_up_is_tried_again(run: Run, ended: bool, a
     lane, recreate = a_lane(), Recreating()
     lane.ended = ended
     with pytest.raises(ClusterError, match="to be whole"):
-        drive._try(P, 0, P.cells[0], run, lane, recreate)
+        drive._run_trial(P, 0, P.cells[0], run, lane, recreate)
     assert recreate.asked == attempts
-    assert len(run.events_of(events.TrialBroken)) == attempts - 1
+    assert len(run.events_of(events.TrialSetupFailed)) == attempts - 1
 
 
 def test_a_cluster_that_cannot_be_removed_yet_keeps_no_other_from_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,10 +71,10 @@ def test_a_cluster_that_cannot_be_removed_yet_keeps_no_other_from_it(monkeypatch
             raise ClusterError("it broke")
 
     made: Any = [Generators(), Generators()]
-    monkeypatch.setattr("labkit.clusters.providers.provider", lambda _: Provider())
+    monkeypatch.setattr("labkit.clusters.providers.get_provider", lambda _: Provider())
     both = [Lane("one", made[0]), Lane("two", made[1])]
     with pytest.raises(ClusterError, match="it broke"):
-        lanes.drive(both, work, Queue([], 1))
+        drive.drive(both, work, TrialQueue([], 1))
     assert removed == ["one", "two"]
     assert all(lane.ended for lane in both)
 

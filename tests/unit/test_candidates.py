@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from labkit._internal.error_text import format_remedies
 from labkit._internal.remedies import advice
 from labkit._internal.replication import Replication
-from labkit._internal.wording import suggest
 from labkit.ha.failover.candidates import SurveyedReplica, decide
 
 ANY_1 = Replication("ANY", 1, "on")
@@ -150,7 +150,7 @@ def test_without_an_eligible_replica_nothing_can_be_promoted(survivors: list[Sur
     decision = decide(survivors, ASYNC)
     assert decision.chosen is None
     assert decision.impossible
-    assert suggest(decision.remedies) == helps
+    assert format_remedies(decision.remedies) == helps
     assert not [reason for reason in decision.impossible if ";" in reason]
 
 

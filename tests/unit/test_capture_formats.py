@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from fix_cli import invoke
 
-from labkit.loadgen.capture.calls import join_calls
-from labkit.loadgen.capture.entries import parse_entries
+from labkit.loadgen.capture.log_entries import parse_entries
+from labkit.loadgen.capture.log_reader import join_calls
 
 LONG = f"SELECT '{'x' * 2000}', '{'é word ' * 12_000}' FROM t"
 CALLS = [

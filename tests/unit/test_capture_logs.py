@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit.errors import BadInput
-from labkit.loadgen.capture import shapes
-from labkit.loadgen.workloads.script.mix import read_mix
+from labkit.loadgen.capture import normalization
+from labkit.loadgen.workloads.script.script_files import read_script_mix
 
 PREFIX = "2026-01-01 10:00:00.000 UTC [7] app@shop "
 LOG = f"""\tof an entry that began in the file before
@@ -58,7 +58,7 @@ def test_each_call_counts_once_however_the_log_was_saved(saved: str) -> None:
     Path("log").write_bytes(SAVED[saved](LOG))
     found = json.loads(invoke("capture", "log", "--json", "--encoding", "latin1").stdout)
     assert [each["calls"] for each in found["left_out"]] == [2, 1]
-    mix = read_mix(str(Path("captured").absolute()))
+    mix = read_script_mix(str(Path("captured").absolute()))
     assert (mix.name, mix.weights) == ("captured", (2, 1))
     assert all(sql in mix.scripts[0].text for sql in ["IN (1, 2);", "IN (3);"])
     assert "b = E'Zürich'', $2 = ''\\u000aLOG:  statement: SELECT 1';" in mix.scripts[1].text
@@ -155,16 +155,18 @@ def test_writes_in_disguise_are_marked_and_an_interval_keeps_its_type() -> None:
 def test_a_folder_that_lists_nothing_is_no_workload(tmp_path: Path) -> None:
     (tmp_path / "weights.txt").write_text("\n")
     with pytest.raises(BadInput, match="names no script"):
-        read_mix(str(tmp_path))
+        read_script_mix(str(tmp_path))
 
 
 @settings(max_examples=200)
 @given(st.text("'\"\\:;$-/*\n aé1", max_size=12))
 def test_a_text_stays_one_constant_and_has_no_variable(text: str) -> None:
-    constant = shapes.quoted(text)
-    assert shapes.shapes(f"SELECT {constant} -- it's") == [(f"SELECT {shapes.HOLE}", (constant,))]
-    assert shapes.unquoted(constant) == text
-    written = shapes.harmless(constant)
-    assert shapes.shapes(written) == [(shapes.HOLE, (written,))]
+    constant = normalization.quote_literal(text)
+    assert normalization.normalize_sql(f"SELECT {constant} -- it's") == [
+        (f"SELECT {normalization.PLACEHOLDER}", (constant,))
+    ]
+    assert normalization.unquote_literal(constant) == text
+    written = normalization.escape_for_pgbench(constant)
+    assert normalization.normalize_sql(written) == [(normalization.PLACEHOLDER, (written,))]
     assert not any(each in written for each in (":a", ":é", "\n"))
-    assert shapes.harmless(written) == written
+    assert normalization.escape_for_pgbench(written) == written

@@ -10,11 +10,11 @@ from fix_cluster import taken_port
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.clusters.providers import checks, names
+from labkit.clusters.providers import checks, declarations
 from labkit.clusters.providers.attach.connection_strings import connection_strings
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import local_ports
-from labkit.clusters.system.conf_files import quoted
+from labkit.clusters.system.conf_files import escape_values
 from labkit.errors import BadInput, ClusterError
 
 
@@ -37,14 +37,14 @@ def test_all_problems_are_in_one_message() -> None:
 
 @given(st.text(max_size=50))
 def test_a_name_that_passes_is_one_plain_folder(name: str) -> None:
-    if not names.problems(name):
+    if not declarations.cluster_name_problems(name):
         assert Path(name).name == name
         assert not name.startswith((".", "-"))
 
 
 @given(st.text(alphabet=st.characters(exclude_characters="\n\r\0", exclude_categories=["Cs"])))
 def test_a_quoted_value_never_ends_its_quotes(value: str) -> None:
-    inside = quoted({"name": value})["name"]
+    inside = escape_values({"name": value})["name"]
     assert inside.replace("\\\\", "").replace("''", "").count("'") == 0
     assert inside.replace("''", "'").replace("\\\\", "\\") == value
 
@@ -54,13 +54,13 @@ def test_a_taken_port_names_the_node_and_the_process() -> None:
         taken_port() as port,
         pytest.raises(ClusterError, match=rf"pg2: port {port} .*process \d+.*labkit\.down\(.*purge=True\)"),
     ):
-        local_ports.check_port("pg2", port)
-    local_ports.check_port("pg2", port)
+        local_ports.check_port_free("pg2", port)
+    local_ports.check_port_free("pg2", port)
 
 
 def test_free_ports_are_distinct_and_avoid_those_of_other_nodes() -> None:
-    taken = list(local_ports.ports())[: len(local_ports.ports()) - 40]
-    ports = local_ports.free_ports(8, 0, [], taken)
+    taken = list(local_ports.port_range())[: len(local_ports.port_range()) - 40]
+    ports = local_ports.find_free_ports(8, 0, [], taken)
     assert len(set(ports)) == 8
     assert not set(ports) & set(taken)
 
@@ -73,17 +73,17 @@ def test_a_port_is_free_again_while_connections_of_its_last_server_linger(monkey
             server.accept()[0].close()
             assert client.recv(1) == b""
         with pytest.raises(ClusterError, match="free port"):
-            local_ports.free_ports(1, 0, [])
-    assert local_ports.free_ports(1, 0, []) == [port]
+            local_ports.find_free_ports(1, 0, [])
+    assert local_ports.find_free_ports(1, 0, []) == [port]
 
 
 def test_free_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_PORTS", "20500-20599")
-    assert set(local_ports.free_ports(8, 0, [])) <= set(range(20500, 20600))
+    assert set(local_ports.find_free_ports(8, 0, [])) <= set(range(20500, 20600))
     for wrong in ("20500", "20599-20500", "80-90", "some"):
         monkeypatch.setenv("LABKIT_PORTS", wrong)
         with pytest.raises(BadInput, match="LABKIT_PORTS"):
-            local_ports.free_ports(1, 0, [])
+            local_ports.find_free_ports(1, 0, [])
 
 
 def test_a_server_that_is_named_twice_in_a_file_is_refused(tmp_path: Path) -> None:

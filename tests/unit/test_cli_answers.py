@@ -21,10 +21,10 @@ from hypothesis import strategies as st
 from releases import commands
 
 from labkit._internal import paths
-from labkit.analysis.answers import text, wide_tables
-from labkit.cli import helps, main, showing
+from labkit.analysis.answers import plain_text, wide_tables
+from labkit.cli import help_text, main, summary_output
 from labkit.experiments import catalogue
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import RunStore, open_run
 
 SAMPLES = {path.parent.name: path for path in RunStore(paths.sample_runs()).paths()}
@@ -57,7 +57,7 @@ def test_a_run_is_answered_in_15_lines_and_in_full_on_request(experiment: str) -
     assert open_run(words[1]).path == run.path
     whole = invoke(*words).stdout
     assert max(map(len, whole.splitlines()[:-1])) <= 100
-    table = catalogue.experiment(experiment).findings.table(run)
+    table = catalogue.get_experiment(experiment).findings.table(run)
     cells = Counter(word for cell in (*table.columns, *table.to_numpy().flat) for word in str(cell).split())
     assert not cells - Counter(whole.split())
     for said in (*(each.answer for each in answer.next), *answer.notes, *(each.phrase for each in answer.doubts)):
@@ -73,7 +73,7 @@ def test_the_answer_is_bold_in_a_terminal_only() -> None:
 
 
 def test_a_long_path_problems_and_a_doubt_still_fit(capsys: pytest.CaptureFixture[str]) -> None:
-    row = Row(label="a script " * 12, measure="p99, ms", before=1.0, value=2.0, change=1.0, low=0.5, high=1.5)
+    row = KeyFigure(label="a script " * 12, measure="p99, ms", before=1.0, value=2.0, change=1.0, low=0.5, high=1.5)
     answer = Answer(
         question="Why? " * 16,
         says="It is so. " * 6,
@@ -81,12 +81,12 @@ def test_a_long_path_problems_and_a_doubt_still_fit(capsys: pytest.CaptureFixtur
         short="so",
         rows=(row,) * 12,
         sides=("one side with a long name", "the other side"),
-        doubts=(Doubt(phrase="Doubt " * 20, tag=""),),
-        next=(Next(question="Next?", answer="Yes. " * 30),),
+        doubts=(Caveat(phrase="Doubt " * 20, tag=""),),
+        next=(FollowUp(question="Next?", answer="Yes. " * 30),),
         problems=("wrong " * 80, "two", "three", "four", "five"),
     )
     page = "/long" * 30
-    showing.show(answer, {"more": "labkit report latest --full", "run": "x/y", "report": page})
+    summary_output.print_summary(answer, {"more": "labkit report latest --full", "run": "x/y", "report": page})
     printed = capsys.readouterr().out
     assert rows_taken(printed) <= 15
     assert max(map(len, printed.splitlines()[:-1])) <= 100
@@ -97,9 +97,10 @@ def test_a_long_path_problems_and_a_doubt_still_fit(capsys: pytest.CaptureFixtur
 @given(st.lists(st.lists(st.floats(-0.99, 50), min_size=3, max_size=3).map(sorted), min_size=1, max_size=4))
 def test_a_drawn_range_keeps_off_the_line_of_no_change_if_it_excludes_that(spans: list[list[float]]) -> None:
     rows = [
-        Row(label="a", measure="b", before=1.0, value=1.0, low=low, change=at, high=high) for low, at, high in spans
+        KeyFigure(label="a", measure="b", before=1.0, value=1.0, low=low, change=at, high=high)
+        for low, at, high in spans
     ]
-    head, *lines = text.table(rows, ("A", "B"))
+    head, *lines = plain_text.render_table(rows, ("A", "B"))
     zero = head.index("│")
     for (low, _, high), line in zip(spans, lines, strict=True):
         assert line[zero] in ("┼●" if low <= 0 <= high else "│")
@@ -109,8 +110,8 @@ def test_a_drawn_range_keeps_off_the_line_of_no_change_if_it_excludes_that(spans
 
 
 def test_the_help_has_every_command_in_one_group_and_loads_none_of_them() -> None:
-    grouped = [name for group in helps.GROUPS.values() for name in group]
-    modules = {module for group in helps.GROUPS.values() for module, _ in group.values()}
+    grouped = [name for group in help_text.GROUPS.values() for name in group]
+    modules = {module for group in help_text.GROUPS.values() for module, _ in group.values()}
     defined = [each for module in modules for each in vars(import_module(f"labkit.cli.{module}")).values()]
     below = [each for group in defined if isinstance(group, click.Group) for each in group.commands.values()]
     offered = [each.name for each in defined if isinstance(each, click.Command) and each not in below]
@@ -132,7 +133,7 @@ def test_no_description_is_cut_off() -> None:
 def test_the_help_of_run_lists_the_experiments_and_the_parameters_of_one(experiment: str) -> None:
     assert re.search(rf"(?m)^  {experiment}  +[A-Z]", invoke("run", "--help").stdout)
     listed = re.findall(r"(?m)^  (\w+)=", invoke("run", experiment, "--help").stdout)
-    assert sorted(listed) == sorted(catalogue.defaults(experiment))
+    assert sorted(listed) == sorted(catalogue.default_parameters(experiment))
 
 
 def test_a_comparison_says_which_run_is_a_and_which_is_b(tmp_path: Path) -> None:
@@ -158,6 +159,6 @@ def test_runs_that_cannot_be_compared_give_their_own_answers_and_the_experiments
 
 def test_a_wide_table_becomes_blocks_that_name_their_rows_and_keep_a_range_with_its_figure() -> None:
     columns = {"first": ["a" * 20] * 2, "second": ["b" * 20, ""], "95 % interval": ["1 … 2", ""]}
-    first, second = wide_tables.fitted(pd.DataFrame(columns, index=["x", "y"]), 49).split("\n\n")
+    first, second = wide_tables.fit_to_width(pd.DataFrame(columns, index=["x", "y"]), 49).split("\n\n")
     assert first.split() == ["first", "x", "a" * 20, "y", "a" * 20]
     assert second.splitlines()[-1].split() == ["x", "b" * 20, "1", "…", "2"]

@@ -28,11 +28,11 @@ def matrix(folder: Path, trials: list[tuple[tuple[str, str], list[int]]], writte
     for number, ((mode, level), there) in enumerate(trials):
         book = ledger.Ledger(run.path / "ledger" / f"block-{number:05d}.ledger", ["pg1", "pg2"], epoch_ns=0)
         for key in range(written):
-            book.intend(key, 1, 0, now=key)
-            book.settle(key, 1, 0, now=key + 1, outcome=ledger.OK)
+            book.record_intent(key, 1, 0, now=key)
+            book.record_outcome(key, 1, 0, now=key + 1, outcome=ledger.OK)
         book.close()
         keys = np.array(there, np.int64)
-        readback.record(run, number, "promoted", "pg2", keys, keys)
+        readback.record_rows(run, number, "promoted", "pg2", keys, keys)
         run.note_block(a_trial(block=number, mode=mode, level=level))
     run.mark("complete")
     return run
@@ -125,7 +125,7 @@ def test_what_readers_saw_is_judged_again(tmp_path: Path) -> None:
     for number in range(2):
         with run.writer("sessions", number) as writer:
             writer.write(rows | {"node": ["pg1", "pg2"]})
-    found = consistency.judge(run, 0, measured_ns=(0, 1), bound_ms=1000, primary_since={"pg1": 0}).found
+    found = consistency.check_block(run, 0, measured_ns=(0, 1), bound_ms=1000, primary_since={"pg1": 0}).found
     run.note_block(a_policy(block=0, found=found))
     run.note_block(a_policy(block=1))
     run.mark("complete")

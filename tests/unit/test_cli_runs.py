@@ -69,7 +69,7 @@ def test_a_name_that_fits_another_run_too_is_not_offered(run: Run) -> None:
 
 
 def test_runs_takes_the_kept_answer_unless_the_run_went_on(run: Run) -> None:
-    summary = catalogue.summary(run)
+    summary = catalogue.build_summary(run)
     kept = summary.model_copy(update={"answer": run.answer.model_copy(update={"short": "as it was kept"})})
     run.keep_summary(kept)
     assert "as it was kept" in invoke("runs", "-n", "1").stdout
@@ -150,7 +150,7 @@ def test_runs_lists_ones_own_before_the_samples_newest_first_and_writes_nothing_
 def test_a_run_that_does_not_exist_is_answered_with_those_of_the_experiment_that_was_meant(run: Run) -> None:
     """Asked of a notebook, that is its own experiment; asked of a command, the one that the name begins with."""
     with pytest.raises(RunNotFound) as refused:
-        run_setup.recorded(labkit.Failover(run_id="yesterday"))
+        run_setup.open_recorded_run(labkit.Failover(run_id="yesterday"))
     sample = RunStore(paths.sample_runs()).ids("failover")[-1]
     assert f"samples of failover:\n  {sample.split('/')[0]}/" in str(refused.value)
     done = invoke("report", "failover/yesterday")
@@ -160,7 +160,7 @@ def test_a_run_that_does_not_exist_is_answered_with_those_of_the_experiment_that
         assert "none of failover" in said
     assert "`labkit run failover` makes one" in done.output
     with pytest.raises(BadInput, match=r"read-scaling, not.*failover") as other:
-        run_setup.recorded(labkit.Failover(run_id=run.id))
+        run_setup.open_recorded_run(labkit.Failover(run_id=run.id))
     assert sample in str(other.value)
 
 
@@ -186,7 +186,7 @@ def test_a_run_is_found_by_its_path_from_the_project_s_folder_on(
 
 def test_latest_is_the_newest_of_the_experiment_that_is_asked_for(root: Path, run: Run) -> None:
     RunStore(root).create("failover", {})
-    assert run_setup.recorded(labkit.ReadScaling(run_id="latest")).id == run.id
+    assert run_setup.open_recorded_run(labkit.ReadScaling(run_id="latest")).id == run.id
 
 
 def test_a_run_directory_is_its_owner_s_alone(run: Run) -> None:

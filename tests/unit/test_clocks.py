@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from labkit.errors import LoadError
-from labkit.loadgen.generator import clocks, shards
-from labkit.loadgen.generator.clocks import Clock, exchange, host_id, read_clock
+from labkit.loadgen.generator import clock_offsets, generator_pool
+from labkit.loadgen.generator.clock_offsets import ClockOffset, host_id, measure_offsets, read_clock
 
 HOUR_NS = 3_600_000_000_000
 
@@ -25,17 +25,17 @@ def test_the_offset_of_a_distant_clock_lies_within_its_bound() -> None:
         return "elsewhere", reading
 
     with ThreadPoolExecutor(2) as executor:
-        clock = exchange(executor, 2, read)["elsewhere"]
+        clock = measure_offsets(executor, 2, read)["elsewhere"]
     assert abs(clock.offset_ns - HOUR_NS) <= clock.bound_ns < 1_000_000_000
 
 
 def test_workers_on_this_machine_have_its_clock() -> None:
     with ThreadPoolExecutor(2) as executor:
-        assert exchange(executor, 2, read_clock) == {host_id(): Clock(0, 0)}
+        assert measure_offsets(executor, 2, read_clock) == {host_id(): ClockOffset(0, 0)}
 
 
 def test_workers_that_do_not_answer_are_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clocks, "_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(clock_offsets, "_TIMEOUT_S", 0.05)
 
     released = threading.Event()
 
@@ -45,10 +45,10 @@ def test_workers_that_do_not_answer_are_an_error(monkeypatch: pytest.MonkeyPatch
 
     with ThreadPoolExecutor(1) as executor:
         with pytest.raises(LoadError, match="not all answered"):
-            exchange(executor, 2, read)
+            measure_offsets(executor, 2, read)
         released.set()
 
 
 def test_a_worker_whose_clock_was_not_compared_runs_no_load() -> None:
     with pytest.raises(LoadError, match="clock"):
-        shards.run_elsewhere(None, {"another host": Clock(0, 0)})  # type: ignore[arg-type]
+        generator_pool.run_remote_shard(None, {"another host": ClockOffset(0, 0)})  # type: ignore[arg-type]

@@ -16,10 +16,10 @@ from labkit.clusters import reservation
 from labkit.clusters.node import USERS
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.state import ClusterState
-from labkit.clusters.reservation import alone_on
+from labkit.clusters.reservation import reserve_cluster
 from labkit.errors import ClusterError
-from labkit.ha.managers import record
-from labkit.ha.managers.record import ManagerRecord
+from labkit.ha.managers import manager_record
+from labkit.ha.managers.manager_record import ManagerRecord
 
 IN_USE = "an experiment uses cluster lab now (process "
 
@@ -39,7 +39,7 @@ def clusters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 @pytest.fixture
 def in_use(clusters: list[str]) -> Iterator[None]:
     """An experiment uses the second of them."""
-    with alone_on("embedded", clusters[1]):
+    with reserve_cluster("embedded", clusters[1]):
         yield
 
 
@@ -99,7 +99,7 @@ def test_a_second_experiment_on_a_cluster_is_refused_before_it_has_a_run(drive: 
 @pytest.mark.usefixtures("in_use")
 def test_what_an_experiment_has_done_to_a_managed_cluster_lasts() -> None:
     """`labkit up` resumes agents, mends links and starts what was killed."""
-    record.write("lab", ManagerRecord("patroni", ready=True))
+    manager_record.write("lab", ManagerRecord("patroni", ready=True))
     done = invoke("up")
     assert done.exit_code == 2
     assert IN_USE in done.stderr
@@ -109,17 +109,17 @@ def test_what_an_experiment_has_done_to_a_managed_cluster_lasts() -> None:
 def test_an_experiment_has_all_of_its_clusters_for_itself() -> None:
     """Those beside the first as well: `labkit down --all` would end them, `labkit status` call them left over."""
     two = labkit.ManagedFailover.build({"manager": "labkit", "cluster": "beside", "at_once": 2})
-    with alone_on("embedded", "beside-2"), pytest.raises(ClusterError, match="uses cluster beside-2"):
+    with reserve_cluster("embedded", "beside-2"), pytest.raises(ClusterError, match="uses cluster beside-2"):
         labkit.managed_failover(two)
     assert not paths.runs().exists()
 
 
 def test_a_run_that_was_killed_is_known_by_what_it_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    with reservation.will_take_down("embedded", "run-1", "lab"):
-        assert reservation.left_by("embedded", "lab") == "run-1", "as after SIGKILL: nobody holds the cluster"
-        with reservation.alone_on("embedded", "lab"):
-            assert reservation.left_by("embedded", "lab") == ""
-        reservation.keep("embedded", "lab")
-        assert reservation.left_by("embedded", "lab") == ""
-    assert reservation.left_by("embedded", "lab") == ""
+    with reservation.guard_teardown("embedded", "run-1", "lab"):
+        assert reservation.abandoned_by("embedded", "lab") == "run-1", "as after SIGKILL: nobody holds the cluster"
+        with reservation.reserve_cluster("embedded", "lab"):
+            assert reservation.abandoned_by("embedded", "lab") == ""
+        reservation.cancel_teardown("embedded", "lab")
+        assert reservation.abandoned_by("embedded", "lab") == ""
+    assert reservation.abandoned_by("embedded", "lab") == ""

@@ -11,8 +11,8 @@ import pytest
 from fix_records import a_host_cpu
 from fix_runs import MakeRun, Recipe, as_if_asked, build, shares_samples
 
-from labkit.analysis import frames, plots, words
-from labkit.analysis.answers import two_runs
+from labkit.analysis import formatting, frames, plots
+from labkit.analysis.answers import run_comparison
 from labkit.analysis.report import sentences, tables
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
@@ -46,10 +46,13 @@ def test_arms_are_compared_round_by_round_beside_the_figures_of_the_headline(mak
 def test_table_sentence_and_figure_tell_the_same_difference(make_run: MakeRun) -> None:
     run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 900.0}, rounds=4)
     row = compare.arms(run, ["requests_per_s"]).iloc[0]
-    shown, limits = words.percent(row["relative"]), words.interval(row["relative_low"], row["relative_high"])
+    shown, limits = (
+        formatting.percent(row["relative"]),
+        formatting.percent_interval(row["relative_low"], row["relative_high"]),
+    )
     table = tables.headline(run).loc[("get-user", "requests/s")]
     assert (table["paired difference"], table["95 % interval"]) == (shown, limits)
-    told = catalogue.answer(run).rows[0]
+    told = catalogue.build_answer(run).rows[0]
     assert [told.change, told.low, told.high] == pytest.approx(list(row[["relative", "relative_low", "relative_high"]]))
     lines = plots.differences(compare.arms(run)).axes[0].get_lines()
     point = next(line for line in lines if line.get_marker() == "o")
@@ -65,7 +68,7 @@ def test_a_round_that_one_arm_did_not_finish_makes_no_pair(make_run: MakeRun) ->
     run = make_run(rounds=3, workloads=("get-user",))
     run.update(blocks=run.blocks[:1])
     assert compare.arms(run).empty
-    assert catalogue.answer(run).says == "Nothing was compared."
+    assert catalogue.build_answer(run).says == "Nothing was compared."
 
 
 def test_an_arm_without_one_right_answer_gives_no_interval_and_does_not_break(make_run: MakeRun) -> None:
@@ -73,7 +76,7 @@ def test_an_arm_without_one_right_answer_gives_no_interval_and_does_not_break(ma
     compared = compare.arms(run).set_index("metric")
     assert compared.loc["requests_per_s", "other"] == 0
     assert compared.loc[["requests_per_s", "p99_ms"], "relative_low"].isna().all()
-    found = catalogue.answer(run)
+    found = catalogue.build_answer(run)
     assert found.says == "Cannot tell."
     assert "replicas failed" in found.adds, "these are not too few rounds"
     assert {row.change for row in found.rows} == {None}
@@ -107,7 +110,7 @@ def test_runs_are_one_value_each_however_many_rounds_they_have(sides: list[list[
     assert set(compared["n"]) == {3}
     assert compared["relative"].to_numpy() == pytest.approx(0.2, abs=0.03)
     assert (compared["relative_low"] > 0).all()
-    found = two_runs.answer(a, b)
+    found = run_comparison.build_answer(a, b)
     assert found.says.startswith("B has ")
     assert "% higher throughput" in found.says
     for row, rate in zip(found.rows, compared["relative"], strict=False):
@@ -116,15 +119,15 @@ def test_runs_are_one_value_each_however_many_rounds_they_have(sides: list[list[
     assert not found.doubts
     assert found.next[0].answer.startswith("No parameter differs")
     assert sentences.two_runs(a, b)[0] == found.heading
-    assert "% lower throughput" in two_runs.answer(b, a).says
-    assert "95 % range" in two_runs.picture(two_runs.answer(a, b)).html()
+    assert "% lower throughput" in run_comparison.build_answer(b, a).says
+    assert "95 % range" in run_comparison.build_chart(run_comparison.build_answer(a, b)).html()
     for metric in compare.METRICS:
         assert sentences.two_runs(a, b, [metric])
 
 
 def test_noise_between_runs_is_no_difference(runs_at: RunsAt) -> None:
     """Rounds of a run agree with each other within 1 %, runs of equal parameters only within 40 %."""
-    found = two_runs.answer(runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10))
+    found = run_comparison.build_answer(runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10))
     assert (found.says, {row.shows for row in found.rows}) == ("Cannot tell.", {"nothing"})
     assert "lies between" in found.adds
 
@@ -132,7 +135,7 @@ def test_noise_between_runs_is_no_difference(runs_at: RunsAt) -> None:
 def test_sides_that_are_alike_show_no_difference_and_say_how_large_one_could_be(
     sides: list[list[Run]], runs_at: RunsAt
 ) -> None:
-    found = two_runs.answer(sides[0], runs_at(BASELINE_RATES, 2, 10), ["requests_per_s"])
+    found = run_comparison.build_answer(sides[0], runs_at(BASELINE_RATES, 2, 10), ["requests_per_s"])
     assert found.says == "No difference shown."
     under = float(found.adds.split()[-2]) / 100
     assert all(-under <= row.low <= 0 <= row.high <= under for row in found.rows)
@@ -152,13 +155,13 @@ def two_a_side(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
 def test_with_fewer_than_three_runs_a_side_nothing_is_claimed(two_a_side: list[list[Run]], several: int) -> None:
     a, b = (side[:several] for side in two_a_side)
     (said, *_) = sentences.two_runs(a, b)
-    assert said.startswith(f"Cannot tell from {words.count(several, 'run')} a side")
-    assert {row.change for row in two_runs.answer(a, b).rows} == {None}
-    assert "%" not in two_runs.picture(two_runs.answer(a, b)).html().striptags()
+    assert said.startswith(f"Cannot tell from {formatting.count(several, 'run')} a side")
+    assert {row.change for row in run_comparison.build_answer(a, b).rows} == {None}
+    assert "%" not in run_comparison.build_chart(run_comparison.build_answer(a, b)).html().striptags()
     assert "%" not in str(sentences.two_runs(a, b))
     table = tables.two_runs(a, b)
     table = table.drop(index="requests", level=2)
-    assert set(table["difference"]) == set(table["95 % interval"]) == {words.UNKNOWN}
+    assert set(table["difference"]) == set(table["95 % interval"]) == {formatting.UNKNOWN}
     assert table.loc[("get-user", "primary alone", "requests/s"), "B"].startswith(("29", "30", "31"))
 
 
@@ -170,7 +173,7 @@ def test_disturbed_runs_prove_no_difference_and_where_that_is_unknown_it_is_a_do
     a, (first, _, last) = sides
     b = [first, *runs_at([600.0], 2, 11), last]
     b[1].update(blocks=[block.changed(host_cpu=a_host_cpu(others=others, idle=0.0)) for block in b[1].blocks])
-    found = two_runs.answer(a, b)
+    found = run_comparison.build_answer(a, b)
     (named,) = found.notes
     assert named.startswith(f"B ({b[1].id}): ")
     what = "this run carries no account of other programs' CPU" if others is None else "disturbed: in 4 of 4 blocks"
@@ -184,8 +187,8 @@ def test_what_was_asked_differently_and_what_makes_a_side_no_side(make_run: Make
     four, six = make_run(**SHORT, rounds=4), make_run(**SHORT, rounds=6, seed=2)
     assert compare.parameters([four], [six]).set_index("parameter").loc["rounds"].tolist() == [4, 6]
     assert tables.parameters([four], [make_run(**SHORT, rounds=4, seed=3)]).to_numpy().tolist() == [["none"]]
-    assert re.search("differ.*duration_s, rounds", two_runs.answer([four, six], [six]).doubt)
-    assert two_runs.answer([four], [six]).doubt.startswith("2 parameters differ")
+    assert re.search("differ.*duration_s, rounds", run_comparison.build_answer([four, six], [six]).doubt)
+    assert run_comparison.build_answer([four], [six]).doubt.startswith("2 parameters differ")
 
 
 def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
@@ -245,7 +248,7 @@ def test_the_sentences_of_earlier_releases_are_still_there(make_run: MakeRun) ->
 
 def test_a_side_whose_requests_failed_is_named(make_run: MakeRun) -> None:
     failing = make_run(**SHORT, failures={("get-user", "replicas-round-robin"): 10**6})
-    found = two_runs.answer(make_run(**SHORT), failing)
+    found = run_comparison.build_answer(make_run(**SHORT), failing)
     assert re.search("100 %.*B failed", found.doubt)
     assert found.problems == (f"{failing.id}: {failing.answer.problems[0]}",)
 
@@ -260,14 +263,14 @@ def test_a_few_errors_are_a_doubt_and_no_reason_to_withhold_the_answer(make_run:
 def test_a_rate_that_one_side_was_asked_for_is_not_compared_as_throughput(
     two_a_side: list[list[Run]], make_run: MakeRun
 ) -> None:
-    found = two_runs.answer(two_a_side[0], [make_run(**SHORT, offered_per_s=500.0)])
+    found = run_comparison.build_answer(two_a_side[0], [make_run(**SHORT, offered_per_s=500.0)])
     assert {row.measure for row in found.rows} == {"p99, ms"}
     assert found.says == "Cannot tell from 2 runs against 1."
 
 
 def test_runs_without_a_common_workload_are_not_compared(make_run: MakeRun) -> None:
     other = make_run(**SHORT | {"workloads": ("search-users",)}, seed=2)
-    assert two_runs.answer(make_run(**SHORT), other).says == "Nothing was compared."
+    assert run_comparison.build_answer(make_run(**SHORT), other).says == "Nothing was compared."
 
 
 @shares_samples
@@ -277,17 +280,17 @@ def test_the_table_has_the_values_of_the_answer_beside_their_change(name: str) -
     table = tables.headline(run)
     for row in run.answer.rows:
         cells = " ".join(table.loc[(row.label.partition(",")[0], row.measure)])
-        assert f"{words.number(row.before)} → {words.number(row.value)}" in cells
+        assert f"{formatting.number(row.before)} → {formatting.number(row.value)}" in cells
     assert "all requests" in table._repr_html_()
     assert all(cell in table._repr_html_() for cell in table.to_numpy().flat), "pandas cuts long cells"
-    assert "typical round" in catalogue.picture(run).html()
+    assert "typical round" in catalogue.answer_chart(run).html()
 
 
 def test_parameters_that_differ_weigh_more_than_other_programs_and_the_load_is_named_first(make_run: MakeRun) -> None:
     a = make_run(**SHORT, host_cpu=a_host_cpu(others=0.9, idle=0.0))
     other = make_run(**SHORT, rounds=6, seed=2)
-    found = two_runs.answer(a, other)
+    found = run_comparison.build_answer(a, other)
     assert "parameters differ" in found.doubt
     assert found.doubts[1].tag == "shared CPU"
     b = Run(other.path, other.record.model_copy(update={"parameters": dict(other.parameters) | {"vus": 7}}))
-    assert two_runs.answer(a, b).next[0].answer.startswith("vus (")
+    assert run_comparison.build_answer(a, b).next[0].answer.startswith("vus (")

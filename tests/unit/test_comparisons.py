@@ -17,26 +17,26 @@ from labkit._internal import names, paths
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput, RunUnreadable
-from labkit.experiments.catalogue import EXPERIMENTS, experiment
-from labkit.experiments.load_parameters import ReadingUsers
+from labkit.experiments.catalogue import EXPERIMENTS, get_experiment
+from labkit.experiments.load_parameters import ReadLoadParameters
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
-from labkit.loadgen.routing import Serving
+from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE
-from labkit.results.checkers.comparisons import CLOSED, OPEN, SELF, comparisons
+from labkit.results.checkers.comparisons import CLOSED, OPEN, SELF_COMPARISON, list_comparisons
 from labkit.results.schema import Block, CostBlock, Difference, LoadBlock
 from labkit.results.store import RunStore, read_run
 
 FILES = sorted((paths.configs() / "experiments").rglob("*.yaml"))
 
 
-def planned(p: ReadingUsers, rounds: int = 2) -> list[LoadBlock]:
+def planned(p: ReadLoadParameters, rounds: int = 2) -> list[LoadBlock]:
     """The blocks that a read load with these parameters would note: nodes and connections as `Serving` shares them."""
     pg = [f"pg{i + 1}" for i in range(p.replicas + 1)]
     blocks: list[LoadBlock] = []
     for turn, arm in itertools.product(range(rounds), p.measured):
         last = 1 + (p.replicas if arm.replicas == "all" else arm.replicas)
         names = pg[0 if arm.primary else 1 : last]
-        serving = Serving(names, arm.connections(p.connections, p.replicas))  # type: ignore[arg-type]
+        serving = ServingNodes(names, arm.connections(p.connections, p.replicas))  # type: ignore[arg-type]
         facts: dict[str, Any] = {"arm": str(arm), "nodes": names, "vus": 10.0, "block": len(blocks), "round": turn}
         blocks.append(a_load(**facts, connections=dict(serving.by_node)))
     return blocks
@@ -53,11 +53,11 @@ def test_one_thing_differs_in_every_comparison_of_every_experiment(kind: Any) ->
     named = [file for file in FILES if f"labkit run {kind.name} -f" in file.read_text(encoding="utf-8")]
     for p in [kind.parameters(), *map(kind.parameters.load, named)]:
         blocks: list[Any] = []
-        if isinstance(p, ReadingUsers):
+        if isinstance(p, ReadLoadParameters):
             blocks = planned(p)
         if isinstance(p, QuorumCommit):
             blocks = costs(p)
-        found = comparisons(kind.name, blocks)
+        found = list_comparisons(kind.name, blocks)
         assert [len(pair.differs) for pair in found] == [1] * len(found), found
         if kind.name in ("read-scaling", "cpu-budget", "concurrency-sweep"):
             assert len(found) == len(p.arms) - 1  # every arm but one says something
@@ -69,15 +69,15 @@ def test_a_service_is_compared_with_the_same_nodes_asked_directly_over_as_many_c
     for arm, pool in pools.items():
         asked: dict[str, Any] = {"nodes": list(pool), "vus": 100.0}
         blocks.append(a_load(arm=arm, connections={"service": 100}, pools=pool, policy="round-robin", **asked))
-        blocks.append(a_load(arm=names.direct(arm), connections=pool, **asked))
+        blocks.append(a_load(arm=names.direct_arm(arm), connections=pool, **asked))
     for policy in ("round-robin", "round-robin-locked"):
         blocks.append(a_load(arm=policy, nodes=["pg2", "pg3"], pools=pools[names.REPLICAS], policy=policy))
-    found = {(pair.against, pair.arm): pair.in_words for pair in comparisons("service", blocks)}
+    found = {(pair.against, pair.arm): pair.in_words for pair in list_comparisons("service", blocks)}
     assert {pair: difference.rpartition(": ")[2] for pair, difference in found.items()} == {
         (names.PRIMARY_ONLY, names.REPLICAS): "pg1 → pg2, pg3",
-        (names.direct(names.PRIMARY_ONLY), names.direct(names.REPLICAS)): "pg1 → pg2, pg3",
-        (names.direct(names.PRIMARY_ONLY), names.PRIMARY_ONLY): "direct → through the service",
-        (names.direct(names.REPLICAS), names.REPLICAS): "direct → through the service",
+        (names.direct_arm(names.PRIMARY_ONLY), names.direct_arm(names.REPLICAS)): "pg1 → pg2, pg3",
+        (names.direct_arm(names.PRIMARY_ONLY), names.PRIMARY_ONLY): "direct → through the service",
+        (names.direct_arm(names.REPLICAS), names.REPLICAS): "direct → through the service",
         ("round-robin", "round-robin-locked"): "round-robin → round-robin-locked",
     }
     assert all(difference.count("→") == 1 for difference in found.values())
@@ -98,11 +98,11 @@ def test_whatever_is_accepted_compares_one_thing_over_connections_that_add_up(
 ) -> None:
     asked = {"arms": ",".join(map(str, arms)), "replicas": replicas, "connections": connections}
     try:
-        p: Any = experiment(name).parameters.build(asked | {"processes": processes} | LEVELS.get(name, {}))
+        p: Any = get_experiment(name).parameters.build(asked | {"processes": processes} | LEVELS.get(name, {}))
     except BadInput:
         return
     blocks = planned(p)
-    assert all(len(pair.differs) == 1 for pair in comparisons(name, blocks))
+    assert all(len(pair.differs) == 1 for pair in list_comparisons(name, blocks))
     for block in blocks:
         more = replicas if block.arm.endswith("more-connections") else 1
         assert sum(block.connections.values()) == connections * more
@@ -125,7 +125,7 @@ LEVELS = {"concurrency-sweep": {"levels": "4,8,16,32"}}
 )
 def test_arms_that_differ_in_two_things_alone_are_refused(arms: str, said: str) -> None:
     with pytest.raises(BadInput, match=said):
-        experiment("read-scaling").parameters.build({"arms": arms})
+        get_experiment("read-scaling").parameters.build({"arms": arms})
 
 
 def test_the_head_says_what_replicas_change_and_what_connections_change(make_run: MakeRun) -> None:
@@ -181,7 +181,7 @@ def test_what_was_noted_as_one_text_is_read_in_its_parts(tmp_path: Path) -> None
 
 def test_the_parts_of_a_difference_are_fields_of_the_record_whatever_words_they_hold() -> None:
     node, other = "pg: 1 → old", {"block": 1, "arm": "replicas-round-robin", "nodes": ["pg2"]}
-    (pair,) = comparisons("read-scaling", [a_load(nodes=[node]), a_load(**other)])
+    (pair,) = list_comparisons("read-scaling", [a_load(nodes=[node]), a_load(**other)])
     (found,) = pair.as_json()["differs"]
     assert found == {"thing": "nodes that serve reads", "before": node, "after": "pg2"}
 
@@ -191,7 +191,7 @@ def test_anything_else_that_differs_is_found() -> None:
     other = {"block": 1, "arm": "replicas-round-robin", "nodes": ["pg2"], "connections": {"pg2": 4}}
 
     def differs(**facts: Any) -> list[str]:
-        (pair,) = comparisons("read-scaling", [a_load(**base), a_load(**base | other | facts)])
+        (pair,) = list_comparisons("read-scaling", [a_load(**base), a_load(**base | other | facts)])
         return [str(each) for each in pair.differs[1:]]
 
     figures = {"from_ns": 0, "warm_until_ns": 0, "to_ns": 1, "requests": 0}
@@ -211,27 +211,27 @@ def test_the_levels_of_a_round_are_compared_with_the_same_levels() -> None:
         for vus, (arm, node) in itertools.product(levels, (("primary-only", "pg1"), ("replicas-round-robin", "pg2"))):
             facts = {"block": len(blocks), "round": turn, "arm": arm, "vus": float(vus)}
             blocks.append(a_load(**facts, nodes=[node], connections={node: 4}))
-    (pair,) = comparisons("concurrency-sweep", blocks[:-1])  # the last was cut off
+    (pair,) = list_comparisons("concurrency-sweep", blocks[:-1])  # the last was cut off
     assert [(each.before, each.after) for each in pair.differs] == [("pg1", "pg2")]
 
 
 def test_a_stall_is_seen_by_users_and_by_a_rate_and_a_server_is_compared_with_itself() -> None:
     closed, opened = {"vus": 16.0, "think_s": 0.01}, {"vus": None, "offered_per_s": 1500.0, "arrival": "constant"}
     blocks = [a_load(arm=CLOSED, **closed), a_load(block=1, arm=OPEN, **opened)]
-    blocks += [a_load(block=2 + i, arm=arm, vus=16.0) for i, arm in enumerate(SELF)]
-    first, second = comparisons("measuring-honestly", blocks)
+    blocks += [a_load(block=2 + i, arm=arm, vus=16.0) for i, arm in enumerate(SELF_COMPARISON)]
+    first, second = list_comparisons("measuring-honestly", blocks)
     assert [*map(str, first.differs)] == ["load: 1,500 requests/s, constant → 16 users who think 10 ms"]
     assert (second.arm, second.against, second.differs) == ("A again", "A", [])
 
 
 def test_a_step_of_safety_from_off_to_a_replica_is_two_and_is_not_stated() -> None:
-    found = comparisons("quorum-commit", costs(QuorumCommit.build({"levels": "off,on,remote_apply"})))
+    found = list_comparisons("quorum-commit", costs(QuorumCommit.build({"levels": "off,on,remote_apply"})))
     assert ("FIRST 1/on", "async/off") not in [(pair.arm, pair.against) for pair in found]
     assert [(pair.arm, pair.against) for pair in found if pair.arm.startswith("FIRST")] == [
         ("FIRST 1/remote_apply", "FIRST 1/on")
     ]
     (local,) = [
-        pair for pair in comparisons("quorum-commit", costs(QuorumCommit())) if pair.arm == "ANY 1/remote_write"
+        pair for pair in list_comparisons("quorum-commit", costs(QuorumCommit())) if pair.arm == "ANY 1/remote_write"
     ]
     assert local.against == "async/local"
     assert local.in_words.partition(": ")[2] == "async → ANY 1"

@@ -10,11 +10,11 @@ import pytest
 from labkit._internal import paths
 from labkit._internal.replication import Replication
 from labkit.errors import BadInput
-from labkit.experiments.catalogue import EXPERIMENTS, experiment
+from labkit.experiments.catalogue import EXPERIMENTS, get_experiment
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.load_parameters import SPARE_CONNECTIONS, max_connections
-from labkit.experiments.parameters import assignments
+from labkit.experiments.load_parameters import SPARE_CONNECTIONS, configured_max_connections
+from labkit.experiments.parameters import parse_assignments
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_scaling.parameters import ReadScaling
@@ -139,7 +139,7 @@ def test_master_is_accepted_as_the_word_of_the_original_report() -> None:
 def test_overrides_win_over_the_file_and_the_file_over_defaults(tmp_path: Path) -> None:
     file = tmp_path / "p.yaml"
     file.write_text("vus: 7\nusers: 5000\n", encoding="utf-8")
-    loaded = ReadScaling.load(file, assignments(("vus=9",)))
+    loaded = ReadScaling.load(file, parse_assignments(("vus=9",)))
     assert (loaded.vus, loaded.users, loaded.seed) == (9, 5000, ReadScaling().seed)
 
 
@@ -168,7 +168,7 @@ def test_a_missing_file_and_a_word_without_a_value_are_bad_input(tmp_path: Path)
     with pytest.raises(BadInput, match="cannot be read"):
         ReadScaling.load(tmp_path / "none.yaml")
     with pytest.raises(BadInput, match="name=value"):
-        assignments(("vus",))
+        parse_assignments(("vus",))
 
 
 def test_the_table_explains_every_parameter() -> None:
@@ -179,7 +179,7 @@ def test_the_table_explains_every_parameter() -> None:
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_every_experiment_has_a_quick_preset_that_asks_for_less(name: str) -> None:
-    kind = experiment(name).parameters
+    kind = get_experiment(name).parameters
     quick = kind.load(paths.configs() / "experiments" / "quick" / f"{name}.yaml")
     changed = {field: value for field, value in quick.as_dict().items() if value != kind().as_dict()[field]}
     assert changed
@@ -201,18 +201,18 @@ def test_every_experiment_file_loads_as_the_experiment_that_its_first_lines_name
     )
     named = re.search(words, file.read_text(encoding="utf-8"))
     assert named, f"{file} does not say how to run it"
-    assert experiment(named.group(1)).parameters.load(file)
+    assert get_experiment(named.group(1)).parameters.load(file)
 
 
 @pytest.mark.parametrize(
     "name", ["read-scaling", "cpu-budget", "max-throughput", "concurrency-sweep", "measuring-honestly"]
 )
 def test_more_connections_than_the_servers_are_configured_for_are_refused_before_there_is_one(name: str) -> None:
-    terms = experiment(name).parameters
-    most = max_connections() - SPARE_CONNECTIONS
+    terms = get_experiment(name).parameters
+    most = configured_max_connections() - SPARE_CONNECTIONS
     alone = {"arms": "primary-only"} if "arms" in terms.model_fields else {}
     assert terms.build(alone | {"connections": most}).connections == most
-    with pytest.raises(BadInput, match=rf"max_connections .* {max_connections() + 1}"):
+    with pytest.raises(BadInput, match=rf"max_connections .* {configured_max_connections() + 1}"):
         terms.build(alone | {"connections": most + 1})
     # What others own is asked of them; a recorded run needs no server.
     assert ReadScaling.build({"connections": most + 1, "provider": "attach"})
@@ -221,7 +221,7 @@ def test_more_connections_than_the_servers_are_configured_for_are_refused_before
 
 def test_connections_are_checked_as_one_node_has_them() -> None:
     """Two replicas share them; the primary with more has twice as many."""
-    most = max_connections() - SPARE_CONNECTIONS
+    most = configured_max_connections() - SPARE_CONNECTIONS
     assert ReadScaling.build({"arms": "replicas-round-robin", "connections": 2 * most})
     with pytest.raises(BadInput, match=f"{most + 1} .* replicas-round-robin"):
         ReadScaling.build({"arms": "replicas-round-robin", "connections": 2 * most + 1})

@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit.results.checkers import consistency, long_fork, session_guarantees
-from labkit.results.checkers.session_guarantees import Missed, Operations
-from labkit.results.schema import Found, Judged
+from labkit.results.checkers.session_guarantees import Operations, StaleReads
+from labkit.results.schema import AnomalySummary, ConsistencyResult
 
 MS = 1_000_000
 
@@ -43,13 +43,13 @@ def snapshots(*seen: tuple[int, str, int, list[int]]) -> pd.DataFrame:
     )
 
 
-def judged(sessions: pd.DataFrame, seen: pd.DataFrame | None = None, bound_ms: float = 100) -> Judged:
-    return consistency.of_rows(
+def judged(sessions: pd.DataFrame, seen: pd.DataFrame | None = None, bound_ms: float = 100) -> ConsistencyResult:
+    return consistency.check_rows(
         sessions, seen, measured_ns=(0, 1000 * MS), bound_ms=bound_ms, primary_since={"pg1": 0, "pg2": 500 * MS}
     )
 
 
-def found(judged: Judged, anomaly: str) -> Found:
+def found(judged: ConsistencyResult, anomaly: str) -> AnomalySummary:
     return next(each for each in judged.found if each.anomaly == anomaly)
 
 
@@ -68,9 +68,9 @@ def unseen(due: Operation, read: Operation) -> bool:
     return due.op == "write" and due.key == read.key
 
 
-DEFINITIONS: dict[Callable[[Operations], Missed], Callable[[Operation, Operation], bool]] = {
+DEFINITIONS: dict[Callable[[Operations], StaleReads], Callable[[Operation, Operation], bool]] = {
     session_guarantees.stale_own_writes: stale,
-    session_guarantees.older_than_before: older,
+    session_guarantees.non_monotonic_reads: older,
     session_guarantees.unseen_writes: unseen,
 }
 histories = st.lists(
@@ -93,7 +93,7 @@ histories = st.lists(
 @pytest.mark.parametrize("checker", DEFINITIONS, ids=lambda each: each.__name__)
 @given(history=histories)
 def test_the_checkers_find_what_their_definitions_name_and_nothing_else(
-    checker: Callable[[Operations], Missed], history: list[Operation]
+    checker: Callable[[Operations], StaleReads], history: list[Operation]
 ) -> None:
     answered = [(place, each) for place, each in enumerate(history) if each.outcome == "ok"]
     expected, chances = {}, 0
@@ -120,7 +120,7 @@ def test_the_checkers_find_what_their_definitions_name_and_nothing_else(
 )
 def test_a_long_fork_is_two_snapshots_that_each_have_what_the_other_lacks(seen: list[tuple[int, list[int]]]) -> None:
     versions = np.array([each for _, each in seen], dtype=np.int32).reshape(len(seen), len(seen[0][1]))
-    result = long_fork.contradicted(versions, np.array([node for node, _ in seen], dtype=np.int64))
+    result = long_fork.find_conflicts(versions, np.array([node for node, _ in seen], dtype=np.int64))
 
     def contradict(one: int, other: int) -> bool:
         return bool((versions[one] > versions[other]).any() and (versions[one] < versions[other]).any())
@@ -241,7 +241,7 @@ def test_the_first_read_after_a_write_is_counted_for_the_level_of_its_session() 
         (0, "write", 0, 2, "pg1", 7 * MS, 8 * MS, "unknown", 0),
         (0, "read", 0, 1, "pg3", 9 * MS, 10 * MS, "ok", 0),
     )
-    counted = consistency.of_rows(
+    counted = consistency.check_rows(
         sessions, None, measured_ns=(0, 99 * MS), bound_ms=100, primary_since={}, levels=("on", "off")
     )
     assert [tuple(first.values()) for first in counted.first_reads] == [

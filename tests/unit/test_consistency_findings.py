@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
 from labkit._internal.names import ReadPolicy
-from labkit.analysis.export import export
+from labkit.analysis.export import export_run
 from labkit.experiments.read_consistency import figures, findings, tables
 from labkit.experiments.read_consistency.answer import answer, picture
-from labkit.experiments.read_consistency.promises import ANOMALIES, POLICIES, ruled_out
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, POLICIES, ruled_out_anomalies
 from labkit.loadgen.generator.records import DEADLINE
-from labkit.results.schema import ConsistencyBlock, FirstReads, Found, Served
+from labkit.results.schema import AnomalySummary, ConsistencyBlock, ReadsAfterWrite, ServingSpan
 
 OWN, FORK = {"stale-own-write": 460, "long-fork": 64}, {"long-fork": 58}
 
@@ -90,7 +90,7 @@ def test_an_anomaly_of_the_control_makes_the_run_worthless(consistency_run: Make
 
 
 def test_too_few_operations_are_no_proof_and_it_says_how_many_more_it_takes(consistency_run: MakeRun) -> None:
-    few = [Found(anomaly=anomaly, chances=700, count=0) for anomaly in ANOMALIES]
+    few = [AnomalySummary(anomaly=anomaly, chances=700, count=0) for anomaly in ANOMALIES]
     run = consistency_run([a_policy("token-wait", found=few)])
     assert run.answer.says == "Cannot tell."
     assert [row.value for row in run.answer.rows] == [None]
@@ -100,8 +100,8 @@ def test_too_few_operations_are_no_proof_and_it_says_how_many_more_it_takes(cons
 
 def test_how_far_behind_reads_were_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
     def stale(versions: dict[int, int], ms: dict[float, int], worst_ms: float, number: int) -> ConsistencyBlock:
-        found = Found(anomaly="unseen-write", chances=90, count=0, versions=versions, ms=ms, worst_ms=worst_ms)
-        reads = [Served(node="pg2", what="reads", from_ns=0, to_ns=SECOND, operations=1000)]
+        found = AnomalySummary(anomaly="unseen-write", chances=90, count=0, versions=versions, ms=ms, worst_ms=worst_ms)
+        reads = [ServingSpan(node="pg2", what="reads", from_ns=0, to_ns=SECOND, operations=1000)]
         return a_policy(found=[found], served=reads, round=number)
 
     blocks = [stale({1: 60}, {2.5: 60}, 2.4, 0), stale({1: 30, 4: 10}, {2.5: 30, 40.0: 10}, 33, 1)]
@@ -151,7 +151,9 @@ def test_no_policy_is_called_safe_that_missed_a_write_or_had_too_few_reads(
     consistency_run: MakeRun, counts: list[tuple[int, int]]
 ) -> None:
     policies: tuple[ReadPolicy, ...] = ("round-robin", "token-any")
-    own = [Found(anomaly="stale-own-write", chances=reads, count=min(missed, reads)) for reads, missed in counts]
+    own = [
+        AnomalySummary(anomaly="stale-own-write", chances=reads, count=min(missed, reads)) for reads, missed in counts
+    ]
     found = consistency_run([a_policy(policy, found=[its]) for policy, its in zip(policies, own, strict=True)]).answer
     safe = {policy for policy, its in zip(policies, own, strict=True) if its.chances == CHANCES and not its.count}
     assert {row.label for row in found.rows if row.value == 0} == safe
@@ -184,7 +186,7 @@ def test_commits_that_stood_still_are_a_gap_with_its_cause(consistency_run: Make
 
 def test_sessions_that_waited_for_their_commits_read_nothing(consistency_run: MakeRun) -> None:
     stood = served((0, 3.1), (6.9, 11)) + served(reads_s=(0, 3.2)) + served(reads_s=(7, 11))
-    few = [Found(anomaly=anomaly, chances=700, count=0) for anomaly in ANOMALIES]
+    few = [AnomalySummary(anomaly=anomaly, chances=700, count=0) for anomaly in ANOMALIES]
     facts = {"scenario": "replay-held", "disturbances": held(3, 7)}
     blocks = [a_policy("remote-apply", served=stood[1:], **facts), a_policy("token-any", found=few, **facts)]
     run = consistency_run([a_policy(), *blocks])
@@ -215,7 +217,8 @@ def test_the_worst_example_is_told_of_the_steady_scenario_if_there_is_one(consis
     def missed(worst_ms: float, **facts: Any) -> ConsistencyBlock:
         story = WITNESSES["stale-own-write"]
         return a_policy(
-            found=[Found(anomaly="stale-own-write", chances=9, count=1, worst_ms=worst_ms, witness=story)], **facts
+            found=[AnomalySummary(anomaly="stale-own-write", chances=9, count=1, worst_ms=worst_ms, witness=story)],
+            **facts,
         )
 
     steady = [missed(3, policy="token-any"), missed(8, policy="sticky-replica"), missed(5)]
@@ -233,7 +236,7 @@ def test_a_node_is_called_what_it_was_at_the_time(consistency_run: MakeRun) -> N
         (own, 5, {"pg1": "old primary", "pg3": "primary"}),
         (alone, 5, {"pg3": "replica, then primary"}),
     ):
-        seen = [Found(anomaly="stale-own-write", chances=9, count=1, worst_ms=3, witness=story)]
+        seen = [AnomalySummary(anomaly="stale-own-write", chances=9, count=1, worst_ms=3, witness=story)]
         block = a_policy(scenario="failover", found=seen, promoted="pg3", promoted_ns=promoted_ms * MS)
         found = findings.witness(consistency_run([block]), "stale-own-write")
         assert found is not None
@@ -244,23 +247,25 @@ def test_a_node_is_called_what_it_was_at_the_time(consistency_run: MakeRun) -> N
 def test_no_policy_promises_what_its_replication_cannot_hold() -> None:
     for policy in POLICIES:
         lost = a_policy(policy, scenario="failover")  # some writers commit with `off`
-        assert not ruled_out(lost), policy
-    assert not ruled_out(a_policy("remote-apply"))
-    assert ruled_out(a_policy("remote-apply", mode="ANY 2")) == {"stale-own-write", "unseen-write"}
-    assert "older-than-before" in ruled_out(a_policy("token-wait").changed(on_primary=0))
-    assert ruled_out(a_policy("token-wait").changed(on_primary=0.01)) == {"stale-own-write"}
-    alike = {policy for policy in POLICIES if "long-fork" in ruled_out(a_policy(policy))}
+        assert not ruled_out_anomalies(lost), policy
+    assert not ruled_out_anomalies(a_policy("remote-apply"))
+    assert ruled_out_anomalies(a_policy("remote-apply", mode="ANY 2")) == {"stale-own-write", "unseen-write"}
+    assert "older-than-before" in ruled_out_anomalies(a_policy("token-wait").changed(on_primary=0))
+    assert ruled_out_anomalies(a_policy("token-wait").changed(on_primary=0.01)) == {"stale-own-write"}
+    alike = {policy for policy in POLICIES if "long-fork" in ruled_out_anomalies(a_policy(policy))}
     assert alike == {"primary-only", "sticky-replica"}, "all others read from the primary and from replicas"
 
 
 def test_each_level_has_its_figure_beside_the_pause_before_the_read(consistency_run: MakeRun) -> None:
-    first = [FirstReads(level=level, reads=100, missed=n, pause_p50_ms=21) for level, n in (("on", 0), ("off", 60))]
+    first = [
+        ReadsAfterWrite(level=level, reads=100, missed=n, pause_p50_ms=21) for level, n in (("on", 0), ("off", 60))
+    ]
     run = consistency_run([a_policy(seen=OWN, first_reads=first)], think_s=0.02, seed=1)
     assert re.search("pause.*20 ms", run.answer.setup)
     assert "mixed" in run.answer.says
     assert "none at on, 60 % at off" in run.answer.adds
     assert list(tables.by_level(run)["missed the write"]) == ["none", "60 %"]
-    (row,) = pd.read_csv(export(run, "blocks")).itertuples()
+    (row,) = pd.read_csv(export_run(run, "blocks")).itertuples()
     assert (row.levels, row.think_s, row.first_missed, row.long_fork) == ("on,off", 0.02, 60, 64)
 
 

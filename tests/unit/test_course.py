@@ -8,7 +8,7 @@ from pathlib import Path
 import nbformat
 
 from labkit._internal import paths
-from labkit.analysis.report import links
+from labkit.analysis.report import sections
 from labkit.course import outline
 from labkit.course.exercises.on_servers import EXERCISES
 from labkit.course.runtime import headless
@@ -47,16 +47,16 @@ def test_terms_lead_to_the_glossary_by_the_name_that_jupyterlab_and_others_give_
     headings = {heading.replace(" ", "-") for heading in re.findall(r"(?m)^## (.+)$", page)}
     named = headings | set(re.findall(r'<a id="(.+?)"></a>', page))
     texts = [cell.source for notebook in outline.LESSONS for cell in cells(notebook)]
-    texts += [outline.more(notebook).read_text(encoding="utf-8") for notebook in outline.LESSONS]
+    texts += [outline.extra_sections_template(notebook).read_text(encoding="utf-8") for notebook in outline.LESSONS]
     used = {found for text in texts for found in re.findall(r"glossary\.md#([^)]+)\)", text)}
     assert len(used) > 10
-    assert used <= named & links.terms().keys()
-    assert list(links.terms()) == sorted(links.terms())
+    assert used <= named & sections.read_glossary().keys()
+    assert list(sections.read_glossary()) == sorted(sections.read_glossary())
 
 
 def test_in_a_report_a_term_is_explained_on_the_page_itself(tmp_path: Path) -> None:
     """A report is one file that is sent by mail: no link in it leads to another."""
-    page = catalogue.report_at(open_run("422c93"), tmp_path / "page.html").read_text(encoding="utf-8")
+    page = catalogue.render_report_to(open_run("422c93"), tmp_path / "page.html").read_text(encoding="utf-8")
     targets = set(re.findall(r'<a href="(?!data:)([^"]*)"', page))
     assert {"#term-lsn", "#term-slot"} <= targets
     for target in targets:

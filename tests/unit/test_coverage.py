@@ -14,9 +14,9 @@ import pytest
 from fix_records import a_load
 
 from labkit._internal.percentiles import percentiles
-from labkit.analysis.frames.recorded import Batch, MeasuredBlock
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, OpsRowGroup
 from labkit.analysis.statistics import compare, intervals
-from labkit.results.parts import Place
+from labkit.results.parquet import RowGroupLocation
 
 Draw = Callable[[np.random.Generator, tuple[int, ...]], np.ndarray]
 NOISE: dict[str, Draw] = {
@@ -30,7 +30,7 @@ ROUNDS = (3, 4, 5, 6, 8, 12, 20)
 REPETITIONS = 10_000  # the standard deviation of a coverage of 95 % is 0.22 %
 
 
-def held(limits: intervals.Limits, truth: float) -> float:
+def held(limits: intervals.Interval, truth: float) -> float:
     _, low, high = limits
     return float(((low <= truth) & (truth <= high)).mean())
 
@@ -44,7 +44,7 @@ def in_rounds(rng: np.random.Generator, noise: str, n: int, repetitions: int = R
 @pytest.mark.parametrize("noise", NOISE)
 def test_ratios_of_arms_hold_the_truth(noise: str) -> None:
     rng = np.random.default_rng(11)
-    found = {n: held(intervals.ratio_of_pairs(*in_rounds(rng, noise, n)), 1.1) for n in ROUNDS}
+    found = {n: held(intervals.paired_ratio(*in_rounds(rng, noise, n)), 1.1) for n in ROUNDS}
     assert all(0.93 <= coverage <= 0.97 for coverage in found.values()), found
 
 
@@ -65,7 +65,7 @@ def test_ratios_of_p99_hold_the_truth(noise: str) -> None:
         for scale in in_rounds(rng, noise, n, 2000):
             latency = rng.standard_gamma(4, size=(2000, n, 60), dtype=np.float32)
             arms.append(percentiles(latency, 99)[..., 0] * scale)
-        found[n] = held(intervals.ratio_of_pairs(*arms), 1.1)
+        found[n] = held(intervals.paired_ratio(*arms), 1.1)
     assert all(0.93 <= coverage <= 0.97 for coverage in found.values()), found
 
 
@@ -76,7 +76,7 @@ def test_ratios_of_sides_measured_apart_hold_the_truth(noise: str) -> None:
     found = {}
     for a, b in ((3, 3), (3, 6), (5, 5), (10, 10), (20, 20)):
         sides = [rate * NOISE[noise](rng, (REPETITIONS, n)) for rate, n in ((1000.0, a), (1100.0, b))]
-        found[a, b] = held(intervals.ratio(*sides), 1.1)
+        found[a, b] = held(intervals.unpaired_ratio(*sides), 1.1)
     assert all(0.93 <= coverage <= 0.975 for coverage in found.values()), found
 
 
@@ -95,10 +95,10 @@ def blocks(rng: np.random.Generator, slower: float, moods: np.ndarray) -> list[M
         name: pd.Categorical.from_codes(np.zeros_like(places), [word])
         for name, word in (("outcome", "ok"), ("sqlstate", ""))
     }
-    batch = Batch(pd.DataFrame(rows | words))
+    batch = OpsRowGroup(pd.DataFrame(rows | words))
     found = [MeasuredBlock(a_load(block=place, round=place), 0.0) for place in range(len(moods))]
     for block in found:
-        block._take(batch, Place(Path(), 0), keep=True)
+        block._take(batch, RowGroupLocation(Path(), 0), keep=True)
     return found
 
 
@@ -124,9 +124,9 @@ def test_shares_hold_the_truth_where_rounds_differ() -> None:
         for chance in rng.beta(share * size, (1 - share) * size, (1000, n)):
             reads = rng.integers(1000, 1600, n)
             stale = rng.binomial(reads, chance)
-            low, high = intervals.share_of_rounds(list(stale), list(reads))
+            low, high = intervals.clustered_proportion_interval(list(stale), list(reads))
             inside["of rounds"] += low <= share <= high
-            low, high = intervals.share(int(stale.sum()), int(reads.sum()))
+            low, high = intervals.proportion_interval(int(stale.sum()), int(reads.sum()))
             inside["of independent reads"] += low <= share <= high
         assert 930 <= inside["of rounds"] <= 990, inside
         assert inside["of independent reads"] < 800, inside

@@ -8,7 +8,7 @@ from fix_runs import MakeRun, as_if_asked, sample_of
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from labkit.analysis.answers import changes
+from labkit.analysis.answers import paired_changes
 from labkit.experiments import catalogue
 from labkit.experiments.cpu_budget import figures, findings
 from labkit.experiments.cpu_budget.answer import answer, picture
@@ -36,16 +36,16 @@ def test_the_answer_has_the_figures_of_the_table(sample: Run) -> None:
 def test_each_budget_claims_only_what_its_range_shows(sample: Run, limited: list[float], shared: list[float]) -> None:
     labels = findings.speedup(sample)["workload"].unique()
     rows = [
-        changes.paired(label, "requests/s", "more", np.ones(len(ratios)), ratios)
+        paired_changes.paired_row(label, "requests/s", "more", np.ones(len(ratios)), ratios)
         for label, ratios in zip(labels, (shared, limited), strict=True)
     ]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(changes, "of_arms", lambda *_: rows)
+        patch.setattr(paired_changes, "arm_rows", lambda *_: rows)
         said = answer(sample)
     for sentence, row in zip((said.adds, said.says), rows, strict=True):
         assert ("times as many" in sentence) == (row.shows == "better")
         assert ("fewer" in sentence) == (row.shows == "worse")
-        assert "no gain" not in sentence or (row.high is not None and row.high < changes.TOO_WIDE)
+        assert "no gain" not in sentence or (row.high is not None and row.high < paired_changes.INCONCLUSIVE_GAIN)
 
 
 def test_two_rounds_give_no_multiple(make_run: MakeRun) -> None:

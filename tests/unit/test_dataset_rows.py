@@ -15,8 +15,7 @@ from hypothesis import strategies as st
 from labkit.errors import BadInput
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import rows
-from labkit.loadgen.dataset.locales import LOCALES
-from labkit.loadgen.dataset.rows import BLOCK_ROWS
+from labkit.loadgen.dataset.rows import BLOCK_ROWS, LOCALES
 
 SPEC = dataset.DatasetSpec(users=5000, locale="ru_RU", seed=7)
 # With the versions of Faker and numpy in constraints.txt. If it has to change although they have not, so does _FORMAT.
@@ -25,15 +24,15 @@ RECORDED = "2495c06806e3c5449f13f1ce5c4f963b3687db967fc1cf12a3430546bad24db6"
 
 @functools.cache
 def all_of_them() -> bytes:
-    return b"".join(dataset.copy_text(SPEC))
+    return b"".join(dataset.generate_copy_text(SPEC))
 
 
 def fields(spec: dataset.DatasetSpec) -> list[list[str]]:
-    return [line.split("\t") for line in b"".join(dataset.copy_text(spec)).decode().splitlines()]
+    return [line.split("\t") for line in b"".join(dataset.generate_copy_text(spec)).decode().splitlines()]
 
 
 def checksum(spec: dataset.DatasetSpec) -> str:
-    return hashlib.sha256(b"".join(dataset.copy_text(spec))).hexdigest()
+    return hashlib.sha256(b"".join(dataset.generate_copy_text(spec))).hexdigest()
 
 
 def test_the_same_spec_gives_the_same_bytes_in_another_process_and_another_year():
@@ -64,13 +63,13 @@ def test_another_seed_or_locale_gives_other_rows(other):
 @example(BLOCK_ROWS)
 @example(BLOCK_ROWS + 1)
 def test_a_user_is_the_same_person_in_a_dataset_of_any_size(users):
-    text = b"".join(dataset.copy_text(dataset.DatasetSpec(users, SPEC.locale, SPEC.seed)))
+    text = b"".join(dataset.generate_copy_text(dataset.DatasetSpec(users, SPEC.locale, SPEC.seed)))
     assert text.count(b"\n") == users
     assert all_of_them().startswith(text)
 
 
 def test_ids_and_names_are_those_of_the_rows():
-    ids, names = dataset.ids(SPEC), dataset.names(SPEC)
+    ids, names = dataset.generate_ids(SPEC), dataset.generate_names(SPEC)
     assert len(ids) == 16 * SPEC.users
     for number, row in enumerate(fields(SPEC)):
         assert uuid.UUID(row[0]).bytes == ids[16 * number : 16 * number + 16]
@@ -82,7 +81,7 @@ def test_ids_and_names_are_those_of_the_rows():
 
 @pytest.mark.parametrize("locale", LOCALES)
 def test_an_absent_prefix_begins_no_name_but_almost_does(locale):
-    names = dataset.names(dataset.DatasetSpec(10, locale))
+    names = dataset.generate_names(dataset.DatasetSpec(10, locale))
     for pool, absent in ((names.first_pool, names.absent_first), (names.second_pool, names.absent_second)):
         prefixes = {name[:length] for name in pool for length in range(1, len(name) + 1)}
         assert len(absent) > 1000
@@ -92,7 +91,7 @@ def test_an_absent_prefix_begins_no_name_but_almost_does(locale):
 
 def test_a_russian_surname_agrees_with_the_first_name():
     people = fields(SPEC)
-    pools = dataset.names(SPEC)
+    pools = dataset.generate_names(SPEC)
     half = len(pools.first_pool) // 2
     men = set(pools.first_pool[:half]) - set(pools.first_pool[half:])
     women = set(pools.first_pool[half:]) - set(pools.first_pool[:half])

@@ -57,7 +57,7 @@ V2 = reading(
 
 @pytest.mark.parametrize(("given_by", "throttled_s"), [(V1, 1.5), (V2, 0.0)], ids=["cgroup v1", "cgroup v2"])
 def test_both_cgroup_versions_say_the_same(given_by: dict[str, Any], throttled_s: float) -> None:
-    usage = stats.usage(given_by, cpu_limit=0.25)
+    usage = stats.parse_usage(given_by, cpu_limit=0.25)
     assert usage.cpu_s == 2.5
     assert (usage.memory_bytes, usage.cached_bytes) == (37, 6)
     assert (usage.read_bytes, usage.written_bytes) == (100, 250)
@@ -67,8 +67,8 @@ def test_both_cgroup_versions_say_the_same(given_by: dict[str, Any], throttled_s
 
 @pytest.mark.parametrize("blkio", [None, []])
 def test_block_io_that_is_not_counted_is_unknown_not_zero(blkio: Any) -> None:
-    assert stats.usage(reading({}, blkio)).written_bytes is None
-    assert stats.usage(reading({}, blkio)).memory_bytes is None
+    assert stats.parse_usage(reading({}, blkio)).written_bytes is None
+    assert stats.parse_usage(reading({}, blkio)).memory_bytes is None
 
 
 def test_a_container_that_does_not_run_has_no_statistics() -> None:
@@ -78,19 +78,27 @@ def test_a_container_that_does_not_run_has_no_statistics() -> None:
 
 
 def test_all_limits_that_cannot_be_given_are_told_at_once() -> None:
-    wrong = {limits.CPUS: "3", limits.MEMORY: "64m"}
+    wrong = {limits.CPUS_VARIABLE: "3", limits.MEMORY_VARIABLE: "64m"}
     with pytest.raises(BadInput) as refused:
         limits.check(wrong, Capacity(cpus=2, memory_bytes=8 * GIB))
-    assert [problem.split(":")[0] for problem in refused.value.problems] == [limits.CPUS, limits.MEMORY]
+    assert [problem.split(":")[0] for problem in refused.value.problems] == [
+        limits.CPUS_VARIABLE,
+        limits.MEMORY_VARIABLE,
+    ]
     with pytest.raises(BadInput, match="CFS quota"):
-        limits.check({limits.CPUS: "1"}, Capacity(2, GIB, limits_cpus=False))
+        limits.check({limits.CPUS_VARIABLE: "1"}, Capacity(2, GIB, limits_cpus=False))
     for words in ("a lot", "1x", "nan", "-1g"):
         with pytest.raises(BadInput):
-            limits.check({limits.MEMORY: words}, Capacity(2, 8 * GIB))
+            limits.check({limits.MEMORY_VARIABLE: words}, Capacity(2, 8 * GIB))
 
 
 @pytest.mark.parametrize(
-    "fine", [{}, {limits.CPUS: "0", limits.MEMORY: "0"}, {limits.CPUS: "0.25", limits.MEMORY: "1g"}]
+    "fine",
+    [
+        {},
+        {limits.CPUS_VARIABLE: "0", limits.MEMORY_VARIABLE: "0"},
+        {limits.CPUS_VARIABLE: "0.25", limits.MEMORY_VARIABLE: "1g"},
+    ],
 )
 def test_limits_that_can_be_given_pass(fine: dict[str, str]) -> None:
     limits.check(fine, Capacity(cpus=2, memory_bytes=8 * GIB))
@@ -98,8 +106,8 @@ def test_limits_that_can_be_given_pass(fine: dict[str, str]) -> None:
 
 @given(st.integers(0, 2**40))
 def test_memory_in_every_unit(amount: int) -> None:
-    assert limits.memory_bytes(str(amount)) == limits.memory_bytes(f"{amount}b") == amount
-    assert limits.memory_bytes(f"{amount}k") * 1024 == limits.memory_bytes(f"{amount}m")
+    assert limits.parse_memory(str(amount)) == limits.parse_memory(f"{amount}b") == amount
+    assert limits.parse_memory(f"{amount}k") * 1024 == limits.parse_memory(f"{amount}m")
 
 
 class _OldEngine(BaseHTTPRequestHandler):
@@ -128,8 +136,8 @@ def test_an_engine_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -
 def test_without_compose_the_next_step_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ProviderUnavailable, match="docker-compose-plugin"):
-        compose_cli.command()
+        compose_cli.find_command()
     (old := tmp_path / "docker").write_text("#!/bin/sh\necho v2.18.1\n")
     old.chmod(0o755)
     with pytest.raises(ProviderUnavailable, match=r"Compose 2\.19 or later"):
-        compose_cli.command()
+        compose_cli.find_command()

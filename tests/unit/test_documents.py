@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from labkit._internal.documents import from_yaml, read_text
+from labkit._internal.input_files import parse_yaml, read_text
 from labkit.errors import BadInput
 
 TEXT = "town: Köln\nvus: 8\n"
@@ -41,17 +41,17 @@ def test_a_pipe_is_read_and_a_file_without_end_is_refused() -> None:
 
 @pytest.mark.parametrize("written", ["1000:5", "0123", "007", "1.10", "0x1f", "off", "true", "2026-13-01", "="])
 def test_a_value_in_yaml_is_the_text_as_written(written: str) -> None:
-    assert from_yaml(f"a: &same {written}\nb: *same\nc:") == {"a": written, "b": written, "c": None}
+    assert parse_yaml(f"a: &same {written}\nb: *same\nc:") == {"a": written, "b": written, "c": None}
 
 
 @pytest.mark.parametrize("of_ten", ["[{}]", "{{<<: [{}]}}"])
 def test_aliases_upon_aliases_are_refused(of_ten: str) -> None:
     lines = [f"a{n + 1}: &a{n + 1} " + of_ten.format(", ".join([f"*a{n}"] * 10)) for n in range(12)]
     with pytest.raises(BadInput, match=r"aliases.*1 MiB"):
-        from_yaml("\n".join(["a0: &a0 {x: y}", *lines]))
+        parse_yaml("\n".join(["a0: &a0 {x: y}", *lines]))
 
 
 @pytest.mark.parametrize("text", ["a: &a [*a]", "- " * 5000, "a: !!bool x"], ids=["itself", "deep", "typed"])
 def test_yaml_that_has_no_value_is_bad_input(text: str) -> None:
     with pytest.raises(BadInput):
-        from_yaml(text)
+        parse_yaml(text)

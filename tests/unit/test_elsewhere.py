@@ -47,7 +47,7 @@ def test_windows_reads_and_analyses_and_says_that_it_drives_nothing(tmp_path: Pa
 
 def test_the_slim_distribution_is_the_whole_with_fewer_packages() -> None:
     whole, slim = _project(paths.home()), _project(paths.home() / "slim")
-    assert (whole["name"], slim["name"]) == (distribution.WHOLE, distribution.SLIM)
+    assert (whole["name"], slim["name"]) == (distribution.FULL_NAME, distribution.SLIM_NAME)
     assert {*slim["dependencies"], *slim["optional-dependencies"]["cluster"]} < set(whole["dependencies"])
     assert set(whole["files"]) <= {source.removeprefix("../") for source in slim["files"]}
     for key in ("requires-python", "license", "scripts", "entry-points"):

@@ -16,11 +16,11 @@ import pytest
 
 import labkit
 from labkit import errors
-from labkit._internal import wording
-from labkit._internal.remedies import VERBS, Remedy, advice, setting
+from labkit._internal import error_text
+from labkit._internal.remedies import VERBS, Remedy, advice, set_variable
 from labkit._internal.replication import Replication
+from labkit.cli import error_text as in_cli
 from labkit.cli import main
-from labkit.cli import wording as in_cli
 from labkit.errors import BadInput, ClusterError, LabkitError, WaitTimeout
 from labkit.ha.failover import Refused
 
@@ -57,7 +57,9 @@ def test_every_remedy_is_a_command_and_a_call_that_labkit_takes_and_survives_as_
     assert {remedy.verb for remedy in every} == VERBS.keys()
     for remedy in every:
         assert Remedy.from_dict(remedy.as_dict()) == pickle.loads(pickle.dumps(remedy)) == remedy
-        calls, lines = (say(remedy).split("`")[1::2] for say in (wording.in_python, wording.in_shell))
+        calls, lines = (
+            say(remedy).split("`")[1::2] for say in (error_text.format_for_python, error_text.format_for_shell)
+        )
         if remedy.verb == "again":
             assert remedy.arguments.keys() <= asked
         elif VERBS[remedy.verb].command:
@@ -101,15 +103,17 @@ def test_the_shell_s_words() -> None:
         (Remedy("list_contexts"), "`docker context ls`"),
         (Remedy("use_context", context="CONTEXT"), "`docker context use CONTEXT`"),
     ):
-        assert wording.in_shell(remedy) == line
+        assert error_text.format_for_shell(remedy) == line
 
 
 def test_packages_have_the_names_of_this_machine_s_package_manager(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd, repmgr = Remedy("install", system="etcd-server"), Remedy("install", system="postgresql-15-repmgr")
     for there, line in (("apt", "apt install etcd-server"), ("brew", "brew install etcd")):
-        monkeypatch.setattr(wording.shutil, "which", lambda program, there=there: there if program == there else None)
-        assert wording.in_shell(etcd) == f"`{line}`"
-    assert wording.in_shell(repmgr) == "`apt install postgresql-15-repmgr`"  # Homebrew has none
+        monkeypatch.setattr(
+            error_text.shutil, "which", lambda program, there=there: there if program == there else None
+        )
+        assert error_text.format_for_shell(etcd) == f"`{line}`"
+    assert error_text.format_for_shell(repmgr) == "`apt install postgresql-15-repmgr`"  # Homebrew has none
 
 
 def test_python_s_words() -> None:
@@ -118,19 +122,19 @@ def test_python_s_words() -> None:
         (Remedy("up", name="own", provider="docker"), '`labkit.up("own", provider="docker")`'),
         (Remedy("recreate", name="own"), '`labkit.down("own", purge=True)`, then `labkit.up("own")`'),
         (Remedy("again", accept_data_loss=True), "`accept_data_loss=True`"),
-        (setting("LABKIT_DATA", "a larger disk"), "set LABKIT_DATA to a larger disk"),
+        (set_variable("LABKIT_DATA", "a larger disk"), "set LABKIT_DATA to a larger disk"),
         (Remedy("add_account", user="postgres"), "`useradd --system postgres` in a shell"),
         (Remedy("report", run="latest"), '`labkit.report(labkit.open_run("latest"))`'),
     ):
-        assert wording.in_python(remedy) == said
+        assert error_text.format_for_python(remedy) == said
 
 
 def test_several_remedies_are_one_list() -> None:
     one, two, three = (advice(words) for words in ("wait", "try again", "give up"))
-    assert wording.suggest([one]) == "wait"
-    assert wording.suggest([one, two]) == "wait, or try again"
-    assert wording.suggest([one, two, three]) == "wait, try again, or give up"
-    assert wording.suggest([]) == ""
+    assert error_text.format_remedies([one]) == "wait"
+    assert error_text.format_remedies([one, two]) == "wait, or try again"
+    assert error_text.format_remedies([one, two, three]) == "wait, try again, or give up"
+    assert error_text.format_remedies([]) == ""
 
 
 def test_an_error_is_one_sentence_with_what_helps_and_the_log() -> None:
@@ -138,7 +142,7 @@ def test_an_error_is_one_sentence_with_what_helps_and_the_log() -> None:
     error.add_note("What was measured is kept.")
     for text, command, notes in (
         (str(error), 'labkit.command("rejoin pg1 --name own")', []),
-        (in_cli.explain(error), "labkit rejoin pg1 --name own", error.__notes__),
+        (in_cli.format_error(error), "labkit rejoin pg1 --name own", error.__notes__),
     ):
         sentence, log_heading, *rest = text.splitlines()
         assert sentence.startswith(f"pg1: it hangs; `{command}`")

@@ -12,12 +12,12 @@ from fix_records import a_host_cpu
 from fix_runs import sample_of, shared_run, shares_samples
 
 from labkit._internal import paths
-from labkit.analysis.answers import text
-from labkit.analysis.statistics.intervals import FEWEST
+from labkit.analysis.answers import plain_text
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.course import outline
 from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
-from labkit.results.schema.answer import MOST_SHORT, Answer
+from labkit.results.schema.answer import MAX_SHORT_LENGTH, Answer
 from labkit.results.store import Run, RunStore, read_run
 
 EVERY_EXPERIMENT = pytest.mark.parametrize("experiment", catalogue.EXPERIMENTS)
@@ -30,13 +30,15 @@ SLIPS = re.compile(
 
 def checked(run: Run) -> Answer:
     """Its answer, which is short, has no slips, and claims no change that a range does not show."""
-    answer, picture = run.answer, catalogue.picture(run)
-    assert not SLIPS.findall(f"{catalogue.verdicts(run)} {text.text(answer)} {picture.html() if picture else ''}")
-    assert len(answer.short) <= MOST_SHORT
+    answer, picture = run.answer, catalogue.answer_chart(run)
+    assert not SLIPS.findall(
+        f"{catalogue.verdicts(run)} {plain_text.render_summary(answer)} {picture.html() if picture else ''}"
+    )
+    assert len(answer.short) <= MAX_SHORT_LENGTH
     assert len(answer.rows) <= 6
     assert Answer.model_validate_json(answer.model_dump_json()) == answer
     for row in answer.rows:
-        if 0 < len(row.rounds) < FEWEST:
+        if 0 < len(row.rounds) < MIN_ROUNDS:
             assert (row.change, row.low, row.high) == (None, None, None)
         if row.change is not None and row.low is not None and row.high is not None:
             assert row.low <= row.change <= row.high
@@ -53,7 +55,7 @@ def counted(answer: Answer) -> list[tuple[str, int]]:
 @pytest.mark.parametrize("path", sorted(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.name[-6:])
 def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> None:
     run = shared_run(path)
-    kind, answer = catalogue.experiment(run.experiment), checked(run)
+    kind, answer = catalogue.get_experiment(run.experiment), checked(run)
     assert answer.problems == ()
     assert len(answer.heading) <= 140
     assert answer.rows
@@ -63,7 +65,7 @@ def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> N
     assert {each.section for each in answer.next if each.section} <= in_report
     for lesson in (kind.notebook_path, *(paths.notebooks() / name for name in ALSO_SHOWN_IN.get(run.experiment, ()))):
         texts = [cell.source for cell in nbformat.read(lesson, as_version=4).cells]
-        texts.append(outline.more(lesson.name).read_text(encoding="utf-8"))
+        texts.append(outline.extra_sections_template(lesson.name).read_text(encoding="utf-8"))
         headings = set(re.findall(r"(?m)^## (.+)$", "\n".join(texts)))
         assert {each.section for each in answer.next if each.section} <= headings, lesson.name
     shown = run._repr_mimebundle_()
@@ -84,11 +86,11 @@ def test_a_run_that_was_cut_off_says_so_first_and_tells_what_it_can(tmp_path: Pa
         run.update(blocks=whole.blocks[:kept])
         cut = read_run(run.path)
         assert "not finish" in checked(cut).problems[0]
-        assert not SLIPS.findall(catalogue.experiment(experiment).findings.table(cut).to_string())
+        assert not SLIPS.findall(catalogue.get_experiment(experiment).findings.table(cut).to_string())
         assert "Not valid" in cut._repr_mimebundle_()["text/html"]
-    assert catalogue.summary(cut).valid is False
+    assert catalogue.build_summary(cut).valid is False
     with pytest.raises(RunUnreadable, match="no finished block"):
-        catalogue.answer(RunStore(tmp_path).create(experiment, dict(whole.parameters)))
+        catalogue.build_answer(RunStore(tmp_path).create(experiment, dict(whole.parameters)))
 
 
 @shares_samples

@@ -119,10 +119,10 @@ def test_lost_rows_fail_every_assertion_and_the_verdict_is_still_its_word() -> N
         assert run.table()["verdict"].all() == (word == "true")
         assert (run.table()["verdict"] == word).all()
         copied = pickle.loads(pickle.dumps(trial))
-        for verdict in (trial.verdict, trial["verdict"], copied.verdict, audit.of_run(run, 0).verdict):
+        for verdict in (trial.verdict, trial["verdict"], copied.verdict, audit.audit_run(run, 0).verdict):
             assert (verdict, bool(verdict), json.dumps(verdict)) == (word, word == "true", f'"{word}"')
         assert json.loads(trial.model_dump_json())["verdict"] == word
-    assert not audit.unread("nothing was read back").verdict
+    assert not audit.unknown_audit("nothing was read back").verdict
 
 
 @pytest.mark.parametrize("experiment", ["read-scaling", "failover"])

@@ -25,7 +25,7 @@ from labkit.errors import RunDamaged, RunError, RunUnreadable
 from labkit.experiments.failover import findings
 from labkit.ha.failover import readback
 from labkit.results import digests, ledger
-from labkit.results.checkers import audit, evidence
+from labkit.results.checkers import audit, completeness
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run, RunStore, read_run
 
@@ -55,10 +55,10 @@ def spoilt(part: Path, damage: Damage, tries: int = TRIES) -> Iterator[None]:
 @pytest.mark.parametrize("damage", [one_bit, two_hundred_bytes])
 def test_a_damaged_part_is_named_and_gives_no_verdict(tmp_path: Path, damage: Damage) -> None:
     run = a_failover(tmp_path)
-    assert f"all {ROWS:,} " in audit.of_run(run, 0).reason
+    assert f"all {ROWS:,} " in audit.audit_run(run, 0).reason
     for table, judge in {
-        "writes": lambda run: audit.of_run(run, 0),
-        "survivors": lambda run: audit.of_run(run, 0),
+        "writes": lambda run: audit.audit_run(run, 0),
+        "survivors": lambda run: audit.audit_run(run, 0),
         "ghosts": findings.ghosts,
     }.items():
         (part,) = (run.path / table).iterdir()
@@ -66,7 +66,7 @@ def test_a_damaged_part_is_named_and_gives_no_verdict(tmp_path: Path, damage: Da
             with pytest.raises(RunDamaged, match="unknown") as error:
                 judge(read_run(run.path))
             assert str(part) in str(error.value)
-    assert evidence.problems(run) == []
+    assert completeness.find_problems(run) == []
 
 
 @pytest.mark.parametrize("damage", [one_bit, two_hundred_bytes])
@@ -82,7 +82,7 @@ def test_damaged_requests_give_no_figures(tmp_path: Path, damage: Damage) -> Non
 def test_the_pages_of_a_part_without_a_digest_are_checked_too(tmp_path: Path, damage: Damage) -> None:
     """As those of a run of before: a part that cannot be trusted gives no other verdict."""
     run = a_failover(tmp_path)
-    whole, tries = audit.of_run(run, 0), 2 * TRIES // 3
+    whole, tries = audit.audit_run(run, 0), 2 * TRIES // 3
     for table in ("writes", "survivors"):
         (part,) = (run.path / table).iterdir()
         refused = 0
@@ -90,7 +90,7 @@ def test_the_pages_of_a_part_without_a_digest_are_checked_too(tmp_path: Path, da
             again = read_run(run.path)
             again.record.digests = None
             try:
-                judged = audit.of_run(again, 0)
+                judged = audit.audit_run(again, 0)
             except RunDamaged:
                 refused += 1
                 continue
@@ -101,9 +101,9 @@ def test_the_pages_of_a_part_without_a_digest_are_checked_too(tmp_path: Path, da
 def test_digests_are_noted_when_a_block_ends_and_of_a_crashed_run_as_far_as_it_came(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("failover", {})
     keys = np.arange(3, dtype=np.int64)
-    readback.record(run, 0, "promoted", "pg2", keys, keys)
+    readback.record_rows(run, 0, "promoted", "pg2", keys, keys)
     run.note_block(a_trial())
-    readback.record(run, 1, "promoted", "pg2", keys, keys)
+    readback.record_rows(run, 1, "promoted", "pg2", keys, keys)
     noted = json.loads((run.path / "run.json").read_text(encoding="utf-8"))["digests"]
     content = (run.path / "survivors" / "block-00000-promoted.parquet").read_bytes()
     assert noted == {"survivors/block-00000-promoted.parquet": f"sha256:{hashlib.sha256(content).hexdigest()}"}
@@ -117,11 +117,11 @@ def test_what_a_resumed_run_does_again_gets_new_digests(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("durability-matrix", {})
     keys = np.arange(3, dtype=np.int64)
     for table_of in (0, 1):
-        readback.record(run, table_of, "promoted", "pg2", keys, keys)
+        readback.record_rows(run, table_of, "promoted", "pg2", keys, keys)
     run.mark("failed", "interrupted")
     run.drop_unfinished()
     assert run.record.digests == {}
-    readback.record(run, 0, "promoted", "pg2", keys + 1, keys)
+    readback.record_rows(run, 0, "promoted", "pg2", keys + 1, keys)
     run.note_block(a_trial())
     assert audit.present_keys(run, "promoted", 0).tolist() == [1, 2, 3]  # type: ignore[union-attr]
 
@@ -136,11 +136,11 @@ def test_a_digest_is_compared_once_for_all_that_is_read_of_a_run(
         read.append(part.parent.name)
         return noted(part)
 
-    noted = digests.of_file
-    monkeypatch.setattr(digests, "of_file", digest)
+    noted = digests.hash_file
+    monkeypatch.setattr(digests, "hash_file", digest)
     for _ in range(3):
-        audit.of_run(run, 0)
-        evidence.problems(run)
+        audit.audit_run(run, 0)
+        completeness.find_problems(run)
     assert sorted(read) == ["ghosts", "survivors", "writes"]
 
 
@@ -150,16 +150,16 @@ def acknowledged_twice(root: Path, where: str) -> Run:
     file = run.path / "ledger" / "block-00000.ledger"
     book = ledger.Ledger(file, ["pg1", "pg2"], epoch_ns=0)
     for key in (5, 6, 7):
-        book.intend(key, 1, 0, now=10 * key)
-        book.settle(key, 1, 0, now=10 * key + 5, outcome=ledger.OK)
+        book.record_intent(key, 1, 0, now=10 * key)
+        book.record_outcome(key, 1, 0, now=10 * key + 5, outcome=ledger.OK)
     if where == "transaction":
-        book.intend(6, 1, 0, now=90)
-    book.settle(6, 1, 0, now=95, outcome=ledger.OK)
+        book.record_intent(6, 1, 0, now=90)
+    book.record_outcome(6, 1, 0, now=95, outcome=ledger.OK)
     book.close()
-    ledger.settle_file(file, run, 0)
+    ledger.move_to_table(file, run, 0)
     keys = np.array([5, 6, 7], np.int64)
-    readback.record(run, 0, "promoted", "pg2", keys, keys)
-    readback.record(run, 0, "other", "pg3", keys, keys)
+    readback.record_rows(run, 0, "promoted", "pg2", keys, keys)
+    readback.record_rows(run, 0, "other", "pg3", keys, keys)
     run.note_block(a_trial(mode="ANY 1", views=["promoted", "other"]))
     run.mark("complete")
     return run
@@ -170,7 +170,7 @@ def test_a_key_that_is_acknowledged_twice_is_a_defect_of_the_ledger_and_counts_o
     where: str, tmp_path: Path
 ) -> None:
     run = acknowledged_twice(tmp_path, where)
-    judged = audit.of_run(run, 0)
+    judged = audit.audit_run(run, 0)
     assert (judged.verdict, judged.acknowledged) == ("unknown", 3)
     assert re.search("ledger.* 1 key .* 6$", judged.reason)
     assert findings.headline(run).loc[0, "acknowledged"] == 3
@@ -213,9 +213,9 @@ def test_a_table_that_is_not_kept_is_no_damage(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     (part,) = (run.path / "ghosts").iterdir()
     part.unlink()
-    assert len(evidence.problems(run)) == 1
+    assert len(completeness.find_problems(run)) == 1
     part.parent.rmdir()
-    assert evidence.problems(run) == []
+    assert completeness.find_problems(run) == []
 
 
 def test_audit_of_a_run_without_checksums_says_so_and_judges(tmp_path: Path) -> None:
@@ -231,7 +231,7 @@ def test_audit_of_a_run_without_checksums_says_so_and_judges(tmp_path: Path) -> 
 def test_a_last_event_that_was_cut_off_is_left_out_and_said(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     run.mark("measured")  # as a run that was killed at its end
-    cut_off = evidence.problems(run)
+    cut_off = completeness.find_problems(run)
     for moment in (1, 2):
         run.note(Stall(node="pg1", from_ns=moment, to_ns=moment + 1))
     file = run.path / "events.jsonl"
@@ -239,12 +239,12 @@ def test_a_last_event_that_was_cut_off_is_left_out_and_said(tmp_path: Path) -> N
     second = whole.index(b"\n") + 1
     file.write_bytes(whole[:-1])
     assert [stall.from_ns for stall in run.events_of(Stall)] == [1, 2], "of the last one only the newline is missing"
-    assert evidence.problems(run) == cut_off
+    assert completeness.find_problems(run) == cut_off
     for end in range(second + 1, len(whole) - 1):
         file.write_bytes(whole[:end])
         assert [stall.from_ns for stall in run.events_of(Stall)] == [1], end
         torn = "events.jsonl ends in the middle of a line: its last event is lost"
-        assert evidence.problems(run) == [*cut_off, torn], end
+        assert completeness.find_problems(run) == [*cut_off, torn], end
     for left, kept in ((whole[:-2], [1, 3]), (whole[:-1], [1, 2, 3])):
         file.write_bytes(left)
         with run.driven():
@@ -265,7 +265,7 @@ def test_a_run_is_running_as_long_as_a_process_drives_it_and_else_cut_off(
         assert re.search("no finished block.*running", invoke("report", run.id).stderr)
         with pytest.raises(RunError, match="another process"), read_run(run.path).driven():
             pytest.fail("two drive one run")
-        (problem,) = evidence.problems(run)
+        (problem,) = completeness.find_problems(run)
         assert re.search("under way.* 0 finished", problem)
     row = json.loads(invoke("runs", "-n", "1", "--json").stdout)[-1]
     assert (row["status"], row["state"]) == ("started", "cut off")
@@ -277,7 +277,7 @@ def test_what_is_missing_is_counted_by_cell(tmp_path: Path) -> None:
     run.update(planned=planned | {"search-users, primary-only": 1})
     last = run.blocks[-1].changed(interrupted=True)
     run.note_block(last)
-    cut_off, missing = evidence.problems(run)
+    cut_off, missing = completeness.find_problems(run)
     assert re.search("not finish.*interrupted.*get-user, primary-only .* 2 s", cut_off)
     assert missing.startswith("3 of 7 ")
     assert missing.partition(": ")[2].split("; ") == [
@@ -287,15 +287,15 @@ def test_what_is_missing_is_counted_by_cell(tmp_path: Path) -> None:
     ]
     assert frames.headline(run)["requests"].sum() > 0
     run.note_block(last.changed(to_ns=last.warm_until_ns))
-    before_it_measured, missing = evidence.problems(run)
+    before_it_measured, missing = completeness.find_problems(run)
     assert "cut short" not in before_it_measured
     assert re.search(r"4 of 7.*get-user, primary-only \(2 of 3\)", missing)
 
 
-def drawn_without_a_kernel(run: Run, folder: Path) -> report.Executed:
+def drawn_without_a_kernel(run: Run, folder: Path) -> report.ExecutedNotebook:
     document = new_notebook(cells=[new_markdown_cell("# What do replicas buy?"), new_markdown_cell("text")])
     nbformat.write(document, folder / "executed.ipynb")
-    return report.Executed(document, folder / "executed.ipynb", run)
+    return report.ExecutedNotebook(document, folder / "executed.ipynb", run)
 
 
 @pytest.mark.parametrize("how", ["failed", "cut off", "running"])

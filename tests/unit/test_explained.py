@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from labkit.analysis.answers.explained import explanation
-from labkit.results.schema.events import Explained
-from labkit.results.schema.explained import Executions
+from labkit.analysis.answers.explain_diagnosis import diagnose
+from labkit.results.schema.events import StatementExplained
+from labkit.results.schema.explain_stats import StatementTimings
 
 SCAN = {"plan": ("Aggregate", "  Seq Scan on orders"), "hit": 1622, "read": 0, "temporary": 0, "first_read": 0}
 SCAN |= {"all_visible_rows": 300_000}
@@ -17,14 +17,14 @@ SCAN |= {"all_visible_rows": 300_000}
 
 def side(
     node: str, ms: float, control_ms: float = 2.0, turns: int = 60, noise: float = 0.2, **other: Any
-) -> Executions:
+) -> StatementTimings:
     """Noise only ever adds time."""
     rng = np.random.default_rng(int(node[-1]))
     took, control = ((least * (1 + rng.exponential(noise, turns))).tolist() for least in (ms, control_ms))
-    return Executions.model_validate({"node": node, "took_ms": took, "control_ms": control} | SCAN | other)
+    return StatementTimings.model_validate({"node": node, "took_ms": took, "control_ms": control} | SCAN | other)
 
 
-def throttled(free: Executions) -> Executions:
+def throttled(free: StatementTimings) -> StatementTimings:
     """Every second turn waits for its share of the CPU."""
     slowed = {name: [ms * (1, 4)[i % 2] for i, ms in enumerate(free[name])] for name in ("took_ms", "control_ms")}
     return free.changed(**slowed)
@@ -55,8 +55,10 @@ def throttled(free: Executions) -> Executions:
         (side("pg1", 18), side("pg2", 18, first_read=1622), "no difference", "The first time"),
     ],
 )
-def test_the_cause_follows_from_the_evidence(primary: Executions, replica: Executions, cause: str, evidence: str):
-    found = explanation(Explained(statement="<mine>.sql", primary=primary, replica=replica))
+def test_the_cause_follows_from_the_evidence(
+    primary: StatementTimings, replica: StatementTimings, cause: str, evidence: str
+):
+    found = diagnose(StatementExplained(statement="<mine>.sql", primary=primary, replica=replica))
     assert found.cause == cause
     assert evidence in str(found)
     assert "&lt;mine&gt;" in found.html()
@@ -68,14 +70,14 @@ def test_the_cause_follows_from_the_evidence(primary: Executions, replica: Execu
 def test_noise_seldom_names_a_cause_that_is_not_there(replica_ms: float, replica_control_ms: float, true: str | None):
     rng, wrong = np.random.default_rng(1), 0
 
-    def noisy(node: str, ms: float, control_ms: float) -> Executions:
+    def noisy(node: str, ms: float, control_ms: float) -> StatementTimings:
         took, control = (least * (1 + rng.exponential(1.0, 60)) for least in (ms, control_ms))
-        return Executions.model_validate(
+        return StatementTimings.model_validate(
             {"node": node, "took_ms": took.tolist(), "control_ms": control.tolist()} | SCAN
         )
 
     for _ in range(100):
         sides = {"primary": noisy("pg1", 18, 2), "replica": noisy("pg2", replica_ms, replica_control_ms)}
-        found = explanation(Explained(statement="scan.sql", **sides))
+        found = diagnose(StatementExplained(statement="scan.sql", **sides))
         wrong += bool({found.cause, *found.also} - {true, "no difference", "cannot tell"})
     assert wrong <= 5

@@ -12,11 +12,11 @@ from fix_runs import sample_of
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.analysis.answers import changes, text
+from labkit.analysis.answers import paired_changes, plain_text
 from labkit.experiments import catalogue
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.quorum_commit import findings as quorum
-from labkit.experiments.quorum_commit.answer import cost
+from labkit.experiments.quorum_commit.answer import describe_cost
 from labkit.results.schema import AttemptBlock, Block, CostBlock, RowCounts, TrialBlock
 from labkit.results.store import Run
 
@@ -42,11 +42,11 @@ def matrix(*facts: dict[str, Any], **parameters: Any) -> Run:
 
 
 def said(run: Run) -> str:
-    return str(text.sentences(run.answer))
+    return str(plain_text.all_sentences(run.answer))
 
 
 def drawn(run: Run) -> str:
-    picture = catalogue.experiment(run.experiment).answers.picture(run)
+    picture = catalogue.get_experiment(run.experiment).answers.picture(run)
     return picture.html() if picture else ""
 
 
@@ -152,7 +152,7 @@ def test_commit_times_on_macos_warn_of_the_drive_cache(
 
 
 def test_a_step_that_may_cost_nothing_gets_no_price() -> None:
-    local = [b for b in sample(QUORUM).blocks_of(CostBlock) if b.cell == quorum.ALONE and b.round < 3]
+    local = [b for b in sample(QUORUM).blocks_of(CostBlock) if b.cell == quorum.BASELINE_SETTING and b.round < 3]
     times = (1.0, 1.1, 0.9)
     waits = [
         b.changed(block=99 + b.block, commit_p50_ms=(b.commit_p50_ms or 1) * times[b.round], **WAITS) for b in local
@@ -175,7 +175,7 @@ def test_two_rounds_of_commits_give_no_price() -> None:
 
 
 def test_without_a_local_commit_the_cost_of_waiting_is_unknown() -> None:
-    run = sample(QUORUM, [block for block in sample(QUORUM).blocks if block.cell != quorum.ALONE])
+    run = sample(QUORUM, [block for block in sample(QUORUM).blocks if block.cell != quorum.BASELINE_SETTING])
     assert "unknown" in run.answer.adds
     assert "%" not in run.answer.heading
 
@@ -194,8 +194,11 @@ def test_what_waits_when_a_replica_stops_is_said_on_a_shared_machine_too() -> No
     )
 )
 def test_a_cost_is_claimed_only_where_its_range_excludes_zero(settings: list[tuple[float, list[float]]]) -> None:
-    rows = [changes.paired("a", "ms", "less", [1] * len(noise), [by * n for n in noise]) for by, noise in settings]
-    says, adds, _ = cost(rows)
+    rows = [
+        paired_changes.paired_row("a", "ms", "less", [1] * len(noise), [by * n for n in noise])
+        for by, noise in settings
+    ]
+    says, adds, _ = describe_cost(rows)
     slower = [row for row in rows if row.shows == "worse"]
     assert ("longer" in says) == (bool(slower) and all(row.low is not None for row in rows))
     if says.endswith("longer."):

@@ -36,16 +36,16 @@ def test_an_interval_holds_the_rate_however_long_a_request_takes(mean_s: float) 
 
     def rates(mean_s: float) -> npt.NDArray[np.float64]:
         noise = np.exp(rng.normal(0, 0.02, runs * rounds))
-        found = [block.shares(*asked(rng, mean_s * factor, 0.1, 2)).sum() / 1.5 for factor in noise]
+        found = [block.throughput_weights(*asked(rng, mean_s * factor, 0.1, 2)).sum() / 1.5 for factor in noise]
         return np.reshape(found, (runs, rounds))
 
     one, other = rates(mean_s), rates(1.045 * mean_s)
     for (_, low, high), truth in (
         (intervals.mean(one), USERS / mean_s),
-        (intervals.ratio_of_pairs(one, other), 1 / 1.045),
+        (intervals.paired_ratio(one, other), 1 / 1.045),
     ):
         held = int(((low <= truth) & (truth <= high)).sum())
-        assert intervals.most_by_chance(runs, 0.05, 0.001) >= runs - held
+        assert intervals.max_count_by_chance(runs, 0.05, 0.001) >= runs - held
 
 
 @pytest.fixture

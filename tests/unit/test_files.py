@@ -19,8 +19,8 @@ from labkit.errors import LabkitError, WaitTimeout
 def test_what_is_replaced_is_the_new_whole_with_nothing_left_beside_it(tmp_path: Path, durable: bool) -> None:
     file = tmp_path / "record.json"
     (tmp_path / "record.json.tmp").write_text("cut off", encoding="utf-8")
-    files.replace(file, "eins, zwei, drei: ä\n", durable=durable)
-    files.replace(file, b"\x00\xff", durable=durable)
+    files.write_atomically(file, "eins, zwei, drei: ä\n", durable=durable)
+    files.write_atomically(file, b"\x00\xff", durable=durable)
     assert file.read_bytes() == b"\x00\xff"
     assert list(tmp_path.iterdir()) == [file]
 
@@ -28,8 +28,8 @@ def test_what_is_replaced_is_the_new_whole_with_nothing_left_beside_it(tmp_path:
 def test_its_mode_is_the_one_asked_for_less_the_umask(tmp_path: Path) -> None:
     before = os.umask(0o027)
     try:
-        files.replace(tmp_path / "open", "x")
-        files.replace(tmp_path / "closed", "x", mode=0o600)
+        files.write_atomically(tmp_path / "open", "x")
+        files.write_atomically(tmp_path / "closed", "x", mode=0o600)
     finally:
         os.umask(before)
     modes = [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("open", "closed")]
@@ -38,22 +38,22 @@ def test_its_mode_is_the_one_asked_for_less_the_umask(tmp_path: Path) -> None:
 
 def test_what_cannot_be_written_leaves_what_was_there(tmp_path: Path) -> None:
     file = tmp_path / "record.json"
-    files.replace(file, "old")
+    files.write_atomically(file, "old")
     with pytest.raises(UnicodeEncodeError):
-        files.replace(file, "\udc80")
+        files.write_atomically(file, "\udc80")
     assert file.read_text(encoding="utf-8") == "old"
     assert list(tmp_path.iterdir()) == [file]
 
 
 def test_the_second_to_come_waits_for_the_lock_until_its_deadline(tmp_path: Path) -> None:
     with (
-        checks.alone_on(tmp_path, "lab", 0),
-        checks.alone_on(tmp_path, "another", 0),
+        checks.lock_cluster(tmp_path, "lab", 0),
+        checks.lock_cluster(tmp_path, "another", 0),
         pytest.raises(WaitTimeout, match=r"0\.2 s .*process \d+"),
-        checks.alone_on(tmp_path, "lab", 0.2),
+        checks.lock_cluster(tmp_path, "lab", 0.2),
     ):
         pytest.fail("two hold one lock")
-    with checks.alone_on(tmp_path, "lab", 0.2):
+    with checks.lock_cluster(tmp_path, "lab", 0.2):
         pass
 
 
@@ -69,10 +69,10 @@ def test_a_holder_that_was_killed_holds_nothing(tmp_path: Path) -> None:
         assert process.stdout is not None
         assert process.stdout.readline() == "held\n"
         assert files.is_locked(lock)
-        with pytest.raises(LabkitError, match=str(process.pid)), files.locked(lock, LabkitError):
+        with pytest.raises(LabkitError, match=str(process.pid)), files.hold_lock(lock, LabkitError):
             pytest.fail("two hold one lock")
         process.kill()
     assert lock.exists()
     assert not files.is_locked(lock)
-    with files.locked(lock, LabkitError):
+    with files.hold_lock(lock, LabkitError):
         assert lock.read_text(encoding="utf-8") == f"{os.getpid()}\n"

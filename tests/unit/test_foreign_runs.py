@@ -13,7 +13,7 @@ from fix_cli import invoke
 
 from labkit._internal import paths
 from labkit.analysis.report import report
-from labkit.course.site import collect, drawing, gallery
+from labkit.course.site import collect, gallery, notebook_cache
 from labkit.errors import RunUnreadable
 from labkit.results.schema import events
 from labkit.results.store import Run, read_run
@@ -70,9 +70,9 @@ def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: R
         run.update(blocks=[block.changed(workload=f"a{CLEAR}") for block in run.blocks])
     listed, refused = invoke("runs", "-n", "1").stdout, invoke("report", str(path)).stderr
     found = collect.collect([str(path.parent)])[-1]
-    assert isinstance(found, collect.Unreadable)
+    assert isinstance(found, collect.UnreadableRun)
     assert "unreadable" in listed
-    for text in (refused, gallery.unreadable(found).heading):
+    for text in (refused, gallery.unreadable_card(found).heading):
         assert r"\x1b[2J'" in text
         assert "control character" in text
         assert "\x1b" not in text
@@ -81,13 +81,13 @@ def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: R
 def test_whatever_one_run_raises_the_site_goes_on(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nbformat.write(nbformat.v4.new_notebook(), notebook := tmp_path / "drawn.ipynb")
     long = read_run(run.path.rename(run.path.with_name("n" * 250)))
-    card = gallery.card(collect.CollectedRun(long, "ann"), notebook, tmp_path)
+    card = gallery.build_card(collect.CollectedRun(long, "ann"), notebook, tmp_path)
     assert card.state == "unreadable"
     assert "too long" in card.heading
     monkeypatch.setattr(report, "execute", lambda *_, **__: 1 / 0)
-    assert "ZeroDivisionError" in drawing._execute(notebook, (), tmp_path / "place")
+    assert "ZeroDivisionError" in notebook_cache._execute(notebook, (), tmp_path / "place")
     monkeypatch.setattr(collect, "read_run", lambda _: 1 / 0)
-    assert all(isinstance(each, collect.Unreadable) for each in collect.collect([str(long.path.parent)]))
+    assert all(isinstance(each, collect.UnreadableRun) for each in collect.collect([str(long.path.parent)]))
 
 
 def test_a_table_with_such_a_name_is_not_read(run: Run) -> None:

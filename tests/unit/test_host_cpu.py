@@ -17,20 +17,29 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit.analysis import frames
-from labkit.analysis.answers import doubts
+from labkit.analysis.answers import caveats
 from labkit.analysis.report import tables
 from labkit.clusters.system import procfs
-from labkit.metrics.host import (
+from labkit.metrics.host_probes import (
+    CpuSpeedProbe,
     HostProbe,
-    KernelProbe,
-    LabProbe,
+    KernelThreadProbe,
+    LabkitCpuProbe,
     ProcessProbe,
-    SpeedProbe,
-    docker_proxies,
-    on_this_machine,
+    find_docker_proxies,
+    is_local_host,
 )
-from labkit.results.checkers.host_cpu import BUSY, IDLE, PIECES, PIECES_CPU, PROCESSES, STOLEN, CpuCounters, pooled
-from labkit.results.schema.answer import Doubt
+from labkit.results.checkers.host_cpu import (
+    BUSY,
+    IDLE,
+    PROCESSES,
+    SPEED_CPU,
+    SPEED_UNITS,
+    STOLEN,
+    CpuCounters,
+    average_usage,
+)
+from labkit.results.schema.answer import Caveat
 
 
 def rising(cores: float, until_s: int = 10) -> tuple[list[int], list[float]]:
@@ -45,7 +54,7 @@ def machine(busy: float, idle: float, stolen: float = 0.0, **processes: float) -
 
 def test_what_nobody_of_the_lab_used_is_others() -> None:
     account = CpuCounters(machine(1.8, 0.1, 0.1, pg1=0.4, pg2=0.01, generator=0.3, lab=0.04, kernel=0.1), cores=2)
-    used = account.of(2 * SECOND, 5 * SECOND)
+    used = account.usage_between(2 * SECOND, 5 * SECOND)
     assert used is not None
     assert used.servers == pytest.approx({"pg1": 0.4, "pg2": 0.01})
     assert (used.generator, used.lab, used.idle, used.stolen) == pytest.approx((0.3, 0.04, 0.1, 0.1))
@@ -56,11 +65,11 @@ def test_what_nobody_of_the_lab_used_is_others() -> None:
 
 def test_a_service_between_generator_and_servers_is_neither_a_server_nor_another_program() -> None:
     account = CpuCounters(machine(1.9, 0.1, pg1=0.3, service=0.9, generator=0.5, lab=0.1), cores=2)
-    used = account.of(0, 10 * SECOND)
+    used = account.usage_between(0, 10 * SECOND)
     assert used is not None
     assert (used.servers, used.service) == (pytest.approx({"pg1": 0.3}), pytest.approx(0.9))
     assert used.others == pytest.approx(0.1)
-    assert pooled([(used, 1.0), (used.changed(service=0.7), 1.0)]).service == pytest.approx(0.8)
+    assert average_usage([(used, 1.0), (used.changed(service=0.7), 1.0)]).service == pytest.approx(0.8)
 
 
 def test_only_a_run_with_a_service_has_a_column_for_it(make_run: MakeRun) -> None:
@@ -77,7 +86,7 @@ def test_only_a_run_with_a_service_has_a_column_for_it(make_run: MakeRun) -> Non
 def test_the_parts_are_all_cores_whenever_one_asks(parts: list[float], begin: float, length: float) -> None:
     servers, generator, lab, others, idle, stolen = parts
     counters = machine(servers + generator + lab + others, idle, stolen, pg1=servers, generator=generator, lab=lab)
-    used = CpuCounters(counters, cores=4).of(int(begin * SECOND), int((begin + length) * SECOND))
+    used = CpuCounters(counters, cores=4).usage_between(int(begin * SECOND), int((begin + length) * SECOND))
     if begin + length / 2 > 10:
         assert used is None, "less than half of that time was sampled"
         return
@@ -97,7 +106,7 @@ def test_a_server_that_was_restarted_counts_on() -> None:
     counters = machine(1.0, 1.0, pg1=0.5)
     times, values = counters["pg1", PROCESSES]
     counters["pg1", PROCESSES] = times, [*values[:5], *(value - values[5] for value in values[5:])]
-    used = CpuCounters(counters, cores=2).of(0, 10 * SECOND)
+    used = CpuCounters(counters, cores=2).usage_between(0, 10 * SECOND)
     assert used is not None
     assert used.servers == pytest.approx({"pg1": 0.45})  # what it used within the second of its restart is not known
 
@@ -107,7 +116,7 @@ def test_a_counter_of_the_machine_that_falls_by_a_little_did_not_begin_again(met
     counters = machine(0.3, 1.7, generator=0.2, lab=0.1)
     times, values = counters["host", metric]
     counters["host", metric] = times, [40_000 + value - 1e-6 * (second == 5) for second, value in enumerate(values)]
-    used = CpuCounters(counters, cores=2).of(0, 10 * SECOND)
+    used = CpuCounters(counters, cores=2).usage_between(0, 10 * SECOND)
     assert used is not None
     assert (used.others, used.idle) == pytest.approx((0.0, 1.7), abs=1e-3)
 
@@ -126,7 +135,7 @@ def test_what_a_machine_used_stays_while_it_is_idle(busy: list[float], idle: lis
 
 
 def test_servers_here_that_cannot_be_measured_leave_others_unknown() -> None:
-    used = CpuCounters(machine(1.5, 0.5, generator=0.4, lab=0.1), cores=2, blind=True).of(0, 10 * SECOND)
+    used = CpuCounters(machine(1.5, 0.5, generator=0.4, lab=0.1), cores=2, blind=True).usage_between(0, 10 * SECOND)
     assert used is not None
     assert (used.servers, used.others, used.disturbed) == (None, None, None)
     assert used.idle == pytest.approx(0.5)
@@ -140,7 +149,7 @@ def test_servers_here_that_cannot_be_measured_leave_others_unknown() -> None:
     ],
 )
 def test_which_addresses_are_of_this_machine(host: str, here: bool) -> None:
-    assert on_this_machine(host) is here
+    assert is_local_host(host) is here
 
 
 def test_a_count_that_is_some_time_old_goes_on_as_before() -> None:
@@ -148,7 +157,7 @@ def test_a_count_that_is_some_time_old_goes_on_as_before() -> None:
     counters = machine(1.5, 0.5, pg1=0.8, generator=0.5, lab=0.2)
     times, values = counters["pg1", PROCESSES]
     counters["pg1", PROCESSES] = times[:-1], values[:-1]
-    used = CpuCounters(counters, cores=2).of(7 * SECOND, 10 * SECOND)
+    used = CpuCounters(counters, cores=2).usage_between(7 * SECOND, 10 * SECOND)
     assert used is not None
     assert used.servers == pytest.approx({"pg1": 0.8})
     assert used.others == pytest.approx(0.0, abs=1e-9)
@@ -160,10 +169,10 @@ def test_what_an_engine_has_not_counted_yet_is_no_other_program_s() -> None:
     for kept in (slice(0, 8), slice(0, 1)):
         times, values = counters["pg1", PROCESSES]
         counted = counters | {("pg1", PROCESSES): (times[kept], values[kept])}
-        used = CpuCounters(counted, cores=2, late={"pg1"}).of(8 * SECOND, 9 * SECOND)
+        used = CpuCounters(counted, cores=2, late={"pg1"}).usage_between(8 * SECOND, 9 * SECOND)
         assert used is not None
         assert (used.servers, used.others, used.disturbed) == (None, None, None)
-    known = CpuCounters(counters, cores=2, late={"pg1"}).of(8 * SECOND, 9 * SECOND)
+    known = CpuCounters(counters, cores=2, late={"pg1"}).usage_between(8 * SECOND, 9 * SECOND)
     assert known is not None
     assert known.others == pytest.approx(0.0, abs=1e-9)
 
@@ -179,22 +188,24 @@ def test_what_carries_the_load_to_containers_is_found_by_its_port(monkeypatch: p
         process(4, "docker-proxy"),
     ]
     monkeypatch.setattr("psutil.process_iter", lambda _: there)
-    assert docker_proxies({5433, 5434}) == [1]
+    assert find_docker_proxies({5433, 5434}) == [1]
 
 
 def test_without_samples_of_the_machine_there_is_no_account() -> None:
-    assert CpuCounters({("pg1", PROCESSES): rising(0.5)}, cores=2).of(0, SECOND) is None
-    assert CpuCounters(machine(0.0, 0.0), cores=2).of(0, SECOND) is None, "some sandboxes show nothing but zeros"
+    assert CpuCounters({("pg1", PROCESSES): rising(0.5)}, cores=2).usage_between(0, SECOND) is None
+    assert CpuCounters(machine(0.0, 0.0), cores=2).usage_between(0, SECOND) is None, (
+        "some sandboxes show nothing but zeros"
+    )
 
 
 def test_several_accounts_are_one_by_their_length() -> None:
-    one = pooled([(a_host_cpu(others=0.0, idle=0.5), 1.0), (a_host_cpu(others=0.4, idle=0.1), 3.0)])
+    one = average_usage([(a_host_cpu(others=0.0, idle=0.5), 1.0), (a_host_cpu(others=0.4, idle=0.1), 3.0)])
     assert (one.others, one.idle, one.servers) == pytest.approx((0.3, 0.2, {"pg1": 0.8, "pg2": 0.05, "pg3": 0.05}))
-    assert pooled([(a_host_cpu(), 1.0), (a_host_cpu(others=None), 1.0)]).disturbed is None
+    assert average_usage([(a_host_cpu(), 1.0), (a_host_cpu(others=None), 1.0)]).disturbed is None
 
 
 def test_a_system_that_does_not_say_who_used_its_cpu_says_that(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(procfs, "HERE", False)
+    monkeypatch.setattr(procfs, "AVAILABLE", False)
     probe = HostProbe()
     assert {BUSY, IDLE, STOLEN} <= probe.not_measured.keys()
     assert "other programs" in probe.not_measured[BUSY]
@@ -210,10 +221,10 @@ def burning() -> subprocess.Popen[bytes]:
     return child
 
 
-@pytest.mark.skipif(not procfs.HERE, reason="/proc says it")
+@pytest.mark.skipif(not procfs.AVAILABLE, reason="/proc says it")
 def test_the_lab_is_this_process_and_its_children_until_after_their_end() -> None:
     generators: list[int] = []
-    lab, generator = LabProbe([generators]), ProcessProbe("generator", generators)
+    lab, generator = LabkitCpuProbe([generators]), ProcessProbe("generator", generators)
 
     def used() -> float:
         ((_, _, value),) = asyncio.run(lab.read())
@@ -235,25 +246,25 @@ def test_the_lab_is_this_process_and_its_children_until_after_their_end() -> Non
 
 def test_a_neighbour_on_the_same_core_shows_as_a_lower_speed_and_in_no_other_part() -> None:
     work_s = [0.001, 0.002, 0.003, 0.004, 0.006, 0.008, 0.010]  # of CPU, for a piece at every second
-    speeds = {("host", PIECES): rising(1, 6), ("host", PIECES_CPU): (rising(1, 6)[0], work_s)}
+    speeds = {("host", SPEED_UNITS): rising(1, 6), ("host", SPEED_CPU): (rising(1, 6)[0], work_s)}
     account = CpuCounters(machine(1.0, 1.0) | speeds, cores=2)
-    fast, slow = account.of(0, 3 * SECOND), account.of(3 * SECOND, 6 * SECOND)
+    fast, slow = account.usage_between(0, 3 * SECOND), account.of(3 * SECOND, 6 * SECOND)
     assert fast is not None
     assert slow is not None
     assert (fast.speed, slow.speed) == pytest.approx((1000, 500))
     assert fast.changed(speed=None) == slow.changed(speed=None)
-    assert pooled([(fast, 1.0), (slow, 1.0)]).speed == pytest.approx(750)
-    assert pooled([(fast, 1.0), (slow.changed(speed=None), 1.0)]).speed is None
+    assert average_usage([(fast, 1.0), (slow, 1.0)]).speed == pytest.approx(750)
+    assert average_usage([(fast, 1.0), (slow.changed(speed=None), 1.0)]).speed is None
 
 
 def test_the_probe_of_speed_times_its_own_cpu_not_the_wait_for_it() -> None:
-    probe = SpeedProbe()
+    probe = CpuSpeedProbe()
     first, second = ({metric: value for _, metric, value in asyncio.run(probe.read())} for _ in range(2))
-    assert second[PIECES] - first[PIECES] == 1
-    assert 0 < second[PIECES_CPU] - first[PIECES_CPU] < 0.01
+    assert second[SPEED_UNITS] - first[SPEED_UNITS] == 1
+    assert 0 < second[SPEED_CPU] - first[SPEED_CPU] < 0.01
 
 
-@pytest.mark.skipif(not KernelProbe.can_see(), reason="the kernel's own threads can be seen")
+@pytest.mark.skipif(not KernelThreadProbe.is_available(), reason="the kernel's own threads can be seen")
 def test_the_kernels_threads_are_counted_from_the_first_look_on_and_not_too_often(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -266,7 +277,7 @@ def test_the_kernels_threads_are_counted_from_the_first_look_on_and_not_too_ofte
 
     monkeypatch.setattr(procfs, "stat", stat)
     monkeypatch.setattr(procfs, "children", lambda _: [pid for pid in ticks if pid != 2])
-    probe = KernelProbe()
+    probe = KernelThreadProbe()
 
     def used() -> float:
         ((node, metric, value),) = asyncio.run(probe.read())
@@ -304,7 +315,7 @@ def test_a_run_that_was_left_alone_says_nothing_of_others(make_run: MakeRun) -> 
     (said,) = frames.disturbances(run)
     assert re.search(r"3 of 12.*programs used 0\.90 of 2", said)
     assert re.search("45 %.*3 of 12", run.answer.doubt)
-    own = Doubt(phrase="One thing more", tag="own")
-    assert [doubt.tag for doubt in doubts.with_disturbance(run, [own])] == ["own", "shared CPU"]
+    own = Caveat(phrase="One thing more", tag="own")
+    assert [doubt.tag for doubt in caveats.add_cpu_warnings(run, [own])] == ["own", "shared CPU"]
     run.update(blocks=[block.changed(replaced=True) for block in run.blocks[:4]] + list(run.blocks[4:]))
     assert frames.disturbances(run) == [], "others stand in their place"

@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit.errors import BadInput, LoadError
-from labkit.loadgen.generator.arrivals import Closed
-from labkit.loadgen.generator.http import Http, HttpSlot
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.http import HttpConnection, HttpTransport
 from labkit.loadgen.generator.spec import LoadSpec, Target
 
 
@@ -24,7 +24,7 @@ from labkit.loadgen.generator.spec import LoadSpec, Target
 class Wire:
     """A connection to a service, and the service's end of it."""
 
-    slot: HttpSlot
+    slot: HttpConnection
     served: socket.socket
 
     def ask(self, path: bytes) -> bytes:
@@ -39,10 +39,10 @@ class Wire:
         self.slot.consume()
 
 
-def http(target: Target) -> HttpSlot:
-    spec = LoadSpec(Echo(), (target,), Closed(1), 1, 0, 1, seed=1, part=Path("none"), checked_share=0)
-    slot = Http(spec, Echo()).slots(target)[0]
-    assert isinstance(slot, HttpSlot)
+def http(target: Target) -> HttpConnection:
+    spec = LoadSpec(Echo(), (target,), ClosedLoop(1), 1, 0, 1, seed=1, part=Path("none"), checked_share=0)
+    slot = HttpTransport(spec, Echo()).slots(target)[0]
+    assert isinstance(slot, HttpConnection)
     return slot
 
 
@@ -50,10 +50,10 @@ def http(target: Target) -> HttpSlot:
 def wire() -> Iterator[Wire]:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         slot = http(Target("service", f"http://127.0.0.1:{listening.getsockname()[1]}/api/", 1))
-        slot.begin()
+        slot.start_connect()
         served, _ = listening.accept()
         assert select.select([], [slot], [], 5)[1]
-        assert slot.advance() == 0
+        assert slot.poll_connect() == 0
         with served:
             yield Wire(slot, served)
         slot.finish()

@@ -19,12 +19,12 @@ from hypothesis import strategies as st
 import labkit
 from benchmarks import pieces
 from labkit._internal import paths
-from labkit.analysis.answers import two_runs
-from labkit.analysis.export import export
-from labkit.analysis.frames import recorded
+from labkit.analysis.answers import run_comparison
+from labkit.analysis.export import export_run
+from labkit.analysis.frames import measured_blocks
 from labkit.analysis.statistics import intervals
 from labkit.cli import main
-from labkit.experiments.imported.logs import from_logs, read
+from labkit.experiments.imported.log_import import import_logs, read_log
 
 EPOCH = 1_800_000_000
 
@@ -32,7 +32,7 @@ EPOCH = 1_800_000_000
 @pytest.fixture(autouse=True)
 def own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.chdir(tmp_path)
-    with paths.data_in(tmp_path / "data"):
+    with paths.override_data_folder(tmp_path / "data"):
         yield
 
 
@@ -79,17 +79,17 @@ def test_imported_runs_are_compared_with_each_other() -> None:
     assert shown.exit_code == 0
     assert "higher p99 latency" in shown.output
     assert "different loads" not in shown.output
-    canary = two_runs.answer(a, [labkit.from_requests(table(seed=5 + n, seconds=3)[::2]) for n in range(3)])
+    canary = run_comparison.build_answer(a, [labkit.from_requests(table(seed=5 + n, seconds=3)[::2]) for n in range(3)])
     assert "throughput" not in canary.heading
     assert [doubt.tag for doubt in canary.doubts] == ["other loads"]
 
 
 def test_what_nobody_recorded_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorded, "ROWS_AT_ONCE", 1000)  # as in a long run
+    monkeypatch.setattr(measured_blocks, "ROWS_PER_PASS", 1000)  # as in a long run
     run = labkit.from_requests(table())
     assert {"errors", "service_p50_ms", "offered_per_s"}.isdisjoint(run.table())
     assert labkit.frames.blocks(run)[["errors", "nodes"]].isna().all(axis=None)
-    assert "checks" not in json.loads(export(run, "k6").read_text(encoding="utf-8"))["metrics"]
+    assert "checks" not in json.loads(export_run(run, "k6").read_text(encoding="utf-8"))["metrics"]
     assert run.per_second()[["errors_per_minute", "wait_p50_ms"]].isna().all(axis=None)
     assert [row.verdict for row in labkit.expect(run, "errors < 1 %", "p50 < 9 ms").rows] == ["cannot tell", "held"]
     assert run.table()["p50_ms"].item() == pytest.approx(table()["latency_ms"].median())
@@ -99,7 +99,7 @@ def test_a_recording_that_drifts_is_cut_and_gets_wider_ranges_everywhere() -> No
     drifting = table(side="a").assign(latency_ms=lambda rows: rows["latency_ms"] * (1 + rows["time"] / 60))
     run = labkit.from_requests(pd.concat([drifting, table(seed=1, begins=40, side="b")]))
     rounds = labkit.rounds(run).pivot_table("p50_ms", "round", "arm")
-    _, low, high = intervals.ratio_of_pairs(rounds["a"], rounds["b"])
+    _, low, high = intervals.paired_ratio(rounds["a"], rounds["b"])
     p50 = next(row for row in run.answer.rows if row.measure == "p50, ms")
     assert len(rounds) == 6
     assert high < 1
@@ -249,13 +249,13 @@ def test_a_rate_that_neither_side_keeps_up_with_is_no_sign_of_different_loads() 
                 for i, (s, part) in enumerate(ends)
             )
             Path(f"{side}.{n}").write_text("".join(lines), encoding="utf-8")
-    found = from_logs("pgbench", ["a=a.*", "b=b.*"]).answer
+    found = import_logs("pgbench", ["a=a.*", "b=b.*"]).answer
     assert "lower median latency" in found.says
     assert not found.doubts
 
 
 def test_sampling_shows_in_the_numbers_of_transactions() -> None:
-    run = from_logs("pgbench", [str(log("sampled", every=4))])
+    run = import_logs("pgbench", [str(log("sampled", every=4))])
     assert run.table()["requests"].item() == 50
     assert run.table()["requests_per_s"].item() == pytest.approx(100, rel=0.03)
     assert run.per_second()["requests_per_s"].mean() == pytest.approx(100, rel=0.03)
@@ -266,11 +266,11 @@ def test_failed_and_skipped_transactions_are_errors_without_latency_and_retries_
         file.writelines(
             f"1 {n} {word} 0 {EPOCH + 1} 5 0 2\n" for n, word in enumerate(["skipped", "failed", "deadlock"])
         )
-    run = from_logs("pgbench", ["late"])
+    run = import_logs("pgbench", ["late"])
     assert sorted(labkit.frames.errors(run)["sqlstate"]) == ["40P01", "LK002", "LK007"]
     assert run.requests()["latency_ms"].isna().sum() == 3
     assert not run.passed
-    assert not read("pgbench", log("retried", more=" 1")).tests[0].paced
+    assert not read_log("pgbench", log("retried", more=" 1")).tests[0].paced
 
 
 def test_wrong_logs_are_refused_together_each_by_its_cause() -> None:
@@ -293,7 +293,7 @@ def test_a_log_that_is_cut_anywhere_or_has_any_character_changed_is_read_or_refu
     def check(place: int, other: str, cut: bool) -> None:
         Path("changed").write_text(text[:place] + ("" if cut else other + text[place + 1 :]), encoding="utf-8")
         try:
-            assert 1 <= len(read("pgbench", Path("changed")).tests[0].rows) <= 4
+            assert 1 <= len(read_log("pgbench", Path("changed")).tests[0].rows) <= 4
         except labkit.BadInput as error:
             assert "changed" in error.reason  # noqa: PT017
 
@@ -325,7 +325,7 @@ def k6_csv() -> str:
 )
 def test_k6_gives_its_rate_from_whole_seconds_and_its_latency_from_all_requests(saved: Callable[[str], bytes]) -> None:
     Path("k6.csv").write_bytes(saved(k6_csv()))
-    run = from_logs("k6", ["k6.csv"], by="name")
+    run = import_logs("k6", ["k6.csv"], by="name")
     found = labkit.headline(run).iloc[0]
     assert found[["workload", "requests", "requests_per_s", "p50_ms", "errors"]].tolist() == [
         "http://h/é",
@@ -341,7 +341,7 @@ def test_k6_gives_its_rate_from_whole_seconds_and_its_latency_from_all_requests(
 def test_errors_stay_unknown_when_the_logs_of_two_machines_are_joined() -> None:
     for name, text in {"a.csv": k6_csv(), "b.csv": k6_csv().replace(".5", ".6")}.items():
         Path(name).write_text(text.replace("expected_response", "other"), encoding="utf-8")
-    assert "errors" not in from_logs("k6", ["a.csv", "b.csv"]).table()
+    assert "errors" not in import_logs("k6", ["a.csv", "b.csv"]).table()
 
 
 def test_jmeter_counts_each_sample_once_in_csv_and_xml() -> None:
@@ -353,5 +353,5 @@ def test_jmeter_counts_each_sample_once_in_csv_and_xml() -> None:
     header = "timeStamp,elapsed,label,responseCode,responseMessage,threadName,dataType,success"
     for lines in ([header, *rows], rows, [*xml, "</testResults>"]):
         Path("r.jtl").write_text("\n".join(lines), encoding="utf-8")
-        found = labkit.headline(from_logs("jmeter", ["r.jtl"])).iloc[0]
+        found = labkit.headline(import_logs("jmeter", ["r.jtl"])).iloc[0]
         assert found[["requests", "requests_per_s", "mean_ms"]].tolist() == pytest.approx([20, 10, 100])

@@ -14,7 +14,7 @@ from fix_cli import invoke
 
 import labkit
 from labkit._internal import paths, text_files
-from labkit.experiments.imported.logs import from_logs
+from labkit.experiments.imported.log_import import import_logs
 
 MS = 1_800_000_000_000
 HEADER = "timeStamp,elapsed,label,responseCode,responseMessage,threadName,success,failureMessage,IdleTime"
@@ -23,7 +23,7 @@ HEADER = "timeStamp,elapsed,label,responseCode,responseMessage,threadName,succes
 @pytest.fixture(autouse=True)
 def own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with paths.data_in(tmp_path / "data"):
+    with paths.override_data_folder(tmp_path / "data"):
         yield
 
 
@@ -39,7 +39,7 @@ def transaction(at, elapsed, size, label="order", *, ok=True, **more):
 
 def imported(lines, tool="jmeter", header=HEADER, **options):
     Path("log").write_text("\n".join([header, *lines] if header else lines) + "\n", encoding="utf-8")
-    return from_logs(tool, ["log"], **options)
+    return import_logs(tool, ["log"], **options)
 
 
 def counts(run):
@@ -194,7 +194,7 @@ def pgbench(client, transactions, period_ms=10, begins=0):
 def test_errors_are_undecided_if_a_client_of_pgbench_ended_early(files, expected):
     for number, lines in enumerate(files):
         Path(f"log.{number}").write_text("\n".join(lines) + "\n", encoding="utf-8")
-    assert verdict(from_logs("pgbench", ["log.*"]), "errors < 5 %") == expected
+    assert verdict(import_logs("pgbench", ["log.*"]), "errors < 5 %") == expected
 
 
 def test_two_runs_of_pgbench_in_one_file_are_two_rounds():
@@ -223,7 +223,7 @@ def test_a_long_line_is_read_in_xml_and_refused_in_csv():
     Path("log").write_text("\n".join([HEADER, A, sample(50, 9, message=long)]), encoding="utf-8")
     Path("log.2").write_text("\n".join([HEADER, B]), encoding="utf-8")
     with pytest.raises(labkit.BadInput, match="line 3"):
-        from_logs("jmeter", ["log*"])
+        import_logs("jmeter", ["log*"])
 
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
@@ -247,7 +247,7 @@ def test_the_json_output_of_k6_is_read(compress):
 )
 def test_a_legacy_encoding_is_guessed_with_a_warning(label, encoding):
     Path("log").write_bytes("\n".join([HEADER, sample(0, 9, label)]).encode(encoding))
-    run = from_logs("jmeter", ["log"], by="label")
+    run = import_logs("jmeter", ["log"], by="label")
     assert run.blocks[0].workload == label
     assert any(encoding in note for note in run.answer.notes)
 
@@ -259,7 +259,7 @@ def test_an_encoding_that_is_given_or_declared_is_not_guessed():
     assert "guessed" not in done.stderr
     lines = xml(f'<sample t="9" ts="{MS}" s="true" lb="Łódź"/>', prolog='<?xml version="1.0" encoding="ISO-8859-2"?>')
     Path("log").write_bytes("\n".join(lines).encode("iso8859-2"))
-    assert from_logs("jmeter", ["log"], by="label").blocks[0].workload == "Łódź"
+    assert import_logs("jmeter", ["log"], by="label").blocks[0].workload == "Łódź"
     for wrong in ("utf-8", "klingon", "base64"):
         assert "--encoding" in invoke("import", "jmeter", "log", "--encoding", wrong).stderr
 
@@ -270,7 +270,7 @@ def test_text_is_the_same_wherever_a_chunk_ends(monkeypatch, encoding):
     Path("log").write_bytes(text.encode(encoding))
     for size in range(16, 40):
         monkeypatch.setattr(text_files, "_CHUNK_BYTES", size)
-        with text_files.opened(Path("log")) as opened:
+        with text_files.open_text(Path("log")) as opened:
             assert opened.stream.read() == text.replace("\r", "")
 
 

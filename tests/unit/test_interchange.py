@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 
 from labkit import open_run
 from labkit._internal import paths
+from labkit.analysis import export, frames
 from labkit.analysis import export as interchange
-from labkit.analysis import frames, hdr_encoding
-from labkit.analysis.frames.recorded import measured
+from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.errors import BadInput
 from labkit.results.store import Run
 
@@ -47,7 +47,7 @@ def test_histograms_are_encoded_as_by_the_reference_package(counts: dict[int, in
     reference = new_histogram()
     for value, count in counts.items():
         reference.record_value(min(max(value, 1000), 3_600_000_000_000), count)
-    encoded = hdr_encoding.encode(np.repeat(list(counts), list(counts.values())))
+    encoded = export.encode_hdr_histogram(np.repeat(list(counts), list(counts.values())))
     assert encoded == (reference.encode().decode(), reference.get_max_value())
 
 
@@ -55,13 +55,13 @@ def test_a_histogram_log_needs_no_package(recorded_run: Run, tmp_path: Path) -> 
     program = "import sys; sys.modules['hdrh'] = None; from labkit.cli import main; main()"
     words = ["export", str(recorded_run.path), "--format", "hlog", "-o", str(tmp_path / "bare.hlog")]
     subprocess.run([sys.executable, "-c", program, *words], check=True, timeout=120)
-    expected = interchange.export(recorded_run, "hlog", tmp_path / "run.hlog").read_text()
+    expected = interchange.export_run(recorded_run, "hlog", tmp_path / "run.hlog").read_text()
     assert (tmp_path / "bare.hlog").read_text() == expected
     assert ",HISTF" in expected
 
 
 def test_a_histogram_log_holds_every_right_answer(recorded_run: Run, tmp_path: Path) -> None:
-    path = interchange.export(recorded_run, "hlog", tmp_path / "run.hlog")
+    path = interchange.export_run(recorded_run, "hlog", tmp_path / "run.hlog")
     sums = read_back(path)
     for row in frames.headline(recorded_run).itertuples():
         histogram = sums.pop(f"{row.workload}.{row.arm}")
@@ -74,36 +74,39 @@ def test_a_histogram_log_holds_every_right_answer(recorded_run: Run, tmp_path: P
     assert starts == sorted(starts)
     for *_, max_ms, encoded in (line.split(",") for line in path.read_text().splitlines() if line.startswith("Tag=")):
         assert float(max_ms) == pytest.approx(new_histogram().decode(encoded).get_max_value() / 1e6, abs=1e-6)
-    assert len(starts) == sum(round(block.measured_s) for block in measured(recorded_run))
+    assert len(starts) == sum(round(block.measured_s) for block in read_measured_blocks(recorded_run))
 
 
 def test_csv_holds_no_formula_and_keeps_its_numbers(make_run: Callable[..., Run]) -> None:
     rows = pd.DataFrame({"name": ["=cmd()", "@a,b\n#c", "-1+2", "a;=b", "get-user"], "-p": [-0.5, -1e-5, 3, None, 0]})
     assert (
-        interchange.as_csv(rows, "%g") == "name,'-p\n'=cmd(),-0.5\n\"'@a,b\n#c\",-1e-05\n'-1+2,3\na;'=b,\nget-user,0\n"
+        interchange.to_safe_csv(rows, "%g")
+        == "name,'-p\n'=cmd(),-0.5\n\"'@a,b\n#c\",-1e-05\n'-1+2,3\na;'=b,\nget-user,0\n"
     )
     run = make_run(rounds=1)
     run.update(blocks=[block.changed(workload="=1+1") for block in run.blocks])
-    assert set(pd.read_csv(interchange.export(run, "blocks"))["workload"]) == {"'=1+1"}
+    assert set(pd.read_csv(interchange.export_run(run, "blocks"))["workload"]) == {"'=1+1"}
 
 
 def test_the_summary_has_the_shape_of_k6(make_run: Callable[..., Run], tmp_path: Path) -> None:
     """test_k6.py reads back the figures of each arm."""
     run = make_run(failures={("get-user", "primary-only"): 7})
-    content = json.loads(interchange.export(run, "k6", tmp_path / "k6.json").read_text(encoding="utf-8"))
+    content = json.loads(interchange.export_run(run, "k6", tmp_path / "k6.json").read_text(encoding="utf-8"))
     assert set(content) == {"root_group", "options", "state", "metrics"}
     head = frames.headline(run)
     duration = content["metrics"]["iteration_duration{workload:get-user,arm:primary-only}"]
     assert (duration["type"], duration["contains"]) == ("trend", "time")
     assert content["metrics"]["iterations"]["values"]["count"] == head["requests"].sum()
-    pooled = np.concatenate([rows.right("latency") for block in measured(run) for rows in block.rows()])
+    pooled = np.concatenate(
+        [rows.successful_ms("latency") for block in read_measured_blocks(run) for rows in block.rows()]
+    )
     assert content["metrics"]["iteration_duration"]["values"]["med"] == pytest.approx(float(np.median(pooled)))
     assert content["metrics"]["vus"]["values"]["max"] == run.parameters["vus"]
 
 
 def test_an_open_run_reports_what_was_dropped(make_run: Callable[..., Run], tmp_path: Path) -> None:
     run = make_run(failures={("get-user", "primary-only"): 7}, sqlstate="LK002", offered_per_s=1000.0)
-    content = json.loads(interchange.export(run, "k6", tmp_path / "k6.json").read_text(encoding="utf-8"))
+    content = json.loads(interchange.export_run(run, "k6", tmp_path / "k6.json").read_text(encoding="utf-8"))
     tags = "{workload:get-user,arm:primary-only}"
     assert content["metrics"]["dropped_iterations" + tags]["values"]["count"] == 7 * 3  # in three rounds
     assert content["metrics"]["checks" + tags]["values"]["fails"] == 0
@@ -111,7 +114,7 @@ def test_an_open_run_reports_what_was_dropped(make_run: Callable[..., Run], tmp_
 
 
 def test_the_blocks_of_a_load_are_rows_with_their_seed(recorded_run: Run, tmp_path: Path) -> None:
-    rows = pd.read_csv(interchange.export(recorded_run, "blocks", tmp_path / "blocks.csv"))
+    rows = pd.read_csv(interchange.export_run(recorded_run, "blocks", tmp_path / "blocks.csv"))
     assert set(rows["run"]) == {recorded_run.path.name}
     assert set(rows["seed"]) == {recorded_run.parameters["seed"]}
     assert rows["requests"].tolist() == frames.blocks(recorded_run)["requests"].tolist()
@@ -120,19 +123,19 @@ def test_the_blocks_of_a_load_are_rows_with_their_seed(recorded_run: Run, tmp_pa
 
 def test_the_trials_of_a_matrix_are_rows_and_no_other_run_has_them(recorded_run: Run, tmp_path: Path) -> None:
     matrix = open_run(max((paths.sample_runs() / "durability-matrix").iterdir()))
-    rows = pd.read_csv(interchange.export(matrix, "trials", tmp_path / "trials.csv"))
+    rows = pd.read_csv(interchange.export_run(matrix, "trials", tmp_path / "trials.csv"))
     assert rows["run"].unique().tolist() == [matrix.path.name]
     assert rows["seed"].tolist() == [block.seed for block in matrix.blocks]
     assert rows["lost"].tolist() == [block.counts.lost for block in matrix.blocks]
     with pytest.raises(BadInput, match="durability-matrix, managed-failover, routing"):
-        interchange.export(recorded_run, "trials", tmp_path / "none.csv")
+        interchange.export_run(recorded_run, "trials", tmp_path / "none.csv")
     with pytest.raises(BadInput, match="no arms"):
-        interchange.export(matrix, "k6", tmp_path / "none.json")
+        interchange.export_run(matrix, "k6", tmp_path / "none.json")
 
 
 def test_so_are_those_of_managed_clusters(managed_run: Callable[..., Run], tmp_path: Path) -> None:
     run = managed_run([a_managed(), a_managed(None, seed=2, **lost(3))])
-    rows = pd.read_csv(interchange.export(run, "trials", tmp_path / "managed.csv"))
+    rows = pd.read_csv(interchange.export_run(run, "trials", tmp_path / "managed.csv"))
     assert rows[["block", "seed", "lost"]].to_numpy().tolist() == [[0, 1, 0], [1, 2, 3]]
     assert rows["rto_ms"].tolist() == [20_000, float("inf")]
 

@@ -8,10 +8,10 @@ from fix_runs import sample_of
 import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, text
-from labkit.analysis.charts.over_time import overview
-from labkit.analysis.words import Words
-from labkit.experiments import quick
+from labkit.analysis.answers import paired_changes, plain_text
+from labkit.analysis.charts.over_time import overview_chart
+from labkit.analysis.formatting import TextTable
+from labkit.experiments import quick_preset
 from labkit.metrics.schedule import TickSchedule
 from labkit.results.schema import WRONG_ANSWER, ArmTurns, Interleaved
 
@@ -35,7 +35,7 @@ from labkit.results.schema import WRONG_ANSWER, ArmTurns, Interleaved
     ],
 )
 def test_turns_are_used_unless_rounds_are_given_and_the_record_repeats_the_choice(given, interleaves):
-    p = labkit.ReadScaling.build(quick.shortened(labkit.ReadScaling, given))
+    p = labkit.ReadScaling.build(quick_preset.apply_preset(labkit.ReadScaling, given))
     assert p.interleaves == interleaves
     assert labkit.ReadScaling.build(p.as_dict()).interleaves == interleaves
     assert p.replace(seed=1).interleaves == interleaves
@@ -61,21 +61,21 @@ def test_the_heading_follows_the_turns_whatever_the_rounds_show(make_run, factor
     assert run.answer.rows[0].change == pytest.approx(factor - 1, abs=0.01)
     table = labkit.compare.arms(run, ["requests_per_s"]).iloc[0]
     assert table["low"] < table["difference"] < table["high"]
-    assert "drift" in text.text(run.answer)
+    assert "drift" in plain_text.render_summary(run.answer)
 
 
 @pytest.mark.parametrize("sqlstates", [{"57P01": 100}, {WRONG_ANSWER: 1}])
 def test_failures_in_the_turns_invalidate_the_run_and_give_no_ratio(make_run, sqlstates):
     run = with_turns(make_run(rounds=4, workloads=("get-user",)), 1.5, sqlstates=sqlstates)
     assert "turns" in run.problem
-    assert not changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0].interleaved
+    assert not paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0].interleaved
 
 
 def test_a_stored_run_whose_blocks_were_too_short_for_a_metric_says_so():
     run = sample_of("cpu-budget")  # blocks of 0.5 s in Docker
     reasons = frames.not_measured(run).query("metric == 'cpu_percent' and node == 'pg1'")["reason"].tolist()
     assert ["docker stats" in reason for reason in reasons] == [True]
-    assert "holds no values" not in overview(run).html()
+    assert "holds no values" not in overview_chart(run).html()
 
 
 @pytest.mark.parametrize(("length_s", "spans"), [(0.3, 1), (1.4, 1), (9.0, 9)])
@@ -91,6 +91,6 @@ def test_a_block_is_sampled_at_both_boundaries_however_short_it_is(length_s, spa
 
 def test_a_paragraph_is_shown_below_its_table_as_text():
     paragraph = "<b>word</b> " * 20
-    table, _, below = Words({"limit": ["CPU"], "because": [paragraph]})._repr_html_().partition("</table>")
+    table, _, below = TextTable({"limit": ["CPU"], "because": [paragraph]})._repr_html_().partition("</table>")
     assert ("CPU" in table, "word&lt;" in table) == (True, False)
     assert below.count("&lt;b&gt;word") == 20

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from labkit import cli
 from labkit._internal import interrupts
-from labkit.loadgen.generator.shards import LoadInterrupted
+from labkit.loadgen.generator.generator_pool import LoadInterrupted
 
 
 def terminate() -> None:
@@ -25,7 +25,7 @@ def test_it_is_raised_once_and_a_second_one_does_not_disturb_what_is_put_in_orde
     done = []
 
     def drive() -> None:
-        with interrupts.sigterm(then_end=False), interrupts.sigterm():
+        with interrupts.raise_on_sigterm(then_end=False), interrupts.raise_on_sigterm():
             try:
                 terminate()
             finally:
@@ -35,7 +35,7 @@ def test_it_is_raised_once_and_a_second_one_does_not_disturb_what_is_put_in_orde
     with pytest.raises(KeyboardInterrupt) as caught:
         drive()
     assert done == ["tidied up"]
-    assert interrupts.reason(caught.value) == "interrupted by SIGTERM"
+    assert interrupts.describe(caught.value) == "interrupted by SIGTERM"
     assert interrupts.exit_code(caught.value) == 143
 
 
@@ -43,8 +43,8 @@ def test_what_is_under_way_to_be_put_in_order_is_finished_first() -> None:
     done = []
 
     def drive() -> None:
-        with interrupts.sigterm(then_end=False), interrupts.shielded():
-            with interrupts.shielded():
+        with interrupts.raise_on_sigterm(then_end=False), interrupts.defer_sigterm():
+            with interrupts.defer_sigterm():
                 terminate()
             done.append("tidied up")
 
@@ -82,7 +82,7 @@ def another_handler() -> Iterator[list[int]]:
 
 
 def test_a_program_that_handles_it_keeps_its_handler(another_handler: list[int]) -> None:
-    with interrupts.sigterm():
+    with interrupts.raise_on_sigterm():
         terminate()
     assert another_handler == [signal.SIGTERM]
 

@@ -21,7 +21,7 @@ trials_and_found = st.integers(1, 2000).flatmap(lambda n: st.tuples(st.just(n), 
 @example((300, 0))
 def test_at_the_bound_so_few_would_be_found_once_in_twenty(drawn: tuple[int, int]) -> None:
     trials, found = drawn
-    bound = intervals.share_at_most(found, trials)
+    bound = intervals.proportion_upper_bound(found, trials)
     if found == trials:
         assert bound == 1.0
     else:
@@ -32,7 +32,7 @@ def test_at_the_bound_so_few_would_be_found_once_in_twenty(drawn: tuple[int, int
 @given(trials_and_found)
 def test_outside_the_limits_of_a_share_the_find_would_be_a_surprise(drawn: tuple[int, int]) -> None:
     trials, found = drawn
-    low, high = intervals.share(found, trials)
+    low, high = intervals.proportion_interval(found, trials)
     assert low <= found / trials <= high
     if found:
         assert special.bdtrc(found - 1, trials, low) == pytest.approx(0.025, rel=1e-6)
@@ -41,30 +41,30 @@ def test_outside_the_limits_of_a_share_the_find_would_be_a_surprise(drawn: tuple
 
 
 def test_rounds_that_agree_are_worth_all_their_trials_and_others_fewer() -> None:
-    assert intervals.share_of_rounds([10, 10, 10], [1000] * 3) == intervals.share(30, 3000)
-    assert intervals.share_of_rounds([0, 0, 0], [1000] * 3) == intervals.share(0, 3000)
-    assert intervals.share_of_rounds([0, 0], [1000, 0]) == intervals.share(0, 1000)
-    assert np.isnan(intervals.share_of_rounds([1, 29, 0], [1000, 1000, 0])).all()
-    low, high = intervals.share_of_rounds([0, 1, 29], [1000] * 3)
-    assert low < intervals.share(30, 3000)[0] < intervals.share(30, 3000)[1] < high
+    assert intervals.clustered_proportion_interval([10, 10, 10], [1000] * 3) == intervals.proportion_interval(30, 3000)
+    assert intervals.clustered_proportion_interval([0, 0, 0], [1000] * 3) == intervals.proportion_interval(0, 3000)
+    assert intervals.clustered_proportion_interval([0, 0], [1000, 0]) == intervals.proportion_interval(0, 1000)
+    assert np.isnan(intervals.clustered_proportion_interval([1, 29, 0], [1000, 1000, 0])).all()
+    low, high = intervals.clustered_proportion_interval([0, 1, 29], [1000] * 3)
+    assert low < intervals.proportion_interval(30, 3000)[0] < intervals.proportion_interval(30, 3000)[1] < high
 
 
 @pytest.mark.parametrize("rare", [0.5, 1e-3, 1e-6])
 def test_so_many_trials_without_a_find_show_that_it_is_rare(rare: float) -> None:
-    needed = intervals.trials_for(rare)
-    assert intervals.share(0, needed)[1] <= rare < intervals.share(0, needed - 1)[1]
+    needed = intervals.trials_needed(rare)
+    assert intervals.proportion_interval(0, needed)[1] <= rare < intervals.proportion_interval(0, needed - 1)[1]
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 2000), st.floats(0.001, 0.999), st.floats(1e-6, 0.5))
 def test_more_than_by_chance_is_a_surprise_and_one_fewer_is_none(trials: int, share: float, surprise: float) -> None:
-    most = intervals.most_by_chance(trials, share, surprise)
+    most = intervals.max_count_by_chance(trials, share, surprise)
     assert special.bdtrc(most, trials, share) <= surprise * (1 + 1e-6)
     assert most == 0 or special.bdtrc(most - 1, trials, share) >= surprise * (1 - 1e-6)
 
 
 SOME = 1e-6  # scatter of values that are not all alike
-positive = st.lists(st.floats(1e-3, 1e6), min_size=intervals.FEWEST, max_size=30)
+positive = st.lists(st.floats(1e-3, 1e6), min_size=intervals.MIN_ROUNDS, max_size=30)
 
 
 @settings(max_examples=60, deadline=None)
@@ -74,7 +74,7 @@ def test_a_ratio_knows_no_units_and_turns_round_with_its_sides(
 ) -> None:
     after = data.draw(st.lists(st.floats(1e-3, 1e6), min_size=len(before), max_size=len(before)))
     assume(min(np.std(np.log(side)) for side in (before, after, np.divide(after, before))) > SOME)
-    for ratio in (intervals.ratio_of_pairs, intervals.ratio):
+    for ratio in (intervals.paired_ratio, intervals.unpaired_ratio):
         plain, back = np.log(ratio(before, after)), np.log(ratio(after, before))
         assert plain[1] - 1e-9 <= plain[0] <= plain[2] + 1e-9
         assert back[[0, 2, 1]] == pytest.approx(-plain, abs=1e-6)
@@ -88,14 +88,14 @@ def test_equal_values_give_no_interval_and_what_is_not_above_zero_gives_nothing(
     for middle, low, high, truth in (
         (*intervals.mean([3.0, 3.0, 3.0]), 3.0),
         (*intervals.geometric_mean([3.1, 3.1, 3.1]), 3.1),
-        (*intervals.ratio([2.0] * 3, [3.0] * 4), 1.5),
-        (*intervals.ratio_of_pairs(several, 1.7 * several), 1.7),
-        (*intervals.ratios_to_first(np.outer(several, [1.0, 1.7])), 1.7),
+        (*intervals.unpaired_ratio([2.0] * 3, [3.0] * 4), 1.5),
+        (*intervals.paired_ratio(several, 1.7 * several), 1.7),
+        (*intervals.ratios_to_baseline(np.outer(several, [1.0, 1.7])), 1.7),
     ):
         assert np.ravel(middle) == pytest.approx([truth])
         assert np.isnan([low, high]).all()
-    assert np.isnan(intervals.ratio_of_pairs([1.0, 0.0, 2.0], [1.0, 1.0, 1.0])).all()
-    assert np.isnan(intervals.ratio([1.0, 1.0, 2.0], [1.0, -1.0, 1.0])).all()
+    assert np.isnan(intervals.paired_ratio([1.0, 0.0, 2.0], [1.0, 1.0, 1.0])).all()
+    assert np.isnan(intervals.unpaired_ratio([1.0, 1.0, 2.0], [1.0, -1.0, 1.0])).all()
     middle, low, high = intervals.mean([0.0, 0.0, 0.0])
     assert middle == 0.0
     assert np.isnan([low, high]).all()
@@ -105,21 +105,21 @@ def test_ratios_of_several_conditions_are_those_of_two_way_analysis_of_variance(
     """Against the textbook's sums of squares; one block that is missing changes its own ratio the most."""
     rng = np.random.default_rng(3)
     logs = rng.normal(0, 0.05, (4, 3)) + np.array([0.0, 0.1, -0.2]) + rng.normal(0, 0.3, (4, 1))
-    middle, low, high = intervals.ratios_to_first(np.exp(logs))
+    middle, low, high = intervals.ratios_to_baseline(np.exp(logs))
     level = logs.mean(axis=0)
     residual = logs - level - logs.mean(axis=1, keepdims=True) + logs.mean()
     half = special.stdtrit(6, 1 - 0.025 / 2) * np.sqrt(2 * (residual**2).sum() / 6 / 4)
     assert np.log(middle) == pytest.approx(level[1:] - level[0])
     assert np.log(high) - np.log(low) == pytest.approx([2 * half] * 2)
     logs[1, 2] = np.nan
-    fewer, narrow, wide = intervals.ratios_to_first(np.exp(logs))
+    fewer, narrow, wide = intervals.ratios_to_baseline(np.exp(logs))
     assert fewer[0] == pytest.approx(middle[0], rel=0.05)
     assert wide[1] / narrow[1] > wide[0] / narrow[0]
     logs[2, 2] = np.nan
-    found = intervals.ratios_to_first(np.exp(logs))
+    found = intervals.ratios_to_baseline(np.exp(logs))
     assert [np.isnan(each).tolist() for each in found] == [[False, True]] * 3
-    assert np.isnan(intervals.ratios_to_first(np.ones((2, 3)))[1]).all()
-    assert np.isnan(intervals.ratios_to_first([[1.0, 2.0], [1.0, 0.0], [1.0, 2.0]])[1]).all()
+    assert np.isnan(intervals.ratios_to_baseline(np.ones((2, 3)))[1]).all()
+    assert np.isnan(intervals.ratios_to_baseline([[1.0, 2.0], [1.0, 0.0], [1.0, 2.0]])[1]).all()
 
 
 def test_the_median_has_the_limits_of_the_table() -> None:

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 
 from labkit._internal import paths
 from labkit.analysis import export, frames
-from labkit.analysis.frames.reported import percentiles
+from labkit.analysis.frames.percentile_algorithms import percentiles_from_summaries
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
-from labkit.results import k6
-from labkit.results.schema import UNEXPLAINED, Reported
+from labkit.results import k6_summary
+from labkit.results.schema import UNEXPLAINED, GeneratorSummary
 from labkit.results.store import Run
 
 TIMES = {"avg": 12.5, "min": 0.5, "med": 11.0, "max": 90.0, "p(90)": 20.0, "p(95)": 25.5}
@@ -83,7 +83,7 @@ def test_an_iteration_with_its_sleep_is_no_latency(tmp_path: Path, written: Call
 
 @pytest.mark.parametrize("written", [exported, handled, listed])
 def test_all_forms_say_the_same(tmp_path: Path, written: Callable[..., Path]) -> None:
-    found = k6.read(written(tmp_path / "summary.json", METRICS))
+    found = k6_summary.read(written(tmp_path / "summary.json", METRICS))
     assert (found.measured_s, found.requests, found.errors) == (30.0, 3000, 0)
     assert found.percentiles_ms == {"0": 0.5, "50": 11.0, "90": 20.0, "95": 25.5, "100": 90.0}
     assert (found.mean_ms, found.turn_ms) == (12.5, 14.0)
@@ -92,11 +92,11 @@ def test_all_forms_say_the_same(tmp_path: Path, written: Callable[..., Path]) ->
 @pytest.mark.parametrize("written", [exported, listed])
 def test_latencies_are_those_of_right_answers(tmp_path: Path, written: Callable[..., Path]) -> None:
     some = METRICS | {"http_req_failed": {"passes": 30, "fails": 2970}}
-    found = k6.read(written(tmp_path / "some.json", some))
+    found = k6_summary.read(written(tmp_path / "some.json", some))
     assert (found.errors, found.mean_ms) == (30, 13.0)
     every = METRICS | {"http_req_failed": {"passes": 3000, "fails": 0}}
-    found = k6.read(written(tmp_path / "every.json", every))
-    assert (found.right, found.mean_ms, found.percentiles_ms) == (0, None, {})
+    found = k6_summary.read(written(tmp_path / "every.json", every))
+    assert (found.successes, found.mean_ms, found.percentiles_ms) == (0, None, {})
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_a_bad_summary_is_refused_by_file_and_field(tmp_path: Path, metrics: dic
     file = tmp_path / "summary.json"
     file.write_text(json.dumps({"metrics": metrics}), encoding="utf-8")
     with pytest.raises(BadInput, match=re.escape(str(file))) as refused:
-        k6.read(file)
+        k6_summary.read(file)
     assert names in str(refused.value)
 
 
@@ -122,27 +122,27 @@ def test_a_bad_summary_is_refused_by_file_and_field(tmp_path: Path, metrics: dic
 def test_what_is_no_summary_is_refused(tmp_path: Path, content: str) -> None:
     (tmp_path / "summary.json").write_text(content, encoding="latin-1")
     with pytest.raises(BadInput, match=r"summary\.json .* k6"):
-        k6.read(tmp_path / "summary.json")
+        k6_summary.read(tmp_path / "summary.json")
 
 
 def test_what_labkit_writes_in_the_shape_of_k6_is_read_back(make_run: Callable[..., Run]) -> None:
     run = make_run(failures={("get-user", "primary-only"): 7})
-    file = export.export(run, "k6")
+    file = export.export_run(run, "k6")
     for row in frames.headline(run).itertuples():
-        found = k6.read(file, f"workload:{row.workload},arm:{row.arm}")
+        found = k6_summary.read(file, f"workload:{row.workload},arm:{row.arm}")
         assert (found.requests, found.errors) == (row.requests, row.errors)
         assert found.measured_s == pytest.approx(row.measured_s)
         said = [found.mean_ms, *(found.percentiles_ms[percent] for percent in ("50", "90", "95", "99", "100"))]
         assert said == pytest.approx([row.mean_ms, row.p50_ms, row.p90_ms, row.p95_ms, row.p99_ms, row.max_ms])
 
 
-def reported(latencies_ms: np.ndarray[Any, Any], **facts: Any) -> Reported:
+def reported(latencies_ms: np.ndarray[Any, Any], **facts: Any) -> GeneratorSummary:
     """What a generator would say of these right answers within two seconds, percent by percent."""
     percents = [*range(100), *np.arange(99.1, 100, 0.1), 100]
     found = np.percentile(latencies_ms, percents).tolist()
     listed = {f"{percent:g}": value for percent, value in zip(percents, found, strict=True)}
     whole = {"measured_s": 2.0, "requests": len(latencies_ms), "errors": 0, "mean_ms": float(latencies_ms.mean())}
-    return Reported(**whole | {"percentiles_ms": listed, "turn_ms": whole["mean_ms"]} | facts)
+    return GeneratorSummary(**whole | {"percentiles_ms": listed, "turn_ms": whole["mean_ms"]} | facts)
 
 
 @settings(max_examples=30, deadline=None)
@@ -151,7 +151,7 @@ def test_percentiles_of_rounds_are_pooled_and_not_averaged(rounds: list[tuple[in
     rng = np.random.default_rng(seed)
     latencies = [rng.gamma(4, scale, size) for size, scale in rounds]
     together = np.concatenate(latencies)
-    found = percentiles([reported(each) for each in latencies], (50, 90, 99, 100))
+    found = percentiles_from_summaries([reported(each) for each in latencies], (50, 90, 99, 100))
     for percent, value in zip((50, 90, 99, 100), found, strict=True):
         # From the listed percents alone it cannot be known more closely than to the next of them.
         low, high = np.percentile(together, [max(percent - 1, 0), min(percent + (1 if percent < 99 else 0.5), 100)])
@@ -161,8 +161,8 @@ def test_percentiles_of_rounds_are_pooled_and_not_averaged(rounds: list[tuple[in
 
 def test_what_was_not_said_stays_unknown() -> None:
     plain = reported(np.arange(1.0, 101.0)).changed(percentiles_ms={"50": 11.0, "90": 20.0, "100": 90.0})
-    assert percentiles([plain], (50, 90, 99)) == pytest.approx([11, 20, np.nan], nan_ok=True)
-    assert np.isnan(percentiles([plain, plain], (50,))).all()
+    assert percentiles_from_summaries([plain], (50, 90, 99)) == pytest.approx([11, 20, np.nan], nan_ok=True)
+    assert np.isnan(percentiles_from_summaries([plain, plain], (50,))).all()
 
 
 def test_a_block_that_a_generator_only_summed_up_is_in_the_tables(make_run: Callable[..., Run]) -> None:

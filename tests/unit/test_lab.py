@@ -21,7 +21,7 @@ from fix_cli import invoke
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit._internal import paths
-from labkit.cli import lab
+from labkit.cli import jupyter_lab
 from labkit.clusters.waiting import wait_until
 from labkit.course import outline
 
@@ -31,7 +31,7 @@ START_S = 120
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folder that one works in."""
-    monkeypatch.setattr(paths, "workplace", lambda: tmp_path)
+    monkeypatch.setattr(paths, "working_folder", lambda: tmp_path)
     return tmp_path
 
 
@@ -46,13 +46,13 @@ def started(place: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_copies_are_made_once_and_never_overwritten(place: Path) -> None:
-    assert lab.copy_missing(place) == len(outline.LESSONS) + len(outline.LABS)
+    assert jupyter_lab.populate_work_folder(place) == len(outline.LESSONS) + len(outline.LABS)
     own = place / "my_notebooks"
     assert {path.name for path in own.iterdir()} == {*outline.LESSONS, "labs"}
     assert {path.name for path in (own / "labs").iterdir()} == set(outline.LABS)
     (own / "11_failover.ipynb").write_text("a typo")
     (own / "01_read_scaling.ipynb").unlink()
-    assert lab.copy_missing(place) == 1
+    assert jupyter_lab.populate_work_folder(place) == 1
     assert (own / "11_failover.ipynb").read_text() == "a typo"
     assert (own / "01_read_scaling.ipynb").read_bytes() == (paths.notebooks() / "01_read_scaling.ipynb").read_bytes()
 

@@ -7,19 +7,19 @@ import re
 import pytest
 
 import labkit
-from labkit.analysis.animation import Readers, Writers
+from labkit.analysis.animation import ReaderStats, WriterStats
 from labkit.course.lessons import durability_matrix, your_own_queries
+from labkit.course.playground.cluster_state import ClusterState, ServerState
 from labkit.course.playground.quests import QuestBoard
 from labkit.course.playground.settings import Settings
-from labkit.course.playground.situation import Post, Situation
-from labkit.course.runtime.declared import Told
-from labkit.course.runtime.guesses import Reply
+from labkit.course.runtime.guesses import GuessResult
+from labkit.course.runtime.lesson_spec import RunAnswer
 from labkit.experiments.durability_matrix import findings
 
 
 @pytest.mark.parametrize(("guess", "was", "close"), [("100", 82, False), ("90", 82, True), ("100", 97, True)])
 def test_no_difference_is_not_close_to_a_clear_one(guess: str, was: float, close: bool) -> None:
-    assert Reply(your_own_queries.LESSON.questions[0], guess, Told(was, "")).hit == close
+    assert GuessResult(your_own_queries.LESSON.questions[0], guess, RunAnswer(was, "")).is_good_guess == close
 
 
 @pytest.mark.parametrize("kept", ["losing == 0", "mode == 'async'", "mode == 'ANY 1' and level == 'on'"])
@@ -46,10 +46,14 @@ def test_the_trials_that_it_takes_are_those_of_the_rule_of_three() -> None:
     ],
 )
 def test_readers_who_are_only_lucky_end_no_quest(switches: dict[str, str], ask: tuple[str, ...], done: bool) -> None:
-    copies = (Post(name, "up" if name in ask else "dead", follows="pg1", streams=True) for name in ("pg2", "pg3"))
-    posts, board = (Post("pg1", "up", leads=True), *copies), QuestBoard(["fresh"], managed=False)
+    copies = (
+        ServerState(name, "up" if name in ask else "dead", follows="pg1", streams=True) for name in ("pg2", "pg3")
+    )
+    posts, board = (ServerState("pg1", "up", leads=True), *copies), QuestBoard(["fresh"], managed=False)
     for time_s in (0, 5):
-        board.note(
-            Situation(time_s, posts, posts[:1], {**Settings().switches, **switches}, Writers(9, 9), Readers(ask, 0))
+        board.update(
+            ClusterState(
+                time_s, posts, posts[:1], {**Settings().switches, **switches}, WriterStats(9, 9), ReaderStats(ask, 0)
+            )
         )
     assert board.shown[0].done == done

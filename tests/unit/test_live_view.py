@@ -12,15 +12,15 @@ from xml.etree import ElementTree
 import pytest
 
 from labkit.loadgen.generator import live_view as live
-from labkit.loadgen.generator.arrivals import Arrivals, Closed, Open, Stage
-from labkit.loadgen.generator.live import _CLASS, Second
+from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop, Stage
+from labkit.loadgen.generator.live_stats import _LOG_BUCKET_WIDTH, SecondStats
 from labkit.results.schema import Cell
 
-USERS = Closed(1000)
+USERS = ClosedLoop(1000)
 
 
-def second(per_s: int, latency_ms: float) -> Second:
-    return Second(ok=per_s, classes=Counter({int(math.log(latency_ms * 1e6) / _CLASS): per_s}))
+def second(per_s: int, latency_ms: float) -> SecondStats:
+    return SecondStats(ok=per_s, classes=Counter({int(math.log(latency_ms * 1e6) / _LOG_BUCKET_WIDTH): per_s}))
 
 
 class Load:
@@ -34,7 +34,7 @@ class Load:
     def update(self, picture: Any) -> None:
         self.pictures.append(picture)
 
-    def block(self, seconds: list[Second], when: Arrivals = USERS, **cell: Any) -> ElementTree.Element:
+    def block(self, seconds: list[SecondStats], when: Arrivals = USERS, **cell: Any) -> ElementTree.Element:
         names = {"workload": "get-user", "arm": "primary-only", "round": 0} | cell
         self.view.begin(Cell(**names), when, [])
         times = range(self.at, self.at + len(seconds))
@@ -45,10 +45,10 @@ class Load:
 
 
 class Read:
-    def __init__(self, seconds: dict[int, Second]) -> None:
+    def __init__(self, seconds: dict[int, SecondStats]) -> None:
         self._seconds = seconds
 
-    def seconds(self) -> dict[int, Second]:
+    def seconds(self) -> dict[int, SecondStats]:
         return self._seconds
 
 
@@ -64,10 +64,10 @@ def lines(picture: ElementTree.Element) -> list[list[tuple[float, float]]]:
 @pytest.mark.parametrize(
     ("when", "words"),
     [
-        (Closed(1), "1 user"),
-        (Closed(1000), "1,000 users"),
-        (Closed(1, stages=(Stage(1000, 5),)), "1 user, then 1,000"),
-        (Open(3000), "3,000 requests/s asked for"),
+        (ClosedLoop(1), "1 user"),
+        (ClosedLoop(1000), "1,000 users"),
+        (ClosedLoop(1, stages=(Stage(1000, 5),)), "1 user, then 1,000"),
+        (OpenLoop(3000), "3,000 requests/s asked for"),
     ],
 )
 def test_it_names_workload_round_arm_and_load(when: Arrivals, words: str) -> None:
@@ -100,8 +100,8 @@ def test_the_axis_counts_seconds_since_the_load_began_and_rounds_stand_one_after
 def test_a_change_of_the_load_leaves_both_readable() -> None:
     """From one user to a thousand latency grows a hundredfold: on a linear axis the first would be a line at zero."""
     load = Load()
-    load.block([second(4_000, 0.2)] * 5, Closed(1), arm="a")
-    picture = load.block([second(30_000, 40.0)] * 5, Closed(1000), arm="a")
+    load.block([second(4_000, 0.2)] * 5, ClosedLoop(1), arm="a")
+    picture = load.block([second(30_000, 40.0)] * 5, ClosedLoop(1000), arm="a")
     drawn = lines(picture)
     assert len(drawn) == 2 * 3
     few, many = drawn[2][0][1], drawn[3][0][1]  # p50

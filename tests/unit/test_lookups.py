@@ -8,18 +8,18 @@ import itertools
 import numpy as np
 import pytest
 
-from labkit.loadgen.generator.lookups import drawn
-from labkit.loadgen.workloads.script.reading import read
-from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.loadgen.generator.script_lookups import presample_lookups
+from labkit.loadgen.workloads.script.parser import parse_script
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 
-def load(*texts: str, weights: tuple[int, ...] = (1,), **known: int | str) -> Scripted:
-    scripts = tuple(read(text, f"{i}.sql", defined=known) for i, text in enumerate(texts))
-    return Scripted("lookups", scripts, weights, tuple(known.items()))
+def load(*texts: str, weights: tuple[int, ...] = (1,), **known: int | str) -> ScriptWorkload:
+    scripts = tuple(parse_script(text, f"{i}.sql", defined=known) for i, text in enumerate(texts))
+    return ScriptWorkload("lookups", scripts, weights, tuple(known.items()))
 
 
 def test_each_number_of_the_range_comes_as_often_and_a_variable_has_one_value() -> None:
-    found = drawn(load("\\set id random(1, 2 * :scale)\nSELECT :id, 'a', :id;", scale=5))
+    found = presample_lookups(load("\\set id random(1, 2 * :scale)\nSELECT :id, 'a', :id;", scale=5))
     assert found is not None
     requests = list(itertools.islice(found.requests(np.random.default_rng(1)), 20_000))
     assert all(first == second for _, (first, second), _ in requests)
@@ -30,7 +30,7 @@ def test_each_number_of_the_range_comes_as_often_and_a_variable_has_one_value() 
 
 
 def test_several_are_sent_as_often_as_their_weights_say() -> None:
-    found = drawn(load("SELECT 1;", "\\set a random(1, 3)\nSELECT :a;", weights=(3, 1)))
+    found = presample_lookups(load("SELECT 1;", "\\set a random(1, 3)\nSELECT :a;", weights=(3, 1)))
     assert found is not None
     requests = list(itertools.islice(found.requests(np.random.default_rng(1)), 8000))
     assert sum(values is None for _, values, _ in requests) == pytest.approx(6000, abs=200)
@@ -38,8 +38,8 @@ def test_several_are_sent_as_often_as_their_weights_say() -> None:
 
 def test_a_text_is_sent_as_it_is_and_what_writes_goes_where_it_may() -> None:
     asked = load("\\set id random(1, 3)\nSELECT :id;", town="Riga", zip="01234")
-    assert drawn(asked) is not None
-    assert drawn(dataclasses.replace(asked, writer="pg1", writing=(True,))) is None
+    assert presample_lookups(asked) is not None
+    assert presample_lookups(dataclasses.replace(asked, writer="pg1", writing=(True,))) is None
 
 
 @pytest.mark.parametrize(
@@ -54,4 +54,4 @@ def test_a_text_is_sent_as_it_is_and_what_writes_goes_where_it_may() -> None:
     ],
 )
 def test_whatever_is_less_simple_is_worked_out_by_each_connection(text: str) -> None:
-    assert drawn(load(text, client_id=0)) is None
+    assert presample_lookups(load(text, client_id=0)) is None

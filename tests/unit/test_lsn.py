@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from labkit._internal.lsn import lsn_text, parse_lsn
 from labkit.clusters.sql import WalPosition
-from labkit.ha.failover.offline_state import segments
+from labkit.ha.failover.offline_state import segment_range
 
 lsns = st.integers(0, 2**64 - 1)
 
@@ -50,11 +50,11 @@ def test_wal_ends_within_the_last_segment_of_the_newest_timeline(
     names = [segment(timeline, lsn, segment_bytes) for lsn in lsns]
     others = ["archive_status", f"{timeline:08X}.history", names[0] + ".partial", segment(timeline - 1, 2**62, 2**24)]
     for known in range(1, timeline + 1):  # the control file may not know of a promotion yet
-        found = segments([*others, *names], known, segment_bytes)
+        found = segment_range([*others, *names], known, segment_bytes)
         assert found is not None
         newest, first, end = found
         assert newest == timeline
         assert first <= min(lsns) < first + segment_bytes
         assert max(lsns) < end <= max(lsns) + segment_bytes
-    assert segments(names, timeline + 1, segment_bytes) is None
-    assert segments(["archive_status"], timeline, segment_bytes) is None
+    assert segment_range(names, timeline + 1, segment_bytes) is None
+    assert segment_range(["archive_status"], timeline, segment_bytes) is None

@@ -8,7 +8,7 @@ import pytest
 
 from labkit._internal import names
 from labkit.errors import BadInput
-from labkit.ha.managers.fault import KINDS, ManagedFault
+from labkit.ha.managers.fault import FAULT_TYPES, ManagedFault
 
 
 @pytest.mark.parametrize("text", ["node-killed", "agent-paused-10s", "slow-link-2.5ms", "lossy-link-30%"])
@@ -16,10 +16,10 @@ def test_a_fault_reads_as_it_is_written(text: str) -> None:
     assert str(ManagedFault.parse(text)) == text
 
 
-@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("name", FAULT_TYPES)
 def test_every_fault_has_its_usual_amount(name: str) -> None:
     fault = ManagedFault.parse(name)
-    assert fault == ManagedFault(name, KINDS[name].usual) == ManagedFault.parse(str(fault))
+    assert fault == ManagedFault(name, FAULT_TYPES[name].usual) == ManagedFault.parse(str(fault))
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_what_is_no_fault_is_refused(text: str, problem: str) -> None:
 
 def test_managers_are_spared_what_they_have_no_part_for() -> None:
     left_out = {
-        manager: {name for name in KINDS if ManagedFault.parse(name).why_not(manager)}
+        manager: {name for name in FAULT_TYPES if ManagedFault.parse(name).why_unsupported(manager)}
         for manager in get_args(names.Manager)
         if manager != "external"
     }
@@ -49,5 +49,5 @@ def test_managers_are_spared_what_they_have_no_part_for() -> None:
         "pg_auto_failover": set(),
         "repmgr": {"store-gone"},
     }
-    assert "database itself" in str(ManagedFault("store-gone").why_not("repmgr"))
-    assert all(ManagedFault.parse(name).why_not("external") for name in KINDS)
+    assert "database itself" in str(ManagedFault("store-gone").why_unsupported("repmgr"))
+    assert all(ManagedFault.parse(name).why_unsupported("external") for name in FAULT_TYPES)

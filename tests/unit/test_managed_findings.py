@@ -14,9 +14,9 @@ from fix_runs import MakeRun
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from labkit.analysis.answers import text
+from labkit.analysis.answers import plain_text
 from labkit.experiments.managed_failover import answer, figures, findings, tables
-from labkit.results.schema import Claim, LeftOut, ManagedBlock, PhaseReached
+from labkit.results.schema import ManagedBlock, PhaseReached, PrimaryClaim, SkippedCase
 from labkit.results.store import Run
 
 SLOW, FAST = {"preset": "default"}, {"preset": "fastest"}
@@ -28,7 +28,7 @@ def timed(preset: dict[str, str], *rto_s: float, **facts: Any) -> list[ManagedBl
 
 
 def all_said(run: Run) -> str:
-    return str(text.sentences(run.answer))
+    return str(plain_text.all_sentences(run.answer))
 
 
 def outages(run: Run) -> dict[str, float | None]:
@@ -169,10 +169,10 @@ def test_failovers_that_nobody_needed_are_of_faults_that_the_primary_survived(ma
     assert tables.returns(managed_run(calm, BOTH))["rate at most"].tolist() == ["25.9 %"]
 
 
-def takes_writes(**after_s: float) -> list[Claim]:
+def takes_writes(**after_s: float) -> list[PrimaryClaim]:
     """Nodes that acknowledged a commit so long after the fault, and had left recovery a little earlier."""
     times = {node: FAULT + int(each * SECOND) for node, each in after_s.items()}
-    return [Claim(node=node, from_ns=at - SECOND // 2, to_ns=at, committed_ns=at) for node, at in times.items()]
+    return [PrimaryClaim(node=node, from_ns=at - SECOND // 2, to_ns=at, committed_ns=at) for node, at in times.items()]
 
 
 def test_the_writers_timeout_is_not_held_against_the_manager(managed_run: MakeRun) -> None:
@@ -251,7 +251,7 @@ def test_a_primary_that_is_cut_off_from_the_replicas_it_waits_for_needs_a_failov
 
 
 def test_what_was_left_out_is_named(managed_run: MakeRun) -> None:
-    run = managed_run([a_managed()], out=[LeftOut(what="repmgr", reason="it is not installed")])
+    run = managed_run([a_managed()], out=[SkippedCase(what="repmgr", reason="it is not installed")])
     assert any(re.search("Not tried: repmgr.*not installed", note) for note in run.answer.notes)
     assert re.search("not tried.*not installed", tables.faults(run)["what"]["repmgr"])
 
@@ -300,7 +300,7 @@ def any_trials(rng: random.Random) -> list[ManagedBlock]:
 @pytest.mark.parametrize("seed", range(12))
 def test_the_answer_agrees_with_the_tables(managed_run: MakeRun, seed: int) -> None:
     run = managed_run(any_trials(random.Random(seed)))
-    said, every = f"{all_said(run)} {text.text(run.answer)} {drawn(run)}", findings.cells(run)
+    said, every = f"{all_said(run)} {plain_text.render_summary(run.answer)} {drawn(run)}", findings.cells(run)
     assert not re.search(r"\b(nan|inf|None)\b(?! of them)|\b0 of 0\b| s s\b|\b1 (trials|rows|failovers)\b", said)
     losses, divided = (re.findall(r"[Ii]n (\d+) of \d+ trial", card.answer) for card in run.answer.next[:2])
     assert sum(map(int, losses)) == every["losing"].sum()

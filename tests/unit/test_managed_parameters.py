@@ -81,6 +81,6 @@ def test_servers_of_others_are_watched_alone_and_longer() -> None:
 
 def test_a_run_notes_what_is_promised_of_an_outage_and_of_each_phase() -> None:
     """Patroni's documentation says when it begins a failover from a dead node, and not how long that takes."""
-    told = drive._watched("patroni", "fastest", "4.1.5")
+    told = drive._describe_manager("patroni", "fastest", "4.1.5")
     assert told.promises == {"postgres-killed": (0, 1)}
     assert told.phases == {"node-killed": {"detected": (19, 20)}}

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from labkit.clusters.system import program_versions
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
 from labkit.ha import managers
-from labkit.ha.managers import record, requirements
-from labkit.ha.managers.record import ManagerRecord
+from labkit.ha.managers import manager_record
+from labkit.ha.managers.manager_record import ManagerRecord
 
 
 @pytest.fixture(autouse=True)
@@ -19,15 +20,15 @@ def _data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_what_is_written_is_read_again(tmp_path: Path) -> None:
     known = ManagerRecord("patroni", "fastest", {"ttl": 25}, 3, True, {"pg1.rest": 25001, "etcd1.client": 25002})
-    assert record.read("lab") is None
-    record.write("lab", known)
-    assert record.read("lab") == known
-    record.write("lab", known.now(ready=True))
-    assert record.read("lab") == known.now(ready=True) != known
+    assert manager_record.read("lab") is None
+    manager_record.write("lab", known)
+    assert manager_record.read("lab") == known
+    manager_record.write("lab", known.with_changes(ready=True))
+    assert manager_record.read("lab") == known.with_changes(ready=True) != known
     assert [file.name for file in (tmp_path / "clusters" / "lab").iterdir()] == ["manager.json"]
-    record.forget("lab")
-    record.forget("lab")
-    assert record.read("lab") is None
+    manager_record.delete("lab")
+    manager_record.delete("lab")
+    assert manager_record.read("lab") is None
 
 
 @pytest.mark.parametrize(
@@ -47,18 +48,18 @@ def test_a_damaged_record_says_how_to_get_rid_of_it(tmp_path: Path, content: str
     folder.mkdir(parents=True)
     (folder / "manager.json").write_text(content, encoding="utf-8")
     with pytest.raises(ClusterError, match=r'manager\.json .*labkit\.down\("lab", purge=True\)'):
-        record.read("lab")
+        manager_record.read("lab")
     with pytest.raises(ClusterError, match=r"manager\.json"):
-        managers.found("lab")
+        managers.find_managed_cluster("lab")
 
 
 def test_a_cluster_without_a_manager_is_found_by_none() -> None:
-    assert managers.found("lab") is None
+    assert managers.find_managed_cluster("lab") is None
 
 
 def test_an_unknown_manager_is_told_with_those_there_are() -> None:
     with pytest.raises(BadInput, match=r"'stolon'.*labkit, patroni, pg_auto_failover"):
-        managers.manager("stolon")
+        managers.get_manager("stolon")
 
 
 @pytest.mark.parametrize(
@@ -72,7 +73,7 @@ def test_a_version_is_read_as_each_program_says_it(tmp_path: Path, said: str, ve
     program = tmp_path / "python3.11"
     program.write_text(f'#!/bin/sh\necho "{said}"\n', encoding="utf-8")
     program.chmod(0o755)
-    assert requirements.version(program, "it", (1, 0), "it") == version
+    assert program_versions.check_version(program, "it", (1, 0), "it") == version
 
 
 def test_every_manager_says_what_is_there_or_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,8 +85,8 @@ def test_every_manager_says_what_is_there_or_what_is_missing(monkeypatch: pytest
         def check(self) -> str:
             raise ProviderUnavailable("repmgr is not installed")
 
-    monkeypatch.setattr(managers, "manager", lambda name: There() if name == "patroni" else Missing())
-    found = managers.installed()
+    monkeypatch.setattr(managers, "get_manager", lambda name: There() if name == "patroni" else Missing())
+    found = managers.check_installed()
     assert found["patroni"] == "Patroni 4.1.5"
     assert isinstance(found["repmgr"], ProviderUnavailable)
     assert "external" not in found

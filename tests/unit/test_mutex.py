@@ -9,7 +9,7 @@ import pytest
 
 from labkit._internal.names import Policy
 from labkit.experiments.service import mutex
-from labkit.loadgen.routing import pick_cost
+from labkit.loadgen.routing import policy_benchmark
 from labkit.results.schema.events import PickCost
 from labkit.results.store import Run, RunStore
 
@@ -24,9 +24,9 @@ def timed(policy: Policy, pick_ns: float, threads: int = 1) -> PickCost:
 
 
 def test_every_policy_is_timed_alone_and_by_several_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pick_cost, "_CONTENDED_NS", 200_000)
-    found = {(cost.policy, cost.threads): min(cost.pick_ns) for cost in pick_cost.pick_costs()}
-    assert set(found) == {(name, threads) for name in get_args(Policy) for threads in (1, pick_cost.THREADS)}
+    monkeypatch.setattr(policy_benchmark, "_CONTENDED_NS", 200_000)
+    found = {(cost.policy, cost.threads): min(cost.pick_ns) for cost in policy_benchmark.measure_pick_costs()}
+    assert set(found) == {(name, threads) for name in get_args(Policy) for threads in (1, policy_benchmark.THREADS)}
     assert 0 < found["round-robin", 1] < found["round-robin-locked", 1] < 100_000
 
 
@@ -34,8 +34,8 @@ def test_a_mutex_of_a_tenth_of_a_microsecond_did_not_slow_the_original_down(run:
     run.note(timed("round-robin", 30))
     run.note(timed("round-robin-locked", 100))
     run.note(timed("round-robin-locked", 200, threads=4))
-    (said,) = mutex.note(run)
-    assert mutex.claim().needed_ns == pytest.approx(1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01)
+    (said,) = mutex.summary_notes(run)
+    assert mutex.original_rates().needed_ns == pytest.approx(1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01)
     assert "explains at most 0.87 %" in said
     assert str(mutex.table(run).loc["round-robin-locked", "a pick alone, ns"]).startswith("104")
     assert mutex.table(run).loc["round-robin-locked", "needed, times a pick alone"] == "237"
@@ -43,9 +43,9 @@ def test_a_mutex_of_a_tenth_of_a_microsecond_did_not_slow_the_original_down(run:
 
 def test_a_mutex_that_costs_as_much_as_was_lost_may_be_the_cause(run: Run) -> None:
     run.note(timed("round-robin-locked", 25_000))
-    assert "may explain" in mutex.note(run)[0]
+    assert "may explain" in mutex.summary_notes(run)[0]
 
 
 def test_nothing_is_said_of_picks_that_were_not_timed(run: Run) -> None:
-    assert mutex.note(run) == []
+    assert mutex.summary_notes(run) == []
     assert "none" in mutex.table(run).to_string()

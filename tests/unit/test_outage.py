@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 import pytest
 
-from labkit.results.checkers import acknowledged
+from labkit.results.checkers import outages as acknowledged
 
 SECOND = 1_000_000_000
 

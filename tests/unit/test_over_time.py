@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 import labkit
 from labkit.analysis import plots
-from labkit.analysis.charts.metrics import METRICS
-from labkit.analysis.charts.over_time import MOST_POINTS, thinned
+from labkit.analysis.charts.metric_definitions import METRICS
+from labkit.analysis.charts.over_time import MAX_POINTS, downsample
 from labkit.errors import BadInput
 from labkit.results.store import Run
 
@@ -57,8 +57,8 @@ def test_a_run_without_a_load_says_so_and_an_unknown_metric_is_refused(recorded_
 @given(st.integers(1, 3000), st.integers(0, 1000))
 def test_a_thinned_line_keeps_its_peak_its_dip_and_its_gap(length: int, seed: int) -> None:
     y = np.append(np.random.default_rng(seed).normal(size=length), np.nan)
-    x, kept = thinned(np.arange(length + 1.0), y)
-    assert len(x) <= MOST_POINTS + 1
+    x, kept = downsample(np.arange(length + 1.0), y)
+    assert len(x) <= MAX_POINTS + 1
     assert (np.nanmax(kept), np.nanmin(kept)) == (np.nanmax(y), np.nanmin(y))
     assert np.isnan(kept[-1])
     assert (np.diff(x) > 0).all()

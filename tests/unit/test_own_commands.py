@@ -9,14 +9,14 @@ import psutil
 import pytest
 from fix_cli import invoke
 
-from labkit._internal.masking import masked
+from labkit._internal.masking import mask_secrets
 from labkit.clusters.waiting import wait_until
 from labkit.course.lessons.who_should_promote import LESSON
-from labkit.course.runtime import given
+from labkit.course.runtime import session
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import catalogue
 from labkit.experiments.managed_failover.parameters import ManagedFailover
-from labkit.ha.managers.own_commands import OwnCommand
+from labkit.ha.managers.user_commands import UserCommand
 from labkit.results.store import RunStore
 
 EXTERNAL = {"manager": "external", "provider": "attach"}
@@ -36,7 +36,7 @@ def test_no_file_and_no_notebook_sets_them(name: str, tmp_path: Path) -> None:
     assert re.search(f"{name}: .*not taken.*file", done.output)
     assert "hunter2" not in done.output
     cells = {"In": [f"# Parameters\n{name} = {OWN[name]!r}"], name: OWN[name], **EXTERNAL}
-    for read in (ManagedFailover.from_notebook, lambda namespace: given.parameters(LESSON, namespace)):
+    for read in (ManagedFailover.from_notebook, lambda namespace: session.read_parameters(LESSON, namespace)):
         with pytest.raises(BadInput, match=r"not taken.*notebook"):
             read(cells)
 
@@ -49,7 +49,7 @@ def test_a_run_keeps_no_secret_and_repeats_no_command(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match="not record commands"):
         ManagedFailover.build(p.as_dict())
     edited = RunStore(tmp_path).create("managed-failover", p.as_dict() | {"fault_command": "echo theirs"})
-    assert "theirs" not in catalogue.command(edited)
+    assert "theirs" not in catalogue.rerun_command(edited)
 
 
 def test_all_that_is_wrong_with_them_is_said_at_once() -> None:
@@ -59,7 +59,7 @@ def test_all_that_is_wrong_with_them_is_said_at_once() -> None:
     assert "ter2" not in str(error.value)
     with pytest.raises(BadInput, match=r"fault_command.*manager=external"):
         ManagedFailover.build({"fault_command": "true"})
-    assert OwnCommand("fault_command", "echo 'open", 1).problems()
+    assert UserCommand("fault_command", "echo 'open", 1).problems()
 
 
 @pytest.mark.parametrize(
@@ -79,18 +79,18 @@ def test_all_that_is_wrong_with_them_is_said_at_once() -> None:
     ],
 )
 def test_usual_secrets_are_masked(text: str) -> None:
-    assert "hunter2" not in masked(text)
-    assert masked(text).split()[0][:4] == text[:4]
+    assert "hunter2" not in mask_secrets(text)
+    assert mask_secrets(text).split()[0][:4] == text[:4]
 
 
 @pytest.mark.parametrize("text", ["ssh -p 2222 db1 sudo -u postgres pg_ctl stop", "TOKEN=$(cat file) stop"])
 def test_what_a_command_does_stays_visible(text: str) -> None:
-    assert masked(text) == text
+    assert mask_secrets(text) == text
 
 
 def test_a_command_that_hangs_is_ended_with_its_children(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match="within 1 s"):
-        OwnCommand("fault_command", 'sleep 60 & echo $! >"$FILE"; wait', 1).run({"FILE": str(tmp_path / "pid")})
+        UserCommand("fault_command", 'sleep 60 & echo $! >"$FILE"; wait', 1).run({"FILE": str(tmp_path / "pid")})
     pid = int((tmp_path / "pid").read_text())
 
     def gone() -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit.ha.managers.builtin import log
-from labkit.ha.managers.managed_cluster import Said
+from labkit.ha.managers.managed_cluster import FailoverLogEntry
 
 AT_S = 1_797_528_951.837274
 RECORDED = """\
@@ -17,18 +17,22 @@ Traceback (most recent call last):
 
 
 def test_recorded_lines_tell_of_a_failover() -> None:
-    said = list(log.read(RECORDED.splitlines(keepends=True)))
+    said = list(log.parse_watcher_log(RECORDED.splitlines(keepends=True)))
     assert [(each.phase, each.node) for each in said] == [("detected", "pg1"), ("elected", "pg2"), ("promoted", "pg2")]
-    assert said[0] == Said(AT_S, "pg1", "detected", "server closed the connection unexpectedly; Connection refused")
+    assert said[0] == FailoverLogEntry(
+        AT_S, "pg1", "detected", "server closed the connection unexpectedly; Connection refused"
+    )
 
 
 def test_a_line_is_one_line() -> None:
-    written = log.line(AT_S, "pg1", "detected", "it ended\n\tIs the server running?")
-    assert list(log.read([written])) == [Said(AT_S, "pg1", "detected", "it ended; Is the server running?")]
+    written = log.format_line(AT_S, "pg1", "detected", "it ended\n\tIs the server running?")
+    assert list(log.parse_watcher_log([written])) == [
+        FailoverLogEntry(AT_S, "pg1", "detected", "it ended; Is the server running?")
+    ]
 
 
 def test_steps_that_no_phase_ends_with_have_no_line() -> None:
-    assert log.of_step(AT_S, "survey", {}) is None
-    taken = log.of_step(AT_S, "decide", {"chosen": "pg3, promoted before,"})
+    assert log.format_step(AT_S, "survey", {}) is None
+    taken = log.format_step(AT_S, "decide", {"chosen": "pg3, promoted before,"})
     assert taken is not None
-    assert [said.node for said in log.read([taken])] == ["pg3"]
+    assert [said.node for said in log.parse_watcher_log([taken])] == ["pg3"]

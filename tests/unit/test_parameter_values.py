@@ -22,8 +22,8 @@ from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.parameters import Parameters
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.ha.failover.fault import PrimaryFault
-from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, some_replicas
+from labkit.ha.failover.fault_spec import PrimaryFault
+from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, first_replicas_arm
 
 KINDS = {name: experiment.parameters for name, experiment in EXPERIMENTS.items()}
 WORDS = st.text("abcdefghijklmnopqrstuvwxyz0123456789-_./", max_size=20)
@@ -106,7 +106,7 @@ def test_inside_there_are_values() -> None:
     assert reads.arms == (REPLICAS, PRIMARY_ONLY)
     assert reads.workloads == ("get-user", "search-users")
     assert [(stage.value, stage.seconds) for stage in reads.stages] == [(100, 1), (0, 0.5)]
-    assert CpuBudget().arms == (PRIMARY_ONLY, some_replicas(1), REPLICAS, ALL_NODES)
+    assert CpuBudget().arms == (PRIMARY_ONLY, first_replicas_arm(1), REPLICAS, ALL_NODES)
     assert ConcurrencySweep.build({"levels": "1,2,4,8"}).levels == (1, 2, 4, 8)
     lost = Failover.build({"mode": "first  2", "level": "remote_apply", "fault": "kill-one-behind"})
     assert lost.replication == Replication("FIRST", 2, "remote_apply")
@@ -130,8 +130,8 @@ def test_a_value_is_its_text_too(name: str) -> None:
 
 def test_levels_of_replication_differ_though_their_text_does_not() -> None:
     waits = Replication("ANY", 1, "on")
-    assert waits != waits.at("local")
-    assert {waits, waits.at("local"), waits.at("on")} == {waits.at("local"), waits}
+    assert waits != waits.with_level("local")
+    assert {waits, waits.with_level("local"), waits.at("on")} == {waits.at("local"), waits}
 
 
 def test_without_a_replica_to_wait_for_only_levels_of_the_primary_itself_are_measured() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from labkit.ha.managers.patroni.http import HttpRefusal, Silent, ask
+from labkit.ha.managers.patroni.http import HttpStatusError, NoResponse, request_json
 
 Answering = Callable[[bytes], int]
 
@@ -37,14 +37,14 @@ def answering() -> Iterator[Answering]:
 
 
 def test_an_answer_is_parsed_and_a_refusal_has_its_words(answering: Answering) -> None:
-    assert ask(answering(b'HTTP/1.0 200 OK\r\nContent-Length: 8\r\n\r\n{"a": 1}'), "/") == {"a": 1}
-    with pytest.raises(HttpRefusal, match="503: no leader"):
-        ask(answering(b"HTTP/1.0 503 Unavailable\r\nContent-Length: 9\r\n\r\nno leader"), "/")
+    assert request_json(answering(b'HTTP/1.0 200 OK\r\nContent-Length: 8\r\n\r\n{"a": 1}'), "/") == {"a": 1}
+    with pytest.raises(HttpStatusError, match="503: no leader"):
+        request_json(answering(b"HTTP/1.0 503 Unavailable\r\nContent-Length: 9\r\n\r\nno leader"), "/")
 
 
 @pytest.mark.parametrize("status", ["200 OK", "503 Unavailable"])
 def test_one_that_is_stopped_in_the_middle_is_silent(answering: Answering, status: str) -> None:
     """As a paused agent is: its status came, the rest does not."""
     port = answering(f"HTTP/1.0 {status}\r\nContent-Length: 9\r\n\r\nno".encode())
-    with pytest.raises(Silent, match="timed out"):
-        ask(port, "/", timeout_s=0.1)
+    with pytest.raises(NoResponse, match="timed out"):
+        request_json(port, "/", timeout_s=0.1)

@@ -17,9 +17,9 @@ from labkit._internal.replication import Replication
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import account
 from labkit.errors import BadInput, ProviderUnavailable
-from labkit.ha.managers.declared import FASTEST, PATRONI
-from labkit.ha.managers.managed_cluster import Said
-from labkit.ha.managers.patroni import configuration, etcd, interpreter, log, view
+from labkit.ha.managers.declarations import FASTEST_PRESET, PATRONI
+from labkit.ha.managers.managed_cluster import FailoverLogEntry
+from labkit.ha.managers.patroni import cluster, configuration, etcd, interpreter, log
 
 POSTGRES_KILLED = {
     "pg1": """\
@@ -70,7 +70,7 @@ SERVER = """\
 
 def told(logs: dict[str, str]) -> list[tuple[str, str, str]]:
     """Node, phase and second of the day's minute, in order of time."""
-    said = [each for node, text in logs.items() for each in log.of_agent(node, text.splitlines())]
+    said = [each for node, text in logs.items() for each in log.parse_patroni_log(node, text.splitlines())]
     return [(each.node, each.phase, f"{each.at_s % 60:.3f}") for each in sorted(said, key=lambda each: each.at_s)]
 
 
@@ -93,21 +93,21 @@ def test_a_primary_that_is_cut_off_notices_it_itself() -> None:
 
 
 def test_the_server_says_when_it_takes_writes() -> None:
-    (said,) = log.of_server("pg2", SERVER.splitlines())
-    assert said == Said(1797528440.751, "pg2", "promoted", said.text)
+    (said,) = log.parse_postgres_log("pg2", SERVER.splitlines())
+    assert said == FailoverLogEntry(1797528440.751, "pg2", "promoted", said.text)
     assert said.text.endswith("ready to accept connections")
 
 
 def test_no_timing_is_changed_in_silence() -> None:
     """Patroni would change them until they fit."""
-    assert PATRONI.timings(FASTEST, {"ttl": 25}) == PATRONI.timings(FASTEST) | {"ttl": 25}
+    assert PATRONI.timings(FASTEST_PRESET, {"ttl": 25}) == PATRONI.timings(FASTEST_PRESET) | {"ttl": 25}
     for changed, problem in {
         "ttl": "ttl is 5, Patroni takes 20 or more",
         "loop_wait": "raise ttl to 31",
         "patience": "'patience' is not a timing of Patroni; there are: ttl, loop_wait",
     }.items():
         with pytest.raises(BadInput, match=problem):
-            PATRONI.timings(FASTEST, {changed: 25 if changed == "loop_wait" else 5})
+            PATRONI.timings(FASTEST_PRESET, {changed: 25 if changed == "loop_wait" else 5})
     with pytest.raises(BadInput, match=r"'quick'.*default, fastest, pigsty-fast"):
         PATRONI.timings("quick")
 
@@ -121,8 +121,10 @@ def test_no_timing_is_changed_in_silence() -> None:
     ],
 )
 def test_commits_wait_as_they_are_told(wanted: Replication, mode: object, strict: bool, k: int | None) -> None:
-    before = configuration.of_all(PATRONI.timings(), {"wal_level": "replica"}, Replication("ANY", 2, "on"))
-    after = configuration.merged(before, configuration.synchronous(wanted))
+    before = configuration.build_dynamic_config(
+        PATRONI.timings(), {"wal_level": "replica"}, Replication("ANY", 2, "on")
+    )
+    after = configuration.merge_config(before, configuration.build_sync_config(wanted))
     assert (after["synchronous_mode"], after["synchronous_mode_strict"]) == (mode, strict)
     assert after.get("synchronous_node_count") == k
     assert after["postgresql"]["parameters"] == {"wal_level": "replica", "synchronous_commit": wanted.level}
@@ -132,7 +134,7 @@ def test_commits_wait_as_they_are_told(wanted: Replication, mode: object, strict
 def test_everything_listens_on_loopback_and_asks_for_a_password(tmp_path: Path) -> None:
     passwords = {name: f"secret of {name}" for name in ("labkit_admin", "labkit_replication", "patroni", "etcd")}
     node = NodeState("pg1", 20001, tmp_path / "pg1")
-    text = configuration.of_node(
+    text = configuration.render_node_config(
         "lab",
         node,
         tmp_path,
@@ -155,8 +157,8 @@ def test_the_servers_log_is_kept_apart_from_patronis(tmp_path: Path) -> None:
     node.folder.mkdir()
     server = tmp_path / "postgres"
     server.write_text('#!/bin/sh\necho "$@"; echo a line >&2\n', encoding="utf-8")
-    starter = configuration.wrapper(node.folder)
-    starter.write_text(configuration.wrapper_text(node, tmp_path), encoding="utf-8")
+    starter = configuration.wrapper_path(node.folder)
+    starter.write_text(configuration.render_wrapper(node, tmp_path), encoding="utf-8")
     for file in (server, starter):
         file.chmod(file.stat().st_mode | stat.S_IXUSR)
     for _ in range(2):
@@ -168,7 +170,7 @@ def test_the_servers_log_is_kept_apart_from_patronis(tmp_path: Path) -> None:
 def test_an_interpreter_that_is_named_is_used_or_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_PYTHON", "/nowhere/python3")
     with pytest.raises(ProviderUnavailable, match=r"/nowhere/python3: No such file") as refused:
-        interpreter.find(account.choose())
+        interpreter.find_interpreter(account.choose_server_account())
     assert "LABKIT_PYTHON" in str(refused.value)
 
 
@@ -181,25 +183,25 @@ def test_without_patroni_one_is_told_what_to_install(monkeypatch: pytest.MonkeyP
     monkeypatch.delenv("LABKIT_PYTHON", raising=False)
     monkeypatch.setattr(metadata, "version", none)
     monkeypatch.setattr(metadata, "distribution", none)
-    without = interpreter._Versions(
+    without = interpreter._ProbeResult(
         python=sys.version_info[:2], problem="ModuleNotFoundError: No module named 'patroni'"
     )
-    monkeypatch.setattr(interpreter, "_ask", lambda *_: without)
-    interpreter._find.cache_clear()
+    monkeypatch.setattr(interpreter, "_probe_interpreter", lambda *_: without)
+    interpreter._find_cached.cache_clear()
     with pytest.raises(ProviderUnavailable, match=r"Patroni.*not installed") as refused:
-        interpreter.find(account.choose())
+        interpreter.find_interpreter(account.choose_server_account())
     assert refused.value.remedy == Remedy("install", packages=interpreter.PACKAGES)
 
 
 def test_without_etcd_one_is_told_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ProviderUnavailable, match=r"etcd.*not installed.*etcd-server"):
-        etcd.installed()
+        etcd.find_etcd()
     old = tmp_path / "etcd"
     old.write_text("#!/bin/sh\necho etcd Version: 3.3.25\n", encoding="utf-8")
     old.chmod(0o755)
     with pytest.raises(ProviderUnavailable, match=r"3\.3\.25 .*too old.*3\.4"):
-        etcd.installed()
+        etcd.find_etcd()
 
 
 def a_member(name: str, role: str = "replica", **facts: object) -> dict[str, object]:
@@ -228,6 +230,6 @@ def test_a_cluster_is_whole_when_it_could_lose_its_primary(
     """Before Patroni has written down who has every commit, it promotes nobody."""
     members = [a_member("pg1", "leader"), second, third]
     config = {"synchronous_mode": mode, "synchronous_node_count": 1 if mode else None}
-    found = view.lacks(members, config, ["pg1", "pg2", "pg3"], "pg1", ["pg2", "pg3"], 2)
+    found = cluster.find_health_problem(members, config, ["pg1", "pg2", "pg3"], "pg1", ["pg2", "pg3"], 2)
     assert lacks in found
     assert bool(found) == bool(lacks)

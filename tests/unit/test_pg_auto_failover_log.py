@@ -32,16 +32,16 @@ SWITCHOVER = """\
 
 
 def test_the_phases_of_a_failover() -> None:
-    said = log.told(WHOLE_NODE_KILLED.splitlines())
+    said = log.parse_monitor_log(WHOLE_NODE_KILLED.splitlines())
     assert [(each.phase, each.node) for each in said] == [("detected", "pg1"), ("elected", "pg2"), ("promoted", "pg2")]
     assert [round(each.at_s - said[0].at_s, 3) for each in said] == [0, 3.78, 9.971]
     assert said[0].at_s == 1797529437.785, "seconds since 1970, whatever the time zone here"
 
 
 def test_a_primary_that_gets_its_first_replica_is_no_failover() -> None:
-    assert log.told(FIRST_REPLICA_JOINS.splitlines()) == []
+    assert log.parse_monitor_log(FIRST_REPLICA_JOINS.splitlines()) == []
 
 
 def test_a_switchover_has_the_same_phases() -> None:
-    said = log.told((FIRST_REPLICA_JOINS + SWITCHOVER).splitlines())
+    said = log.parse_monitor_log((FIRST_REPLICA_JOINS + SWITCHOVER).splitlines())
     assert [(each.phase, each.node) for each in said] == [("detected", "pg2"), ("elected", "pg1"), ("promoted", "pg1")]

@@ -10,9 +10,9 @@ import pytest
 import labkit
 from labkit._internal import paths, progress
 from labkit._internal.replication import Replication
-from labkit.analysis.animation import Frame, Happening
-from labkit.course.playground.ui import audience
-from labkit.course.playground.ui.show import thinned
+from labkit.analysis.animation import EventMark, Frame
+from labkit.course.playground.ui import session
+from labkit.course.playground.ui.session import downsample_frames
 from labkit.errors import BadInput
 
 
@@ -25,13 +25,13 @@ def test_all_mistakes_are_told_at_once():
 
 def test_a_port_that_is_taken_starts_no_server(tmp_path):
     refused = pytest.raises(BadInput, match="cannot be used")
-    with socket.create_server(("127.0.0.1", 0)) as taken, paths.data_in(tmp_path), refused:
+    with socket.create_server(("127.0.0.1", 0)) as taken, paths.override_data_folder(tmp_path), refused:
         labkit.playground(port=taken.getsockname()[1], browser=False)
     assert not list(tmp_path.iterdir())
 
 
 def test_a_report_starts_nothing(tmp_path):
-    with progress.reporting(), paths.data_in(tmp_path):
+    with progress.report_mode(), paths.override_data_folder(tmp_path):
         shown = labkit.playground(manager="patroni")
         shown.close()
     assert "labkit playground" in repr(shown)
@@ -41,26 +41,26 @@ def test_a_report_starts_nothing(tmp_path):
 def test_the_minute_without_a_page_does_not_pass_while_a_laptop_sleeps(monkeypatch):
     now = [0.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    watchers = audience.Attendance()
+    watchers = session.IdleTimer()
 
     def left_within(seconds: int, step_s: int = 1) -> bool:
         for _ in range(seconds // step_s):
             now[0] += step_s
-            if watchers.has_left():
+            if watchers.has_expired():
                 return True
         return False
 
     assert not left_within(300), "the first page may take its time"
-    watchers.seen()
+    watchers.reset()
     assert not left_within(8 * 3600, step_s=8 * 3600)
     assert not left_within(50)
     assert left_within(10)
 
 
 def test_a_reloaded_page_gets_fewer_frames_but_all_that_happened():
-    marked = Frame(100.1, ("before",), marks=(Happening(100.1, "plug", "pulled"),))
+    marked = Frame(100.1, ("before",), marks=(EventMark(100.1, "plug", "pulled"),))
     frames = [marked if n == 1001 else Frame(n / 10, ("before" if n < 2003 else "after",)) for n in range(3000)]
-    kept = thinned(frames)
+    kept = downsample_frames(frames)
     assert len(kept) < 600
     assert {100.1, 200.3, 299.9} <= {frame.time_s for frame in kept}
 

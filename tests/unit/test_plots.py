@@ -59,14 +59,14 @@ def test_arms_are_columns_on_one_scale_and_workloads_rows(make_run: MakeRun) -> 
 
 
 def test_lines_hold_the_frame_s_values_and_break_between_rounds(seconds: pd.DataFrame) -> None:
-    ax = panels.throughput(one(seconds), Figure().subplots())
+    ax = panels.draw_throughput(one(seconds), Figure().subplots())
     drawn = ax.get_lines()[0].get_ydata()
     assert np.isnan(drawn).sum() == 2  # three rounds
     assert drawn[~np.isnan(drawn)].tolist() == one(seconds)["requests_per_s"].tolist()
 
 
 def test_an_arm_has_its_colour_everywhere(seconds: pd.DataFrame, recorded_run: Run) -> None:
-    for frame, draw in ((seconds, panels.throughput), (frames.ecdf(recorded_run), panels.ecdf)):
+    for frame, draw in ((seconds, panels.draw_throughput), (frames.ecdf(recorded_run), panels.draw_ecdf)):
         for arm in ("primary-only", "replicas-round-robin"):
             ax = draw(frame[(frame["workload"] == "get-user") & (frame["arm"] == arm)], Figure().subplots())
             assert ax.get_lines()[0].get_color() == arm_colour(arm)

@@ -12,7 +12,7 @@ from matplotlib.axes import Axes
 
 from labkit._internal import replication
 from labkit.analysis import plots
-from labkit.analysis.plots.style import level_mark, level_style, mode_colour
+from labkit.analysis.plots.style import level_marker, level_style, mode_colour
 from labkit.experiments.durability_matrix import figures
 from labkit.experiments.quorum_commit.figures import quorum
 from labkit.experiments.quorum_commit.findings import safety
@@ -64,7 +64,7 @@ def test_each_fault_has_its_losses_their_bound_and_the_price_beside_them() -> No
 
 def test_every_level_has_a_style_a_mark_and_what_it_can_lose() -> None:
     assert list(safety().index) == list(replication.LEVELS)
-    assert len({level_mark(level) for level in replication.LEVELS}) == len(replication.LEVELS)
+    assert len({level_marker(level) for level in replication.LEVELS}) == len(replication.LEVELS)
     assert len({str(level_style(level)) for level in replication.LEVELS}) == len(replication.LEVELS)
 
 

@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from labkit.loadgen.generator.polling import Poll, poller
+from labkit.loadgen.generator.polling import PollPoller, create_poller
 
 
-@pytest.mark.parametrize("make", [poller, Poll])
+@pytest.mark.parametrize("make", [create_poller, PollPoller])
 @pytest.mark.parametrize("wait_s", [0.0003, 0.0042, 0.0101])
 def test_an_exact_wait_reaches_its_deadline_without_spinning(make, wait_s: float) -> None:
     waits, (reader, writer) = make(), os.pipe()

@@ -14,10 +14,10 @@ from fix_records import a_load
 from fix_runs import SECOND, requests
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
-from labkit._internal.names import pool_of
+from labkit._internal.names import pool_size_arm
 from labkit.analysis.statistics import intervals, queueing
 from labkit.experiments.service import pool_size
-from labkit.experiments.service.answer import connections
+from labkit.experiments.service.answer import pool_size_follow_up
 from labkit.experiments.service.pool_size_figure import pool_size as figure
 from labkit.results.store import Run, RunStore
 
@@ -46,7 +46,7 @@ def sweep(tmp_path: Path) -> Sweep:
             latency_ns = rng.integers(SECOND // 10, SECOND, number)
             with run.writer("ops", len(blocks)) as ops:
                 ops.write(requests(len(blocks), start + SECOND - latency_ns // 2, latency_ns))
-            where = {"block": len(blocks), "arm": pool_of(size), "round": turn, "vus": 1000}
+            where = {"block": len(blocks), "arm": pool_size_arm(size), "round": turn, "vus": 1000}
             when = {"from_ns": start, "warm_until_ns": start, "to_ns": start + 2 * SECOND}
             blocks.append(a_load(**where, **when, pools={"pg2": size, "pg3": size}))
         run.update(blocks=blocks)
@@ -63,7 +63,7 @@ def theory_of(run: Run) -> list[str]:
 
 def test_the_fewest_that_are_enough_are_named_and_theory_agrees(sweep: Sweep) -> None:
     run = sweep(a_pool())
-    assert re.search("4 per node.*64.*10 %", connections(run).answer)
+    assert re.search("4 per node.*64.*10 %", pool_size_follow_up(run).answer)
     fits, *_, enough, busy, _ = theory_of(run)
     assert (fits, enough, busy[0]) == ("yes", "3", "5")
     table = pool_size.table(run)
@@ -75,42 +75,42 @@ def test_the_fewest_that_are_enough_are_named_and_theory_agrees(sweep: Sweep) ->
 
 
 def test_more_connections_than_enough_can_do_harm(sweep: Sweep) -> None:
-    assert re.search(r"With 64 there are 3\d % fewer", connections(sweep(a_pool(crowding=0.004))).answer)
+    assert re.search(r"With 64 there are 3\d % fewer", pool_size_follow_up(sweep(a_pool(crowding=0.004))).answer)
 
 
 def test_rounds_that_scatter_show_no_number_that_is_enough(sweep: Sweep) -> None:
     run = sweep(a_pool(), noise=0.2)
-    assert pool_size.enough(pool_size.rates(run)).shown is None
-    assert connections(run).answer.startswith("Not shown by 4 rounds")
+    assert pool_size.find_sufficient_size(pool_size.rates_by_round(run)).shown is None
+    assert pool_size_follow_up(run).answer.startswith("Not shown by 4 rounds")
     (fits,) = theory_of(run)
     assert fits.startswith("unknown")
 
 
 def test_the_most_that_were_tried_are_not_called_enough(sweep: Sweep) -> None:
     run = sweep({size: 20.0 * size for size in (1, 2, 4, 8)})
-    assert pool_size.enough(pool_size.rates(run)).shown is None
-    assert connections(run).answer.startswith("At least 8")
+    assert pool_size.find_sufficient_size(pool_size.rates_by_round(run)).shown is None
+    assert pool_size_follow_up(run).answer.startswith("At least 8")
 
 
 def test_a_wrong_number_is_called_enough_as_rarely_as_said() -> None:
     """Every number but 16 gives a tenth less than that one: the case in which most go wrong."""
-    rng, truth = np.random.default_rng(1), np.where(np.array(SIZES) == 16, 1 + 1.01 * pool_size.WORTH, 1.0)
+    rng, truth = np.random.default_rng(1), np.where(np.array(SIZES) == 16, 1 + 1.01 * pool_size.MIN_GAIN, 1.0)
     drawn = (truth * np.exp(rng.normal(0, 0.03, (ROUNDS, len(SIZES)))) for _ in range(60))
-    found = [pool_size.enough(pd.DataFrame(rates, columns=list(SIZES))).shown for rates in drawn]
-    assert sum(shown not in (16, None) for shown in found) <= intervals.most_by_chance(60)
+    found = [pool_size.find_sufficient_size(pd.DataFrame(rates, columns=list(SIZES))).shown for rates in drawn]
+    assert sum(shown not in (16, None) for shown in found) <= intervals.max_count_by_chance(60)
     assert found.count(16) > 45
 
 
 def test_theory_that_does_not_describe_the_sweep_says_so_and_names_no_number(sweep: Sweep) -> None:
     run = sweep(dict(zip(SIZES, (90, 150, 80, 190, 190, 100, 190), strict=True)))
-    assert connections(run).answer.startswith("8 per node")
+    assert pool_size_follow_up(run).answer.startswith("8 per node")
     fits, _largest_error, _allowed = theory_of(run)
     assert fits == "no"
     assert not any(name.startswith("theory") for name in pool_size.table(run))
 
 
 def test_a_run_without_pool_sizes_has_nothing_to_say_of_them(recorded_run: Run) -> None:
-    assert connections(recorded_run).command
+    assert pool_size_follow_up(recorded_run).command
     assert theory_of(recorded_run)[0].startswith("not fitted")
     assert "none" in pool_size.table(recorded_run).to_string()
     assert "No pool sizes" in figure(recorded_run).alt

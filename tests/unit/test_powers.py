@@ -9,25 +9,25 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from labkit.clusters import powers
+from labkit.clusters import capabilities
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedNode, AttachProvider
-from labkit.clusters.providers.declared import DECLARED, Owned, ProviderName, lacking
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS, Owned, ProviderName, missing_capabilities
 from labkit.clusters.providers.docker.container import ContainerServer
 from labkit.clusters.providers.docker.provider import ComposeProvider
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.ha.failover import faults, note
-from labkit.ha.failover.fault import NEEDS, Injection
+from labkit.ha.failover import faults, journal
+from labkit.ha.failover.fault_spec import REQUIRED_CAPABILITY, Injection
 
 NODE_POWERS = (
-    powers.Killable,
-    powers.Isolatable,
-    powers.Limitable,
-    powers.Measurable,
-    powers.Repairable,
-    powers.Damageable,
+    capabilities.Killable,
+    capabilities.Isolatable,
+    capabilities.CpuLimitable,
+    capabilities.Measurable,
+    capabilities.Repairable,
+    capabilities.Damageable,
 )
 ALL = {"embedded": EmbeddedProvider, "docker": ComposeProvider, "attach": AttachProvider}
 
@@ -42,22 +42,24 @@ def control(name: str) -> Any:
 
 @pytest.mark.parametrize("name", ALL)
 def test_a_declaration_is_what_the_control_of_a_node_can_do(name: ProviderName) -> None:
-    declared = DECLARED[name]
+    declared = PROVIDER_DECLARATIONS[name]
     assert {power for power in NODE_POWERS if isinstance(control(name), power)} == declared.powers & set(NODE_POWERS)
-    assert issubclass(ALL[name], powers.ReplicaKeeper) == (powers.ReplicaKeeper in declared.powers)
-    assert isinstance(control(name), powers.NodeControl)
-    assert declared.powers <= {*NODE_POWERS, powers.ReplicaKeeper, Owned}
+    assert issubclass(ALL[name], capabilities.SupportsReplicaRebuild) == (
+        capabilities.SupportsReplicaRebuild in declared.powers
+    )
+    assert isinstance(control(name), capabilities.NodeControl)
+    assert declared.powers <= {*NODE_POWERS, capabilities.SupportsReplicaRebuild, Owned}
 
 
 def test_clusters_of_one_name_are_apart_by_their_provider(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their folders, and so the notes of their failovers; a new provider has only to declare where."""
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    assert len({declared.root() for declared in DECLARED.values()}) == len(DECLARED)
-    for name, declared in DECLARED.items():
+    assert len({declared.root() for declared in PROVIDER_DECLARATIONS.values()}) == len(PROVIDER_DECLARATIONS)
+    for name, declared in PROVIDER_DECLARATIONS.items():
         cluster = Cluster("own", name, [], binaries="", version="")
-        assert note.read(cluster) is None
-        note.write(cluster, note.Note("pg1", "survey"))
-        assert note.read(cluster) == note.Note("pg1", "survey")
+        assert journal.read_failover(cluster) is None
+        journal.write_failover(cluster, journal.FailoverProgress("pg1", "survey"))
+        assert journal.read_failover(cluster) == journal.FailoverProgress("pg1", "survey")
         assert (declared.root() / "own" / "failover.json").is_relative_to(tmp_path)
 
 
@@ -71,15 +73,18 @@ def test_a_fault_without_a_branch_of_its_own_does_nothing(monkeypatch: pytest.Mo
 
 
 def test_what_is_lacking_is_said_with_who_has_it_and_why_this_one_has_not() -> None:
-    assert lacking("docker", dict.fromkeys([*NODE_POWERS, Owned], "all")) == []
-    (said,) = lacking("embedded", {powers.Isolatable: "fault: isolate", Owned: "fault: switchover"})
+    assert missing_capabilities("docker", dict.fromkeys([*NODE_POWERS, Owned], "all")) == []
+    (said,) = missing_capabilities("embedded", {capabilities.Isolatable: "fault: isolate", Owned: "fault: switchover"})
     assert re.search("fault: isolate.*provider docker; embedded cannot", said)
-    (said,) = lacking("attach", {powers.Killable: "fault: kill"})
+    (said,) = missing_capabilities("attach", {capabilities.Killable: "fault: kill"})
     assert re.search("fault: kill.*embedded or docker; attach cannot.*attached servers", said)
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_what_an_experiment_needs_some_provider_has(name: str) -> None:
     parameters = EXPERIMENTS[name].parameters()
-    assert {power for each in DECLARED.values() for power in each.powers} >= {*parameters.needs(), *NEEDS.values()}
+    assert {power for each in PROVIDER_DECLARATIONS.values() for power in each.powers} >= {
+        *parameters.needs(),
+        *REQUIRED_CAPABILITY.values(),
+    }
     assert not parameters.conflicts(), "the defaults can be driven"

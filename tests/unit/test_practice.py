@@ -15,8 +15,8 @@ import labkit
 from labkit._internal import paths
 from labkit.course import outline
 from labkit.course.exercises.on_runs import RUN_EXERCISES
-from labkit.course.exercises.ui import checks, making, tasks
-from labkit.course.exercises.ui.desk import Click, Desk
+from labkit.course.exercises.ui import registry, run_process, submissions
+from labkit.course.exercises.ui.controller import CardController, Click
 from labkit.course.exercises.ui.view import CardView
 from labkit.errors import BadInput
 from labkit.results.store import open_run
@@ -27,20 +27,20 @@ def _own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
 
 
-def after(desk: Desk, verb: str, target: str = "", **filled: str) -> CardView:
+def after(desk: CardController, verb: str, target: str = "", **filled: str) -> CardView:
     desk.click(Click(verb, target, filled))
     return desk.view()
 
 
 def test_every_lesson_has_exercises_and_each_is_explained_in_three_sentences() -> None:
-    assert {task.lesson for task in tasks.every().values()} == set(outline.LESSONS)
-    for task in tasks.every().values():
+    assert {task.lesson for task in registry.all_exercises().values()} == set(outline.LESSONS)
+    for task in registry.all_exercises().values():
         assert len(re.findall(r"\.(?: |$)", task.guide.explanation)) == 3, task.name
 
 
 @shares_samples
 def test_an_answer_is_checked_hinted_and_rewarded() -> None:
-    desk = Desk(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
+    desk = CardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
     view = after(desk, "open", "find-the-queue")
     assert view.worksheet is not None
     users, connections = (int(cell) for cell in view.worksheet.rows[0][1:3])
@@ -53,8 +53,8 @@ def test_an_answer_is_checked_hinted_and_rewarded() -> None:
     assert view.reward is not None
     assert (view.reward.next_name, view.reward.next_lesson, view.tally[:2]) == ("more-or-not", "", "1 ")
     assert invoke("check", "find-the-queue", "--again").exit_code == 0
-    assert f"1 of {len(tasks.every())}" in invoke("exercise").output
-    assert f"1 of {len(tasks.every())}" in repr(labkit.exercises())
+    assert f"1 of {len(registry.all_exercises())}" in invoke("exercise").output
+    assert f"1 of {len(registry.all_exercises())}" in repr(labkit.exercises())
 
 
 @shares_samples
@@ -69,7 +69,9 @@ def test_a_worksheet_has_figures(name: str) -> None:
 
 
 def test_a_run_that_cannot_judge_is_not_taken() -> None:
-    desk = Desk(outline.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None)
+    desk = CardController(
+        outline.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None
+    )
     view = after(desk, "open", "promote-the-other")
     assert re.search("not show.*other replica", view.about)
     assert view.offers.keys() == {"make", "sample"}
@@ -83,7 +85,7 @@ def test_the_run_of_every_exercise_has_valid_parameters() -> None:
             for blank in task.blanks
             if blank.parameter
         } | {blank.parameter: blank.choices[0] for blank in task.blanks if blank.choices}
-        with making.parameters(task, filled) as values:
+        with run_process.run_parameters(task, filled) as values:
             assert values.keys() >= filled.keys()
 
 
@@ -96,7 +98,7 @@ def test_the_run_of_every_exercise_has_valid_parameters() -> None:
     ],
 )
 def test_no_run_is_made_of_bad_input(name: str, filled: dict[str, str], said: str) -> None:
-    desk = Desk(RUN_EXERCISES[name].lesson, None, lambda _: None)
+    desk = CardController(RUN_EXERCISES[name].lesson, None, lambda _: None)
     after(desk, "open", name)
     desk.click(Click("make", "", filled))
     assert said in desk.view().problem
@@ -113,19 +115,21 @@ def test_showing_starts_nothing_and_is_text_where_nobody_can_click(tmp_path: Pat
 
 
 def test_progress_outlasts_writers_beside_each_other_and_damage() -> None:
-    names = list(tasks.every())
-    checks.file().write_bytes(b'\xff\x00\n[]\n{"exercise": [], "solved": true}\n' + b"[" * 5000 + b'\n{"exercise": "fi')
+    names = list(registry.all_exercises())
+    submissions.log_path().write_bytes(
+        b'\xff\x00\n[]\n{"exercise": [], "solved": true}\n' + b"[" * 5000 + b'\n{"exercise": "fi'
+    )
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda name: checks.note(name, checks.Submission([]), solved=True), names))
-    checks.note(names[0], checks.Submission([]), solved=False)
-    assert checks.solved() == set(names)
-    assert tasks.after(tasks.named(names[0]), checks.solved()) is None
+        list(pool.map(lambda name: submissions.append_submission(name, submissions.Submission([]), solved=True), names))
+    submissions.append_submission(names[0], submissions.Submission([]), solved=False)
+    assert submissions.solved_exercises() == set(names)
+    assert registry.next_unsolved(registry.get_exercise(names[0]), submissions.solved_exercises()) is None
 
 
 @shares_samples
 def test_a_verdict_stands_where_progress_cannot_be_kept() -> None:
-    os.mkfifo(checks.file())
-    desk = Desk(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
+    os.mkfifo(submissions.log_path())
+    desk = CardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
     after(desk, "open", "more-or-not")
     view = after(desk, "check", ANSWER="unknown")
     assert view.reward is not None

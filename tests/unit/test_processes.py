@@ -22,5 +22,5 @@ def test_a_program_with_threads_has_given_up_its_port_when_it_is_gone():
         with subprocess.Popen([sys.executable, "-c", LISTENS], stdout=subprocess.PIPE) as program:
             port, process = int(program.stdout.readline()), psutil.Process(program.pid)
             process.kill()
-            processes.wait_gone([process], 10, "the program")
+            processes.wait_for_exit([process], 10, "the program")
             socket.create_server(("127.0.0.1", port)).close()

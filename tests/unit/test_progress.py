@@ -51,7 +51,7 @@ def test_time_is_told_in_plain_seconds_and_a_total_always(monkeypatch):
     assert "2.28" not in shown
 
 
-@pytest.mark.parametrize("module", ["labkit.cli", "labkit.loadgen.generator.shards", "labkit.loadgen.dataset"])
+@pytest.mark.parametrize("module", ["labkit.cli", "labkit.loadgen.generator.generator_pool", "labkit.loadgen.dataset"])
 def test_a_command_and_a_load_generator_start_without_what_only_some_need(module):
     heavy = sorted({"pandas", "matplotlib", "scipy", "IPython", "faker", "docker"})
     script = f"import sys, {module}; print(sorted(set({heavy}) & set(sys.modules)))"
@@ -79,11 +79,11 @@ def test_a_notebook_says_at_once_what_it_waits_for_and_afterwards_how_it_ended(m
     kernel = SimpleNamespace(get_parent=lambda: {"content": {"allow_stdin": True}})
     monkeypatch.setattr(IPython, "get_ipython", lambda: SimpleNamespace(kernel=kernel))
     monkeypatch.setattr(IPython.display, "display", show)
-    with progress.waiting("creating <3> servers", about_s=5):
+    with progress.show_waiting("creating <3> servers", about_s=5):
         assert "creating &lt;3&gt; servers (5 s)" in lines[-1]
     assert "✓" in lines[-1]
     with contextlib.suppress(KeyboardInterrupt), Progress("measuring 4 trials", 4, "trials", about_s=30):
-        with progress.waiting("cutting the link", about_s=2):
+        with progress.show_waiting("cutting the link", about_s=2):
             assert "measuring 4 trials (30 s)" in lines[-1]
             assert "cutting the link (2 s)" in lines[-1]
         assert "cutting" not in lines[-1]
@@ -109,7 +109,9 @@ def test_a_file_gets_a_few_plain_lines_of_the_outermost_work_that_takes_long(mon
 
 def test_a_notice_in_a_batch_reaches_the_job_s_log_and_the_notebook(tmp_path, monkeypatch) -> None:
     monkeypatch.delenv("PYTEST_CURRENT_TEST")  # with it, ipykernel's streams have no descriptor
-    cell = nbformat.v4.new_code_cell("from labkit._internal.progress import notice\nnotice('waiting for the cluster')")
+    cell = nbformat.v4.new_code_cell(
+        "from labkit._internal.progress import print_notice as notice\nnotice('waiting for the cluster')"
+    )
     nbformat.write(nbformat.v4.new_notebook(cells=[cell]), job := tmp_path / "job.ipynb")
     words = [sys.executable, "-m", "papermill", job, job, "-k", "python3", "-l", "python"]
     log = subprocess.run(words, capture_output=True, text=True, timeout=120, check=True).stderr

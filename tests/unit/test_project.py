@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 import labkit
 from labkit._internal import paths
 from labkit.cli import main
-from labkit.ha.managers.declared import DECLARED
+from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
 
 ROOT = paths.home()
 MODULES = sorted((ROOT / "labkit").rglob("*.py"))
@@ -70,7 +70,7 @@ def test_every_dependency_is_pinned_by_name_and_version_alone() -> None:
 
 def test_the_page_on_managers_lists_their_presets_as_they_are() -> None:
     page = (ROOT / "docs" / "managers.md").read_text(encoding="utf-8")
-    for manager in (each for each in DECLARED.values() if each.name != "external"):
+    for manager in (each for each in MANAGER_DECLARATIONS.values() if each.name != "external"):
         for name, preset in manager.presets.items():
             timings = ", ".join(f"{timing} {value}" for timing, value in preset.timings.items())
             assert f"| {manager.title} | `{name}` | {timings} |" in page

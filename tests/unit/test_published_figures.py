@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from labkit._internal import paths
-from labkit.course.site import sources
+from labkit.course.site import doc_pages
 from labkit.results.store import RunStore
 
 RUN = re.compile(r"\b([a-z-]+/\d{8}T\d{6}Z-[0-9a-f]{6})\b")
@@ -35,7 +35,7 @@ def test_on_the_site_a_run_that_a_page_names_is_one_click_away(tmp_path: Path) -
     page.parent.mkdir()
     first.write_text("`failover/1`, `<other>`\n")
     page.write_text("See `labkit report failover/1 > a`.\n\n```\nlabkit report failover/1\n```\n")
-    sources.link_reports(tmp_path, {"failover/1": "runs/samples/failover-1.html"})
+    doc_pages.link_reports(tmp_path, {"failover/1": "runs/samples/failover-1.html"})
     assert first.read_text() == '<a href="runs/samples/failover-1.html"><code>failover/1</code></a>, `<other>`\n'
     linked, fence = page.read_text().split("\n", 1)
     assert linked == 'See <a href="../runs/samples/failover-1.html"><code>labkit report failover/1 &gt; a</code></a>.'

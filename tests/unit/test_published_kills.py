@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit import open_run
 from labkit._internal import paths
-from labkit.analysis.statistics.intervals import share
+from labkit.analysis.statistics.intervals import proportion_interval
 
 README = (paths.home() / "README.md").read_text(encoding="utf-8")
 KILLS = {
@@ -26,7 +26,7 @@ def test_what_is_said_of_many_kills_is_what_the_reference_holds() -> None:
     for (run, mode), kills in rows.groupby(["run", "mode"]):
         lost, times = kills["lost"], kills["rto_ms"]
         losing, acknowledged = int((lost > 0).sum()), (kills["kept"] + lost).sum()
-        low, high = share(losing, len(kills))
+        low, high = proportion_interval(losing, len(kills))
         assert (
             f"| {mode}, `on`{KILLS[run]} | {len(kills):,} | {losing} | {100 * low:.2g} … {100 * high:.2g} % "
             f"| {lost.max()} | {acknowledged:,} | {times.median():.0f}, {times.max():.0f} ms |"

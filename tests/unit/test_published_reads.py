@@ -10,8 +10,8 @@ import pytest
 
 from benchmarks.read_tables import TABLES, ratio, rounds
 from labkit._internal import paths
-from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct, several
-from labkit.analysis.words import rate
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm, multiprocess_arm
+from labkit.analysis.formatting import format_small_percent
 from labkit.experiments.read_consistency import waiting
 
 README, RESULTS = (
@@ -36,7 +36,7 @@ def test_a_table_of_the_results_is_that_of_its_rounds(table: Callable[[], str]) 
 )
 def test_missed_writes_are_quoted_with_their_way_to_commit(step: str, words: str, page: str) -> None:
     missed, reads = rounds(f"own-writes-{step}", policy="round-robin")[["first_missed", "first_reads"]].sum()
-    assert words.format(rate(missed / reads)) in page
+    assert words.format(format_small_percent(missed / reads)) in page
 
 
 def test_replicas_are_said_to_help_only_where_they_brought_cpu() -> None:
@@ -59,7 +59,9 @@ def test_what_is_said_of_balancers_is_what_their_table_and_trials_hold() -> None
 
 def test_a_write_and_its_read_are_quoted_as_their_rounds_have_them() -> None:
     waited, direct_ms = (
-        waiting.figure(waiting.rounds(waiting.FEW, 0), policy, "write_read_p50_ms")[0]
+        waiting.estimate_with_interval(
+            waiting.load_recorded_blocks(waiting.FEW_SESSIONS, 0), policy, "write_read_p50_ms"
+        )[0]
         for policy in ("wait-for-lsn", PRIMARY_ONLY)
     )
     assert f"**{waited:.1f} ms** for a write and its read" in README
@@ -82,9 +84,9 @@ def test_envoy_stands_beside_haproxy_as_their_trials_say() -> None:
 
 def test_the_results_say_of_the_service_what_was_measured() -> None:
     loads = [blocks for step in ("service-processes", "service-hits") for _, blocks in rounds(step).groupby("workload")]
-    _, misses, hits = (100 * (ratio(blocks, several(PRIMARY_ONLY), PRIMARY_ONLY)[0] - 1) for blocks in loads)
+    _, misses, hits = (100 * (ratio(blocks, multiprocess_arm(PRIMARY_ONLY), PRIMARY_ONLY)[0] - 1) for blocks in loads)
     assert f"{misses:.0f} to {hits:.0f} % more searches" in RESULTS
-    past = [ratio(blocks, direct(PRIMARY_ONLY), PRIMARY_ONLY)[0] for blocks in loads]
+    past = [ratio(blocks, direct_arm(PRIMARY_ONLY), PRIMARY_ONLY)[0] for blocks in loads]
     assert f"{min(past):.1f} to {max(past):.1f} times" in RESULTS
-    for pair in ((REPLICAS, PRIMARY_ONLY), (several(REPLICAS), several(PRIMARY_ONLY))):
+    for pair in ((REPLICAS, PRIMARY_ONLY), (multiprocess_arm(REPLICAS), multiprocess_arm(PRIMARY_ONLY))):
         assert all(ratio(blocks, *pair)[1] < 1 for blocks in loads), "no gain from replicas is shown"

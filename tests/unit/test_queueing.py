@@ -12,7 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit.analysis.statistics import queueing
-from labkit.analysis.statistics.queueing import closed, least_added_s, opened, pair, servers
+from labkit.analysis.statistics.queueing import (
+    combine_stations,
+    min_added_service_s,
+    multi_server_rates,
+    solve_closed,
+    solve_open,
+)
 
 times = st.floats(1e-5, 1.0)
 
@@ -41,14 +47,14 @@ def test_an_open_load_waits_as_erlang_s_formula_says(count: int, used: float, se
     load = used * count
     lost = erlang_b(load, count)
     must_wait = lost / (1 - used * (1 - lost))
-    found = opened(load / service_s, servers(service_s, count, count))
+    found = solve_open(load / service_s, multi_server_rates(service_s, count, count))
     assert found is not None
     assert found.wait_s == pytest.approx(must_wait * service_s / (count * (1 - used)), rel=1e-6)
     assert found.latency_s == pytest.approx(found.wait_s + service_s, rel=1e-6)
 
 
 def test_an_open_load_beyond_the_pool_has_no_long_run() -> None:
-    assert opened(2001, servers(1e-3, 2, 2)) is None
+    assert solve_open(2001, multi_server_rates(1e-3, 2, 2)) is None
 
 
 @settings(max_examples=30)
@@ -56,7 +62,9 @@ def test_an_open_load_beyond_the_pool_has_no_long_run() -> None:
 def test_one_server_and_those_who_are_elsewhere_are_machines_and_their_repairman(
     connections: int, busy_s: float, elsewhere_s: float
 ) -> None:
-    rates = pair(servers(busy_s, 1, connections), servers(elsewhere_s, connections, connections))
+    rates = combine_stations(
+        multi_server_rates(busy_s, 1, connections), multi_server_rates(elsewhere_s, connections, connections)
+    )
     idle = erlang_b(elsewhere_s / busy_s, connections)  # everybody is elsewhere
     assert rates[-1] == pytest.approx((1 - idle) / busy_s, rel=1e-6)
 
@@ -64,8 +72,8 @@ def test_one_server_and_those_who_are_elsewhere_are_machines_and_their_repairman
 @settings(max_examples=30)
 @given(users=st.integers(1, 60), think_s=st.just(0.0) | times, one_s=times, other_s=times)
 def test_pairs_give_what_mean_value_analysis_gives(users: int, think_s: float, one_s: float, other_s: float) -> None:
-    rates = pair(servers(one_s, 1, users), servers(other_s, 1, users))
-    found = closed(users, think_s, rates)
+    rates = combine_stations(multi_server_rates(one_s, 1, users), multi_server_rates(other_s, 1, users))
+    found = solve_closed(users, think_s, rates)
     assert found.per_s == pytest.approx(mva(users, think_s, one_s, other_s), rel=1e-6)
     assert found.latency_s + think_s == pytest.approx(users / found.per_s, rel=1e-6)  # Little's law
 
@@ -75,7 +83,7 @@ def test_pairs_give_what_mean_value_analysis_gives(users: int, think_s: float, o
 def test_a_thousand_users_neither_overflow_nor_exceed_any_limit(
     connections: int, service_s: float, think_s: float
 ) -> None:
-    found = closed(1000, think_s, servers(service_s, connections, connections))
+    found = solve_closed(1000, think_s, multi_server_rates(service_s, connections, connections))
     most = min(connections / service_s, 1000 / (think_s + service_s))
     assert 0.5 * most < found.per_s <= most * (1 + 1e-9)
     assert -1e-9 <= found.wait_s <= found.latency_s
@@ -87,7 +95,7 @@ def test_no_throughput_is_lost_for_less_than_the_least_added(
     users: int, think_s: float, one_s: float, other_s: float, added_s: float
 ) -> None:
     before, after = mva(users, think_s, one_s, other_s), mva(users, think_s, one_s + added_s, other_s)
-    assert least_added_s(before, after) <= added_s * (1 + 1e-9)
+    assert min_added_service_s(before, after) <= added_s * (1 + 1e-9)
 
 
 def simulated(
@@ -146,8 +154,10 @@ def simulated(
 )
 def test_a_simulated_service_is_as_fast_as_computed(users: int, think_s: float, connections: int) -> None:
     busy_s, elsewhere_s = 200e-6, 500e-6
-    pool = pair(servers(busy_s, 1, connections), servers(elsewhere_s, connections, connections))
-    found = closed(users, think_s, pool)
+    pool = combine_stations(
+        multi_server_rates(busy_s, 1, connections), multi_server_rates(elsewhere_s, connections, connections)
+    )
+    found = solve_closed(users, think_s, pool)
     per_s, wait_s = simulated(users, think_s, connections, busy_s, elsewhere_s)
     assert found.per_s == pytest.approx(per_s, rel=0.03)
     assert found.wait_s == pytest.approx(wait_s, rel=0.05, abs=0.03 * found.latency_s)
@@ -158,7 +168,7 @@ def test_a_service_that_works_without_a_connection_too_is_described(elsewhere_s:
     """An event loop reads and writes HTTP while connections are with other requests; the law knows nothing of that."""
     connections = (1, 2, 4, 8, 16)
     rates = [simulated(100, 0.0, count, 80e-6, elsewhere_s, http_s=120e-6, answers=4_000)[0] for count in connections]
-    found = queueing.fit(connections, rates)
+    found = queueing.fit_pool_model(connections, rates)
     assert found.fits
     assert found.busy_s == pytest.approx(200e-6, rel=0.05)
 
@@ -169,7 +179,7 @@ CONNECTIONS = np.repeat([1, 2, 4, 8, 16, 32, 64], 3)
 def test_a_sweep_of_a_pool_gives_its_parameters_back() -> None:
     truth = queueing.PoolModel(150e-6, 600e-6, 0.002, intervals={}, missed={}, scatter=0.0).rates(64)
     noise = np.random.default_rng(2).normal(1, 0.02, len(CONNECTIONS))
-    found = queueing.fit(CONNECTIONS.tolist(), (truth[CONNECTIONS - 1] * noise).tolist())
+    found = queueing.fit_pool_model(CONNECTIONS.tolist(), (truth[CONNECTIONS - 1] * noise).tolist())
     assert found.fits
     for name, value in {"busy_s": 150e-6, "elsewhere_s": 600e-6, "crowding": 0.002}.items():
         low, high = found.intervals[name]
@@ -177,5 +187,5 @@ def test_a_sweep_of_a_pool_gives_its_parameters_back() -> None:
 
 
 def test_too_few_numbers_of_connections_are_refused() -> None:
-    with pytest.raises(ValueError, match=f"at least {queueing.FEWEST} different"):
-        queueing.fit([1, 2, 3, 3], [1, 2, 3, 3])
+    with pytest.raises(ValueError, match=f"at least {queueing.MIN_POOL_SIZES} different"):
+        queueing.fit_pool_model([1, 2, 3, 3], [1, 2, 3, 3])

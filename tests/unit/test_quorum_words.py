@@ -48,4 +48,4 @@ def test_all_that_is_wrong_is_said_at_once() -> None:
 
 @pytest.mark.parametrize(("level", "promised"), [("local", 0), ("remote_write", 1), ("on", 1), ("remote_apply", 1)])
 def test_only_remote_levels_promise_a_replica(level: str, promised: int) -> None:
-    assert Replication.parse("ANY 1", level).promises == promised
+    assert Replication.parse("ANY 1", level).guaranteed_replicas == promised

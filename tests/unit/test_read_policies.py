@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from labkit import ReadConsistency
 from labkit._internal.names import ReadPolicy
-from labkit.loadgen.routing.sessions import UNKNOWN, Memory, route
+from labkit.loadgen.routing.session_policies import UNKNOWN_LSN, SessionState, make_router
 
 
 @dataclass
@@ -39,9 +39,9 @@ class Servers:
         return await self.has_replayed(replica, lsn)
 
 
-def reads(policy: ReadPolicy, servers: Servers, memory: Memory, count: int = 6, **how: float) -> list[int]:
+def reads(policy: ReadPolicy, servers: Servers, memory: SessionState, count: int = 6, **how: float) -> list[int]:
     """The nodes of the next reads."""
-    pick = route(policy, servers, **how)
+    pick = make_router(policy, servers, **how)
 
     async def ask() -> list[int]:
         return [await pick(memory) for _ in range(count)]
@@ -57,23 +57,23 @@ def test_every_policy_picks_a_node_that_answers(
     policy: ReadPolicy, came: list[int], away: set[int], token: int
 ) -> None:
     servers = Servers(came, away=away)
-    assert set(reads(policy, servers, Memory(token=token), wait_s=0)) <= {0, *servers.replicas}
+    assert set(reads(policy, servers, SessionState(token=token), wait_s=0)) <= {0, *servers.replicas}
 
 
 @given(st.sampled_from(["token-skip", "token-wait", "wait-for-lsn"]), positions, st.integers(0, 20), st.integers(0, 20))
 def test_a_token_is_shown_to_nobody_who_has_not_replayed_it(
     policy: ReadPolicy, came: list[int], wrote: int, seen: int
 ) -> None:
-    memory = Memory()
-    memory.wrote(wrote)
-    memory.read(1, seen, on_primary=False)
+    memory = SessionState()
+    memory.record_write(wrote)
+    memory.record_read(1, seen, on_primary=False)
     for node in reads(policy, Servers(came), memory, wait_s=0):
         assert node == 0 or came[node - 1] >= wrote
         assert node == 0 or came[node - 1] >= seen + (node != 1)
 
 
 def test_a_replica_that_is_behind_is_passed_over_and_one_that_comes_soon_is_waited_for() -> None:
-    wrote = Memory(token=10)
+    wrote = SessionState(token=10)
     assert set(reads("token-skip", Servers([10, 9]), wrote)) == {1}
     assert set(reads("token-skip", Servers([9, 9]), wrote)) == {0}
     assert set(reads("token-wait", Servers([0, 0], steps=4), wrote)) == {1, 2}
@@ -82,40 +82,40 @@ def test_a_replica_that_is_behind_is_passed_over_and_one_that_comes_soon_is_wait
 @pytest.mark.parametrize("policy", ["token-skip", "token-wait", "wait-for-lsn", "token-any"])
 def test_where_the_token_was_lost_only_the_primary_answers_until_it_has_given_another(policy: ReadPolicy) -> None:
     """It died between the commit and the question, and a replica that looks far enough may lack the commit."""
-    memory = Memory(token=5)
-    memory.wrote(UNKNOWN)
+    memory = SessionState(token=5)
+    memory.record_write(UNKNOWN_LSN)
     assert set(reads(policy, Servers([10, 10]), memory, wait_s=0)) == {0}
-    memory.read(0, 12, on_primary=True)
+    memory.record_read(0, 12, on_primary=True)
     assert memory.token == 12
     assert 0 not in reads(policy, Servers([12, 12]), memory, wait_s=0)
 
 
 def test_a_replica_that_crashed_is_passed_over_until_it_is_where_it_was() -> None:
-    memory = Memory(token=5)
-    memory.read(1, 10, on_primary=False)
+    memory = SessionState(token=5)
+    memory.record_read(1, 10, on_primary=False)
     assert set(reads("token-skip", Servers([10, 10]), memory)) == {1}
     assert set(reads("token-skip", Servers([7, 10]), memory)) == {0}
     assert set(reads("token-skip", Servers([7, 11]), memory)) == {2}
 
 
 def test_the_mistake_forgets_the_token_when_any_replica_has_it() -> None:
-    assert reads("token-any", Servers([9, 9]), Memory(token=10), count=1) == [0]
-    assert set(reads("token-any", Servers([10, 0]), Memory(token=10))) == {1, 2}  # the second shows the old row
+    assert reads("token-any", Servers([9, 9]), SessionState(token=10), count=1) == [0]
+    assert set(reads("token-any", Servers([10, 0]), SessionState(token=10))) == {1, 2}  # the second shows the old row
 
 
 def test_a_session_keeps_to_its_replica_until_that_is_away() -> None:
-    servers, memory = Servers([0, 0]), Memory()
+    servers, memory = Servers([0, 0]), SessionState()
     (home,) = reads("sticky-replica", servers, memory, count=1)
-    memory.read(home, 0, on_primary=False)
+    memory.record_read(home, 0, on_primary=False)
     assert set(reads("sticky-replica", servers, memory)) == {home}
     servers.away = {home}
     assert set(reads("sticky-replica", servers, memory)) == {3 - home}
 
 
 def test_after_a_write_the_primary_answers_for_a_while() -> None:
-    memory = Memory()
+    memory = SessionState()
     assert 0 not in reads("primary-after-write", Servers([0, 0]), memory)
-    memory.wrote(0)
+    memory.record_write(0)
     assert set(reads("primary-after-write", Servers([0, 0]), memory, after_write_s=60)) == {0}
     assert 0 not in reads("primary-after-write", Servers([0, 0]), memory, after_write_s=0)
 

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 import labkit
 from labkit.analysis import frames
-from labkit.analysis.frames import recorded
-from labkit.analysis.frames.selection import Counts, Selection
-from labkit.analysis.frames.single_blocks import blocks
+from labkit.analysis.frames import measured_blocks
+from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelector
 from labkit.experiments.measuring_honestly import findings as honesty
 from labkit.results.store import Run, RunStore, read_run
 
@@ -39,17 +39,17 @@ def test_a_value_is_selected_by_its_place_in_the_order(values: list[float], data
     places = np.array(data.draw(st.lists(st.integers(0, len(values) - 1), min_size=1, max_size=20)))
     cut = data.draw(st.integers(0, len(values)))
     pieces = (numbers[:cut], numbers[cut:])
-    selection = Selection(Counts.together(map(Counts.of, pieces)), places)
+    selection = RankSelector(BucketCounts.merge(map(BucketCounts.from_values, pieces)), places)
     for piece in pieces:
-        selection.take(piece)
+        selection.add(piece)
     assert selection.values().tolist() == np.sort(numbers)[places].tolist()
 
 
 @pytest.fixture
 def in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """No run is so short that its rows are kept, and few rows are held together."""
-    monkeypatch.setattr(recorded, "KEPT_ROWS", 0)
-    monkeypatch.setattr(recorded, "ROWS_AT_ONCE", 8_000)
+    monkeypatch.setattr(measured_blocks, "MAX_CACHED_ROWS", 0)
+    monkeypatch.setattr(measured_blocks, "ROWS_PER_PASS", 8_000)
 
 
 def written(folder: Path, total: int, *, together: int = 2_000) -> Path:
@@ -101,8 +101,8 @@ def test_a_long_arm_has_longer_spans_and_fewer_samples_with_the_same_figures(
     path = make_run(rounds=3, block_s=4.0, workloads=("get-user",)).path
     whole = {"per_second": frames.per_second(read_run(path)), "resources": frames.resources(read_run(path))}
     space = frames.disk_space(read_run(path))
-    monkeypatch.setattr(recorded, "MOST_SPANS", 6)
-    monkeypatch.setattr("labkit.analysis.frames.samples._LEAST", 2)
+    monkeypatch.setattr(measured_blocks, "MAX_TIME_BINS", 6)
+    monkeypatch.setattr("labkit.analysis.frames.resource_samples._MIN_SAMPLES_PER_BLOCK", 2)
     run = read_run(path)
     seconds = frames.per_second(run)
     assert len(whole["per_second"]) == 24

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit.loadgen.generator import records
-from labkit.results.parts import PartWriter, Tables
+from labkit.results.parquet import PartWriter, Tables
 from labkit.results.schema import OUTCOMES
 
 record = st.tuples(
@@ -80,10 +80,10 @@ def test_fresh_records_are_handed_out_once(tmp_path: Path) -> None:
         for i in range(10):
             recorder.add(i, 0, 1, 1, "", 0, records.OK)
             if i == 4:
-                seen.append(recorder.fresh())
+                seen.append(recorder.take_new_records())
             if i == 6:
                 recorder.flush()
-        seen.append(recorder.fresh())
+        seen.append(recorder.take_new_records())
         assert [list(part["start_ns"]) for part in seen] == [[0, 1, 2, 3, 4], [5, 6, 7, 8, 9]]
 
 

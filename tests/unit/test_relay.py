@@ -15,9 +15,16 @@ from pathlib import Path
 
 import pytest
 
+from labkit.clusters.relays.relay import (
+    APPLIED_RULES_FILE,
+    ROUTES_FILE,
+    RULES_FILE,
+    RelayedConnection,
+    Route,
+    TrafficRules,
+)
 from labkit.clusters.system import local_ports
 from labkit.clusters.waiting import wait_until
-from labkit.ha.managers.relay import DOORS, OBEYED, RULES, Door, Passage, Rules
 
 DEADLINE_S = 20
 
@@ -33,12 +40,12 @@ def behind() -> Iterator[socket.socket]:
 @pytest.fixture
 def client(behind: socket.socket, tmp_path: Path) -> Iterator[socket.socket]:
     """Whoever has called through the relay."""
-    front = ("127.0.0.1", local_ports.free_ports(1, 0, [])[0])
-    (tmp_path / DOORS).write_text(json.dumps([asdict(Door("pg1", "server", front, behind.getsockname()))]))
-    (tmp_path / RULES).write_text(json.dumps(asdict(Rules())))
-    relay = subprocess.Popen([sys.executable, "-m", "labkit.ha.managers.relay"], cwd=tmp_path)
+    front = ("127.0.0.1", local_ports.find_free_ports(1, 0, [])[0])
+    (tmp_path / ROUTES_FILE).write_text(json.dumps([asdict(Route("pg1", "server", front, behind.getsockname()))]))
+    (tmp_path / RULES_FILE).write_text(json.dumps(asdict(TrafficRules())))
+    relay = subprocess.Popen([sys.executable, "-m", "labkit.clusters.relays.relay"], cwd=tmp_path)
     try:
-        wait_until((tmp_path / OBEYED).exists, DEADLINE_S, "the relay")
+        wait_until((tmp_path / APPLIED_RULES_FILE).exists, DEADLINE_S, "the relay")
         with socket.create_connection(front, timeout=DEADLINE_S) as calling:
             yield calling
     finally:
@@ -70,11 +77,13 @@ def test_over_a_slow_link_a_reset_does_not_overtake_what_is_on_the_way(behind: s
         behind.setblocking(False)
         with socket.create_server(("127.0.0.1", 0)) as front, socket.create_connection(front.getsockname()) as near:
             near.setblocking(False)
-            passage = Passage(
-                Door("pg1", "server", front.getsockname(), behind.getsockname()), *front.accept(), closed=lambda _: None
+            passage = RelayedConnection(
+                Route("pg1", "server", front.getsockname(), behind.getsockname()),
+                *front.accept(),
+                closed=lambda _: None,
             )
             passage.known, passage.between = True, frozenset({"pg1", "pg2"})
-            passage.obey(Rules(delay_ms={"pg2": 50}))
+            passage.apply_rules(TrafficRules(delay_ms={"pg2": 50}))
             with (await loop.sock_accept(behind))[0] as server:
                 await loop.sock_sendall(near, b"start")
                 await loop.sock_recv(server, 5)
@@ -98,10 +107,10 @@ def test_rules_that_come_while_a_connection_is_being_made_do_not_stop_it() -> No
                 (caller := socket.socket()).setblocking(False)
                 caller.connect_ex(busy.getsockname())
             with socket.create_connection(front.getsockname()) as near:
-                door = Door("pg1", "server", front.getsockname(), busy.getsockname())
-                passage = Passage(door, *front.accept(), closed=lambda _: None)
+                door = Route("pg1", "server", front.getsockname(), busy.getsockname())
+                passage = RelayedConnection(door, *front.accept(), closed=lambda _: None)
                 for _ in range(2):
-                    passage.obey(Rules())
+                    passage.apply_rules(TrafficRules())
                     await asyncio.sleep(0.1)
                 caller.close()  # else it may be let in instead, and has nothing to say
                 near.sendall(b"hello")

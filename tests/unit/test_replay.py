@@ -15,10 +15,17 @@ from hypothesis import strategies as st
 
 from labkit._internal import paths
 from labkit._internal.replication import Replication
-from labkit.analysis.animation import Frame, Price, Reel, spoken
+from labkit.analysis.animation import Clip, Frame, PotentialLoss, to_plain_text
 from labkit.analysis.replay import replay
-from labkit.analysis.replay.facts import MS, Confirmed, Harm, NodeSample, Takeover, numbers
-from labkit.analysis.replay.reel import reel
+from labkit.analysis.replay.clip_builder import build_clip
+from labkit.analysis.replay.failover_record import (
+    MS,
+    AcknowledgedRows,
+    FailoverRecord,
+    FaultEffect,
+    NodeSample,
+    int_array,
+)
 from labkit.errors import BadInput, RunDamaged
 from labkit.results.schema import AuditedBlock, TrialBlock
 from labkit.results.store import Run, open_run, read_run
@@ -30,15 +37,15 @@ COPIES = ("pg2", "pg3")
 ROW_BYTES = 160
 
 
-def opening(shown: Reel) -> Frame:
+def opening(shown: Clip) -> Frame:
     return next(frame for frame in shown.frames if frame.time_s == shown.start_s)
 
 
-def prices(frame: Frame) -> dict[str, Price | None]:
+def prices(frame: Frame) -> dict[str, PotentialLoss | None]:
     return {server.name: server.price for server in frame.servers if server.role == "replica"}
 
 
-def made_up(seed: int, behind_ms: tuple[int, int], *, waits: bool) -> tuple[Takeover, dict[str, np.ndarray]]:
+def made_up(seed: int, behind_ms: tuple[int, int], *, waits: bool) -> tuple[FailoverRecord, dict[str, np.ndarray]]:
     """A second of commits, and when each arrived on each copy. All nodes answer in no time."""
     rng = np.random.default_rng(seed)
     committed = np.sort(rng.integers(0, 1000 * MS, 2000))
@@ -56,10 +63,18 @@ def made_up(seed: int, behind_ms: tuple[int, int], *, waits: bool) -> tuple[Take
         return NodeSample(at_ns, at_ns, "primary", 1, -1, -1, lsn, lsn, waits_for=int(waits))
 
     nodes = ("pg1", *COPIES)
-    of = Takeover(
-        **{"block": 0, "title": "", "nodes": nodes, "old": "pg1", "new": "pg1", "victim": "pg1", "harm": Harm("")},
+    of = FailoverRecord(
+        **{
+            "block": 0,
+            "title": "",
+            "nodes": nodes,
+            "old": "pg1",
+            "new": "pg1",
+            "victim": "pg1",
+            "harm": FaultEffect(""),
+        },
         **{"from_ns": 0, "fault_ns": 1000 * MS, "to_ns": 1000 * MS},
-        confirmed={"pg1": Confirmed(numbers(sent[order]), numbers(done[order]))},
+        confirmed={"pg1": AcknowledgedRows(int_array(sent[order]), int_array(done[order]))},
         samples={node: [sample(node, at_ns) for at_ns in range(0, 1001 * MS, 50 * MS)] for node in nodes},
         replication=Replication("ANY" if waits else "off"),
     )
@@ -70,7 +85,7 @@ def made_up(seed: int, behind_ms: tuple[int, int], *, waits: bool) -> tuple[Take
 @given(st.integers(0, 2**32), st.tuples(st.integers(0, 400), st.integers(0, 400)), st.booleans())
 def test_the_true_price_lies_within_the_bounds(seed: int, behind_ms: tuple[int, int], waits: bool) -> None:
     of, when = made_up(seed, behind_ms, waits=waits)
-    frames = reel(of, "").frames
+    frames = build_clip(of, "").frames
     zero_ns = of.to_ns - round(frames[-1].time_s * 1e9)
     for frame in frames:
         at_ns = zero_ns + round(frame.time_s * 1e9)
@@ -80,18 +95,18 @@ def test_the_true_price_lies_within_the_bounds(seed: int, behind_ms: tuple[int, 
             assert most is not None
             assert price.rows <= ((when["done"] <= at_ns) & (when[node] > at_ns)).sum() <= most
             assert waits or most - price.rows <= 2 * 2000 * 0.06, "no wider than what is written between samples"
-        assert not waits or Price(0) in prices(frame).values(), "one copy has every row, and that is said"
+        assert not waits or PotentialLoss(0) in prices(frame).values(), "one copy has every row, and that is said"
 
 
 def test_a_promise_counts_for_nothing_once_the_audit_has_found_it_broken() -> None:
     of, _ = made_up(1, (30, 30), waits=True)
-    frames = reel(dataclasses.replace(of, lost=1), "").frames
-    assert not any(Price(0) in prices(frame).values() for frame in frames)
+    frames = build_clip(dataclasses.replace(of, lost=1), "").frames
+    assert not any(PotentialLoss(0) in prices(frame).values() for frame in frames)
 
 
 def test_a_copy_that_does_not_answer_may_be_the_one_that_commits_waited_for() -> None:
     of, _ = made_up(1, (0, 300), waits=True)
-    frames = reel(dataclasses.replace(of, samples={**of.samples, "pg2": of.samples["pg2"][:1]}), "").frames
+    frames = build_clip(dataclasses.replace(of, samples={**of.samples, "pg2": of.samples["pg2"][:1]}), "").frames
     price = prices(frames[-1])["pg3"]
     assert price is not None
     assert price.rows > 0
@@ -105,9 +120,9 @@ def test_a_run_without_positions_gives_lower_bounds_and_ends_with_the_audit(fold
     assert "lower bound" in shown.note
     assert all(price is not None and price.at_least for price in prices(shown.frames[0]).values())
     at_promotion = prices(opening(shown))
-    assert at_promotion.pop(trial.new) == Price(trial.counts.lost)
-    assert list(at_promotion.values()) == [Price(trial.other_lost or 0)]
-    assert spoken(shown.frames[-1].story).startswith(f"{trial.new} took over")
+    assert at_promotion.pop(trial.new) == PotentialLoss(trial.counts.lost)
+    assert list(at_promotion.values()) == [PotentialLoss(trial.other_lost or 0)]
+    assert to_plain_text(shown.frames[-1].story).startswith(f"{trial.new} took over")
 
 
 @pytest.mark.parametrize("experiment", ["durability-matrix", "managed-failover"])
@@ -135,7 +150,7 @@ def test_a_failover_without_audit_or_positions_claims_no_loss_and_a_read_run_has
     sample = sample_of("routing").path
     copy = shutil.copytree(sample, tmp_path / "routing" / sample.name, ignore=shutil.ignore_patterns("positions"))
     frames = [frame for shown in replay(open_run(copy)).reels for frame in shown.frames]
-    assert re.search("lost.*not known", spoken(frames[-1].story))
+    assert re.search("lost.*not known", to_plain_text(frames[-1].story))
     assert not any(server.price for frame in frames for server in frame.servers)
     assert "holds no failover" in replay(sample_of("read-scaling")).html()
 
@@ -154,6 +169,6 @@ def test_a_second_primary_that_is_made_a_copy_again_is_one_no_longer() -> None:
         for each in of.samples["pg2"]
     ]
     of = dataclasses.replace(of, fault_ns=200 * MS, lost=0, samples={**of.samples, "pg2": usurped})
-    said = [spoken(frame.story) for frame in reel(of, "").frames]
+    said = [to_plain_text(frame.story) for frame in build_clip(of, "").frames]
     assert any(re.search("pg1 and pg2 .*primaries", sentence) for sentence in said)
     assert re.search("pg1.*only primary", said[-1])

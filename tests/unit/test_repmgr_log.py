@@ -7,7 +7,7 @@ from pathlib import Path
 
 from labkit.ha.managers.managed_cluster import Member
 from labkit.ha.managers.repmgr import log
-from labkit.ha.managers.repmgr.cluster import shown, take_notes
+from labkit.ha.managers.repmgr.cluster import collect_rejoin_logs, parse_cluster_show
 
 GIVES_UP = """\
 [2026-12-17 17:39:43] [WARNING] unable to connect to upstream node "pg1" (ID: 1)
@@ -41,7 +41,7 @@ SECOND = 1797529183
 
 def test_a_failover_is_told_in_its_phases() -> None:
     """repmgrd has whole seconds; that the promotion was asked for within the same one tells more."""
-    told = log.told([GIVES_UP, SELF_LOST], {"pg2": IS_PROMOTED, "pg3": []})
+    told = log.parse_logs([GIVES_UP, SELF_LOST], {"pg2": IS_PROMOTED, "pg3": []})
     assert [(round(said.at_s - SECOND, 3), said.node, said.phase) for said in told] == [
         (0.585, "pg1", "detected"),
         (0.585, "pg2", "elected"),
@@ -50,12 +50,12 @@ def test_a_failover_is_told_in_its_phases() -> None:
 
 
 def test_a_primary_that_is_given_up_without_a_promotion_has_the_end_of_that_second() -> None:
-    (said,) = log.told([GIVES_UP], {})
+    (said,) = log.parse_logs([GIVES_UP], {})
     assert (said.at_s, said.phase) == (SECOND + 1, "detected")
 
 
 def test_an_old_primary_is_no_leader() -> None:
-    assert shown(NODES) == [
+    assert parse_cluster_show(NODES) == [
         Member("pg1", "old primary", "- failed"),
         Member("pg2", "primary", "* running", timeline=4),
         Member("pg3", "replica", "running", timeline=1),
@@ -67,6 +67,6 @@ def test_of_the_notes_in_a_shared_folder_only_the_user_s_own_files_are_read(tmp_
     own.write_text("/servers/pg1 follows", encoding="utf-8")
     os.mkfifo(tmp_path / "node-rejoin.pipe.log")
     (tmp_path / "node-rejoin.link.log").symlink_to(own)
-    assert take_notes(tmp_path, os.geteuid() + 1, folders) == ""
-    assert take_notes(tmp_path, os.geteuid(), folders) == "/servers/pg1 follows"
+    assert collect_rejoin_logs(tmp_path, os.geteuid() + 1, folders) == ""
+    assert collect_rejoin_logs(tmp_path, os.geteuid(), folders) == "/servers/pg1 follows"
     assert not own.exists()

@@ -13,11 +13,11 @@ from fix_runs import MakeRun, edit
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit.analysis import plots
-from labkit.analysis.report import figures, html_tables, report, tables
-from labkit.analysis.report.page import Front
-from labkit.analysis.words import Table, Words
+from labkit.analysis.formatting import Table, TextTable
+from labkit.analysis.report import html_embedding, report, tables
+from labkit.analysis.report.page import FrontMatter
 from labkit.experiments import catalogue
-from labkit.results.schema.answer import Answer, Doubt, Next
+from labkit.results.schema.answer import Answer, Caveat, FollowUp
 from labkit.results.store import Run, read_run
 
 SVG = '<?xml version="1.0"?><svg xmlns="http://www.w3.org/2000/svg"><text>drawn</text></svg>'
@@ -42,7 +42,9 @@ def page(tmp_path: Path) -> str:
         new_markdown_cell("How to make a report", metadata={"tags": ["by-hand"]}),
     ]
     nbformat.write(new_notebook(cells=cells), tmp_path / "x.ipynb")
-    return report.export(tmp_path / "x.ipynb", tmp_path / "out" / "x.html", Front(footer="run & footer")).read_text()
+    return report.export_notebook(
+        tmp_path / "x.ipynb", tmp_path / "out" / "x.html", FrontMatter(footer="run & footer")
+    ).read_text()
 
 
 def test_what_is_said_to_those_who_work_by_hand_is_not_in_a_report(page: str) -> None:
@@ -66,11 +68,11 @@ def test_a_figure_is_a_part_of_the_page_with_its_description(page: str) -> None:
 
 def test_figures_share_a_page_without_sharing_ids_or_styles() -> None:
     """matplotlib gives the same names in every figure, and a rule of style for all that is on the page."""
-    with plots.style.drawing():
+    with plots.style.style_context():
         sheet = plots.Sheet()
         (point,) = sheet.subplots().plot([1, 2], [1, 2], "o")
-        plots.style.told(point, "<2 & more")
-    embedded = figures.embedding()
+        plots.style.set_tooltip(point, "<2 & more")
+    embedded = html_embedding.make_svg_embedder()
     page = BeautifulSoup(embedded(sheet.svg(), "one") + embedded(sheet.svg(), "two"), "html.parser")
     for number, figure in enumerate(page.find_all("svg"), start=1):
         ids = {each["id"] for each in figure.find_all(id=True)}
@@ -89,19 +91,21 @@ def test_a_table_that_is_wider_than_the_page_says_in_words_that_it_scrolls() -> 
     wide = pd.DataFrame({f"figure {n}, ms": ["12,345"] for n in range(6)}, index=["primary alone"])
     reason = "p99 126 ms, 4,078 dropped, answers did not keep up with the offered rate"
     trials = Table({"p99, ms": ["126"], "interval": ["+131.7 % (−14.6 … +528.6 %)"], "because of": [reason]})
-    assert html_tables.width(narrow.to_html()) < 370 < html_tables.width(wide.to_html()) < 920
-    assert html_tables.width(pd.concat([wide] * 3, axis=1).to_html()) > 920
+    assert html_embedding.min_table_width(narrow.to_html()) < 370 < html_embedding.min_table_width(wide.to_html()) < 920
+    assert html_embedding.min_table_width(pd.concat([wide] * 3, axis=1).to_html()) > 920
     long_names = narrow.set_axis(["the primary alone with more connections"] * 2)
-    assert html_tables.width(long_names.to_html()) < 370, "the name of a row breaks"
-    assert html_tables.width(Words({"value": [reason * 3]}).to_html(classes="words")) < 370, "words break"
-    marked = html_tables.with_sentences(trials.to_html())
+    assert html_embedding.min_table_width(long_names.to_html()) < 370, "the name of a row breaks"
+    assert html_embedding.min_table_width(TextTable({"value": [reason * 3]}).to_html(classes="words")) < 370, (
+        "words break"
+    )
+    marked = html_embedding.mark_sentence_cells(trials.to_html())
     assert marked.count('<td class="sentence">') == 1
     assert f'<td class="sentence">{reason}</td>' in marked
 
 
 def test_the_summary_is_json_that_scripts_can_read(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "primary-only"): 10**6}, rounds=2)
-    summary = json.loads(json.dumps(catalogue.summary(run).as_json(), allow_nan=False))
+    summary = json.loads(json.dumps(catalogue.build_summary(run).as_json(), allow_nan=False))
     assert summary["valid"] is False
     assert summary["headline"][0]["p99_ms"] is None
     assert summary["verdicts"]
@@ -147,13 +151,15 @@ def answered(folder: Path, text: str, **more: object) -> BeautifulSoup:
     """The page of a notebook of one text, below an answer."""
     nbformat.write(new_notebook(cells=[new_markdown_cell(text)]), folder / "x.ipynb")
     answer = Answer.model_validate({"question": "Why?", "says": "Because.", "short": "because"} | more)
-    written = report.export(folder / "x.ipynb", folder / "x.html", Front(answer, facts=["x"], command="labkit <run>"))
+    written = report.export_notebook(
+        folder / "x.ipynb", folder / "x.html", FrontMatter(answer, facts=["x"], command="labkit <run>")
+    )
     return BeautifulSoup(written.read_text(encoding="utf-8"), "html.parser")
 
 
 def test_what_an_answer_says_is_text(tmp_path: Path) -> None:
     said = "pg1 said </title><script>alert(1)</script>"
-    doubts = [Doubt(phrase=said, tag="")] * 2
+    doubts = [Caveat(phrase=said, tag="")] * 2
     page = answered(tmp_path, "", question=said, says=said, setup=said, problems=[said], notes=[said], doubts=doubts)
     assert len(page.find_all("script")) == 1
     assert page.main.text.count(said) == 7
@@ -161,7 +167,7 @@ def test_what_an_answer_says_is_text(tmp_path: Path) -> None:
 
 
 def test_what_spoils_a_run_stands_before_its_answer_and_further_doubts_below(tmp_path: Path) -> None:
-    doubts = [Doubt(phrase=phrase, tag="") for phrase in ("Heavy", "Light")]
+    doubts = [Caveat(phrase=phrase, tag="") for phrase in ("Heavy", "Light")]
     page = answered(tmp_path, "", problems=["nothing was right"], doubts=doubts, notes=["A note."])
     first = page.find(class_="lk-answer").text
     assert first.index("nothing was right") < first.index("Because.") < first.index("Heavy")
@@ -179,7 +185,7 @@ def test_results_come_before_the_method_and_the_answer_is_not_repeated(tmp_path:
 
 
 def test_every_link_leads_to_one_place_and_a_missing_section_gets_none(tmp_path: Path) -> None:
-    asked = [Next(question="More?", answer="Yes.", section=section) for section in ("Made", "Not there")]
+    asked = [FollowUp(question="More?", answer="Yes.", section=section) for section in ("Made", "Not there")]
     page = answered(tmp_path, "## Made\n\none\n\n## Twice\n\ntwo\n\n## Twice\n\nthree", next=asked)
     for link in page.find_all("a"):
         assert len(page.find_all(id=link["href"].removeprefix("#"))) == 1, link

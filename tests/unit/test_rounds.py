@@ -11,22 +11,22 @@ from typing import Any
 import pytest
 from fix_records import a_host_cpu, a_load
 
-from labkit.analysis.frames.requests import counted
+from labkit.analysis.frames.request_stats import counted_blocks
 from labkit.errors import LoadError
-from labkit.experiments import interventions
-from labkit.experiments.interventions import intervene
-from labkit.experiments.paired import in_round
+from labkit.experiments import bottleneck_interventions
+from labkit.experiments.bottleneck_interventions import run_interventions
+from labkit.experiments.measured_rounds import measure_rounds
+from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.rounds import measure
-from labkit.loadgen.generator.arrivals import Arrivals, Closed, Open
-from labkit.loadgen.generator.blocks import Planned
-from labkit.loadgen.routing import Serving
+from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
+from labkit.loadgen.generator.blocks import PlannedBlock
+from labkit.loadgen.routing import ServingNodes
 from labkit.results.schema import Cell, LoadBlock
 from labkit.results.store import RunStore
 
 ARMS = ("primary-only", "replicas-round-robin")
-A_HUNDRED = Closed(100)
+A_HUNDRED = ClosedLoop(100)
 QUIET, BUSY = a_host_cpu(), a_host_cpu(others=0.9, idle=0.0)
 
 
@@ -38,7 +38,7 @@ class Stage:
         self.disturbed: Callable[[LoadBlock], bool] = lambda _: False
         self.refused: Callable[[Cell], bool] = lambda _: False
         self.answered_per_s: float = 1000.0
-        self.asked: list[tuple[Cell, Serving, Arrivals]] = []
+        self.asked: list[tuple[Cell, ServingNodes, Arrivals]] = []
         self.by: list[int] = []
         self.seconds = 0.0
         bar = SimpleNamespace(more=lambda _: None)
@@ -52,7 +52,7 @@ class Stage:
         block = next(b for b in self.run.blocks_of(LoadBlock) if (b.warm_until_ns, b.to_ns) == (from_ns, to_ns))
         return BUSY if self.disturbed(block) else QUIET
 
-    def drive(self, reads: ReadLoad, planned: Planned[Serving]) -> LoadBlock:
+    def drive(self, reads: ReadLoad, planned: PlannedBlock[ServingNodes]) -> LoadBlock:
         cell, when = planned.cell, planned.when
         planned.before()
         if self.refused(cell):
@@ -63,7 +63,7 @@ class Stage:
         self.seconds += reads.warmup_s + planned.duration_s
         facts = {"block": len(self.run.blocks), "measured": int(self.answered_per_s * planned.duration_s)}
         facts |= {"from_ns": began, "warm_until_ns": began + int(reads.warmup_s * 1e9)}
-        facts |= {"vus": when.users} if isinstance(when, Closed) else {"vus": None, "offered_per_s": when.rate}
+        facts |= {"vus": when.users} if isinstance(when, ClosedLoop) else {"vus": None, "offered_per_s": when.rate}
         block = a_load(**cell.as_json() | facts | {"to_ns": int(self.seconds * 1e9)})
         self.run.note_block(block)
         return block
@@ -105,27 +105,27 @@ def stage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stage:
     def started(processes: int) -> Iterator[Any]:
         yield SimpleNamespace(shards=processes, pids=[4711])
 
-    monkeypatch.setattr(interventions, "Generators", started)
-    monkeypatch.setattr(interventions.psutil, "cpu_count", lambda: 2)
+    monkeypatch.setattr(bottleneck_interventions, "GeneratorPool", started)
+    monkeypatch.setattr(bottleneck_interventions.psutil, "cpu_count", lambda: 2)
     made = Stage(tmp_path)
-    monkeypatch.setattr(ReadLoad, "drive", lambda reads, planned: made.drive(reads, planned))
+    monkeypatch.setattr(ReadLoad, "run_block", lambda reads, planned: made.drive(reads, planned))
     return made
 
 
 def plan_of(
     *workloads: str, rounds: int = 3, when: Arrivals = A_HUNDRED, nodes: tuple[Node, ...] = ()
-) -> list[Planned]:
-    serving: Any = Serving(nodes or (Node(),), 8)  # type: ignore[arg-type]
+) -> list[PlannedBlock]:
+    serving: Any = ServingNodes(nodes or (Node(),), 8)  # type: ignore[arg-type]
     return [
-        Planned(Cell(workload=workload, arm=arm, round=r), None, serving, when, 1.0)  # type: ignore[arg-type]
+        PlannedBlock(Cell(workload=workload, arm=arm, round=r), None, serving, when, 1.0)  # type: ignore[arg-type]
         for workload in workloads or ("get-user",)
         for r in range(rounds)
-        for arm in in_round(r, ARMS)
+        for arm in order_in_round(r, ARMS)
     ]
 
 
-def measured(stage: Stage, plan: list[Planned], repeats: int = 2) -> list[LoadBlock]:
-    measure(stage.reads, plan, repeats)
+def measured(stage: Stage, plan: list[PlannedBlock], repeats: int = 2) -> list[LoadBlock]:
+    measure_rounds(stage.reads, plan, repeats)
     return stage.run.blocks_of(LoadBlock)
 
 
@@ -148,9 +148,9 @@ def test_a_disturbed_round_is_replaced_on_all_arms_and_stays_recorded(stage: Sta
         ("search-users", ARMS[1], 3),
         ("search-users", ARMS[0], 3),
     ]
-    rounds = {arm: {b.round for b in counted(stage.run) if b.arm == arm} for arm in ARMS}
+    rounds = {arm: {b.round for b in counted_blocks(stage.run) if b.arm == arm} for arm in ARMS}
     assert rounds[ARMS[0]] == rounds[ARMS[1]], "pairs stay pairs"
-    assert not any(block.disturbed for block in counted(stage.run))
+    assert not any(block.disturbed for block in counted_blocks(stage.run))
 
 
 @pytest.mark.parametrize("again", [0, 1, 2])
@@ -159,22 +159,22 @@ def test_there_is_an_end_to_repeating(stage: Stage, again: int) -> None:
     blocks = measured(stage, plan_of(), again)
     assert len(blocks) == 6 + 2 * again
     assert [b.round for b in blocks if b.replaced] == [3, 3, 4, 4][: 2 * again], "what was measured first counts"
-    assert len(counted(stage.run)) == 6
+    assert len(counted_blocks(stage.run)) == 6
 
 
 def test_levels_of_a_sweep_are_replaced_one_by_one(stage: Stage) -> None:
-    plan = [planned for users in (1, 10) for planned in plan_of(when=Closed(users), rounds=2)]
+    plan = [planned for users in (1, 10) for planned in plan_of(when=ClosedLoop(users), rounds=2)]
     stage.disturbed = lambda block: (block.vus, block.round) == (10, 0)
     blocks = measured(stage, plan)
     assert [(b.vus, b.round, b.replaced) for b in blocks[8:]] == [(10, 2, False)] * 2
     assert {(b.vus, b.round) for b in blocks if b.replaced} == {(10, 0)}
 
 
-def short(stage: Stage, plan: list[Planned], **changes: Any) -> list[LoadBlock]:
+def short(stage: Stage, plan: list[PlannedBlock], **changes: Any) -> list[LoadBlock]:
     measured(stage, plan)
     stage.asked.clear()
     stage.by.clear()
-    intervene(stage.reads, plan, ReadScaling.build(changes))
+    run_interventions(stage.reads, plan, ReadScaling.build(changes))
     return [block for block in stage.run.blocks_of(LoadBlock) if block.intervention]
 
 
@@ -183,12 +183,12 @@ def test_one_thing_is_changed_in_each_short_round(stage: Stage) -> None:
     names = ("nothing", "connections doubled", "users halved", "one load generator more")
     on_first = [(i, b.intervention) for i, b in enumerate(blocks) if b.arm == ARMS[0]]
     by_change = {name: [i for i, change in on_first if change == name] for name in names}
-    assert {len(places) for places in by_change.values()} == {interventions.ROUNDS}
+    assert {len(places) for places in by_change.values()} == {bottleneck_interventions.ROUNDS}
     for name, places in by_change.items():
         asked = {(stage.asked[i][1].connections, stage.asked[i][2], stage.by[i]) for i in places}
         connections = 16 if name == "connections doubled" else 8
         users = 50 if name == "users halved" else 100
-        assert asked == {(connections, Closed(users), 2 if name == "one load generator more" else 1)}
+        assert asked == {(connections, ClosedLoop(users), 2 if name == "one load generator more" else 1)}
     order = [b.intervention for b in blocks[:8]]
     assert order[:4] == order[4:][::-1], "in alternating order"
     assert stage.reads.sampled_pids == [4711]
@@ -212,23 +212,23 @@ def test_none_are_driven_if_none_are_wanted(stage: Stage) -> None:
 
 def test_what_cannot_be_changed_is_left_out(stage: Stage) -> None:
     stage.generators.own = False
-    blocks = short(stage, plan_of(when=Closed(1), nodes=(Node(allows=20),)))
+    blocks = short(stage, plan_of(when=ClosedLoop(1), nodes=(Node(allows=20),)))
     assert {b.intervention for b in blocks} == {"nothing"}, "16 connections, and ten to spare, are more than 20"
 
 
 def test_limits_are_doubled_for_their_rounds_alone(stage: Stage) -> None:
     node = Node(cpus=0.25)
     blocks = short(stage, plan_of(nodes=(node,)), interventions_s=5)
-    assert sum(b.intervention == "CPU limit doubled" for b in blocks) == interventions.ROUNDS
-    assert node.control.was == [0.25, *[0.5, 0.25] * interventions.ROUNDS]
+    assert sum(b.intervention == "CPU limit doubled" for b in blocks) == bottleneck_interventions.ROUNDS
+    assert node.control.was == [0.25, *[0.5, 0.25] * bottleneck_interventions.ROUNDS]
     unlimited = short(stage, plan_of(nodes=(Node(cpus=2.0),)))
     assert not any(b.intervention == "CPU limit doubled" for b in unlimited[len(blocks) :]), "all of the machine's"
 
 
 def test_a_load_that_was_met_leaves_nothing_to_find_out(stage: Stage) -> None:
-    assert short(stage, plan_of(when=Open(1000.0))) == []
+    assert short(stage, plan_of(when=OpenLoop(1000.0))) == []
     stage.answered_per_s = 500.0
-    assert short(stage, plan_of("search-users", when=Open(1000.0))), "half of it was not answered"
+    assert short(stage, plan_of("search-users", when=OpenLoop(1000.0))), "half of it was not answered"
 
 
 def test_short_rounds_are_judged_together(stage: Stage) -> None:

@@ -18,10 +18,10 @@ from labkit.analysis import export
 from labkit.analysis.statistics import compare
 from labkit.experiments.routing import figures, findings
 from labkit.experiments.routing.answer import picture
-from labkit.experiments.routing.costs import costs
+from labkit.experiments.routing.failure_stats import failure_summary, is_write_trial, route_tradeoffs
 from labkit.experiments.routing.parameters import Routing
-from labkit.experiments.routing.troubles import of_writes, routes, troubles
-from labkit.results.schema import OUTCOMES, RouteBlock, Through
+from labkit.experiments.routing.route_costs import cost_per_route
+from labkit.results.schema import OUTCOMES, FaultImpact, RouteBlock
 from labkit.results.store import Run, RunStore, read_run
 
 SECOND = 1_000_000_000
@@ -69,7 +69,7 @@ def _trial(run: Run, number: int, route: str, turn: int, bad_s: float) -> RouteB
     begins = number * SECOND
     facts = {"block": number, "workload": "get-user", "arm": route, "round": turn, "offered_per_s": 100.0}
     facts |= {"from_ns": begins, "warm_until_ns": begins, "to_ns": begins + 3 * SECOND, "nodes": list(NODES)}
-    found = Through(
+    found = FaultImpact(
         requests=90, errors=round(10 * bad_s), hanging=0, bad_s=bad_s, longest_s=0.1, misled=None, even_s=None
     )
     _write(run, number, np.arange(begins, begins + SECOND, SECOND // 100), 0.5, failing=round(10 * bad_s))
@@ -99,7 +99,7 @@ def _write(run: Run, number: int, done: np.ndarray, last: float, failing: int = 
 
 def test_a_balancer_that_answers_less_refutes_the_guess(run_of: RunOf) -> None:
     run = run_of({"round-robin": 1000, BALANCED: 800})
-    found = costs(run).set_index("route")
+    found = cost_per_route(run).set_index("route")
     assert found["relative"][BALANCED] == pytest.approx(-0.2, abs=0.01)
     assert found["balancer_us"]["round-robin"] == 0
     assert found["balancer_us"][BALANCED] == pytest.approx(0.1e6 / 800, rel=0.02)
@@ -125,8 +125,8 @@ def test_the_answer_claims_of_balancers_only_what_their_ranges_show(run_of: RunO
 
 def test_seconds_that_are_a_sum_over_several_failures_are_not_told_of_one() -> None:
     run = read_run(min((paths.sample_runs() / "routing").iterdir()))
-    reads = troubles(run).query("route == 'round-robin'")
-    reads = reads[~reads["trouble"].map(of_writes)]
+    reads = failure_summary(run).query("route == 'round-robin'")
+    reads = reads[~reads["trouble"].map(is_write_trial)]
     assert run.answer.adds.startswith(f"Across {len(reads)} failures")
     assert run.answer.adds.endswith(f"instead of {reads['bad_s'].sum():.1f} s.")
 
@@ -135,7 +135,7 @@ def test_seconds_that_are_a_sum_over_several_failures_are_not_told_of_one() -> N
 def test_fairness_is_one_if_all_answer_as_many_and_one_by_their_number_if_one_answers_all(
     run_of: RunOf, last: float, fairness: float
 ) -> None:
-    (row,) = costs(run_of({"round-robin": 1000}, last=last)).itertuples()
+    (row,) = cost_per_route(run_of({"round-robin": 1000}, last=last)).itertuples()
     assert row.unfit == pytest.approx(last, abs=0.01)
     assert row.fairness == pytest.approx(fairness, abs=0.01)
 
@@ -144,8 +144,8 @@ def test_trials_are_part_of_no_normal_figure_and_say_who_has_least_trouble(run_o
     run = run_of({"round-robin": 1000, "libpq": 1000}, {"round-robin": 2.0, "libpq": 0.1})
     assert len(findings.headline(run)) == 2
     assert findings.validity(run) == []
-    assert troubles(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
-    assert routes(run)["bad_s"].tolist() == [2.0, 0.1]
+    assert failure_summary(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
+    assert route_tradeoffs(run)["bad_s"].tolist() == [2.0, 0.1]
     assert findings.decision(run)["take"]["Reads go on when a replica dies"] == "libpq"
     assert re.search(r"2 failures.*0\.1 s instead.*2 s", run.answer.adds)
     assert run.answer.tag == "2 trials"
@@ -156,7 +156,7 @@ def test_trials_are_part_of_no_normal_figure_and_say_who_has_least_trouble(run_o
     assert "libpq" in drawn.html()
     for draw in (figures.price, figures.peace, figures.through):
         assert draw(run).svg().startswith("<?xml")
-    rows = pd.read_csv(export.export(run, "trials", tmp_path / "trials.csv"))
+    rows = pd.read_csv(export.export_run(run, "trials", tmp_path / "trials.csv"))
     assert rows["route"].tolist() == ["round-robin", "libpq"] * 2
 
 

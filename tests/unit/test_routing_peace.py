@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from labkit.analysis.statistics import intervals
-from labkit.experiments.routing.peace import FEWEST, known
+from labkit.experiments.routing.steady_state import MIN_ROUNDS, is_precise_enough
 
 
 @pytest.mark.parametrize("noise", [0.03, 0.08])
@@ -14,16 +14,16 @@ def test_an_interval_that_is_narrow_enough_holds_as_often_as_others(noise: float
     """Rounds are added until the difference is known to ± 5 %: that must not choose those that agree by chance."""
     rng, held, trials = np.random.default_rng(5), 0, 400
     for _ in range(trials):
-        pairs = [(1000.0, 900 * float(np.exp(rng.normal(0, noise)))) for _ in range(FEWEST)]
-        while not known(pairs, 0.05):
+        pairs = [(1000.0, 900 * float(np.exp(rng.normal(0, noise)))) for _ in range(MIN_ROUNDS)]
+        while not is_precise_enough(pairs, 0.05):
             pairs.append((1000.0, 900 * float(np.exp(rng.normal(0, noise)))))
-        _, low, high = intervals.ratio_of_pairs(*np.transpose(pairs))
+        _, low, high = intervals.paired_ratio(*np.transpose(pairs))
         held += bool(low <= 0.9 <= high)
     assert held / trials > 0.91  # 93 % less two standard errors, and not 95 %
 
 
 def test_nothing_is_known_from_a_few_rounds_or_without_scatter() -> None:
-    alike = [(1000.0, 900.0 + i % 2) for i in range(FEWEST)]
-    assert known(alike, 0.05)
-    assert not known(alike[:-1], 0.05)
-    assert not known([(1000.0, 900.0)] * FEWEST, 0.05)  # which is no measurement
+    alike = [(1000.0, 900.0 + i % 2) for i in range(MIN_ROUNDS)]
+    assert is_precise_enough(alike, 0.05)
+    assert not is_precise_enough(alike[:-1], 0.05)
+    assert not is_precise_enough([(1000.0, 900.0)] * MIN_ROUNDS, 0.05)  # which is no measurement

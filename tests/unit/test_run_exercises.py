@@ -16,19 +16,18 @@ from fix_consistency import a_policy
 
 from labkit._internal import names, paths
 from labkit.analysis import frames
-from labkit.analysis.frames.single_blocks import blocks
+from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.statistics import compare
-from labkit.course.exercises.on_runs import RUN_EXERCISES, failovers, users
+from labkit.course.exercises.on_runs import RUN_EXERCISES, consistency_and_routing, failovers
 from labkit.errors import BadInput, RunError
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.failover import findings as failover
 from labkit.experiments.managed_failover import findings as managed
-from labkit.experiments.read_consistency.promises import ANOMALIES, DEFAULT_POLICIES
-from labkit.experiments.read_consistency.rates import anomalies
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, DEFAULT_POLICIES
+from labkit.experiments.read_consistency.policy_frames import anomalies
 from labkit.experiments.service import pool_size
 from labkit.results import store
-from labkit.results.scripts import keep_script
-from labkit.results.store import Run, open_run, read_run
+from labkit.results.store import Run, open_run, read_run, save_script
 
 
 def sample(experiment: str) -> str:
@@ -136,14 +135,22 @@ def test_a_run_that_comes_with_labkit_is_no_student_s_work(tmp_path: Path, monke
 
 def test_a_pool_is_sized_by_what_the_run_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     run = ["--run", sample("service")]
-    monkeypatch.setattr(pool_size, "enough", lambda _: pool_size.Enough(shown=8, possible=4, tried=(1, 2, 4, 8, 16)))
+    monkeypatch.setattr(
+        pool_size,
+        "find_sufficient_size",
+        lambda _: pool_size.SufficientPoolSize(shown=8, possible=4, tried=(1, 2, 4, 8, 16)),
+    )
     assert judged("size-the-pool", "1", *run) == [False, True]
     assert judged("size-the-pool", "16", *run) == [True, False]
     assert judged("size-the-pool", "4", *run) == [True, True]
     refused = invoke("check", "size-the-pool", "many", *run)
     assert refused.exit_code == 2
     assert "not a number" in refused.output
-    monkeypatch.setattr(pool_size, "enough", lambda _: pool_size.Enough(shown=None, possible=4, tried=(1, 2, 4, 8, 16)))
+    monkeypatch.setattr(
+        pool_size,
+        "find_sufficient_size",
+        lambda _: pool_size.SufficientPoolSize(shown=None, possible=4, tried=(1, 2, 4, 8, 16)),
+    )
     unknown = invoke("check", "size-the-pool", "16", *run)
     assert unknown.exit_code == 2
     assert re.search("not show.*pool smaller", unknown.output)
@@ -254,7 +261,7 @@ def test_a_cheap_commit_must_be_safe_and_a_zero_is_no_proof(monkeypatch: pytest.
 def test_a_route_is_chosen_by_seconds_of_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
     seconds = {"libpq": 4.0, "haproxy-leastconn": 1.2, "round-robin": 1.25, "pgpool-session": 9.0}
     known = pd.DataFrame({"route": list(seconds), "bad_s": list(seconds.values())})
-    monkeypatch.setattr(users, "routes", lambda _: known)
+    monkeypatch.setattr(consistency_and_routing, "route_tradeoffs", lambda _: known)
     right = [judged("choose-a-route", route, "--run", sample("routing")) for route in known["route"]]
     assert right == [[False], [True], [True], [False]]
 
@@ -263,10 +270,11 @@ def test_anomalies_are_foreseen_policy_by_policy(expect: Callable[..., None]) ->
     run = open_run(sample("read-consistency"))
     found = anomalies(run).query("scenario == 'steady' and verdict == 'seen'")
     where = ("--run", str(run.path))
-    expect(**{names.expectation(anomaly): "primary-only" for anomaly in ANOMALIES})
+    expect(**{names.expectation_parameter(anomaly): "primary-only" for anomaly in ANOMALIES})
     assert judged("foresee-the-anomalies", *where) == [False] * len(ANOMALIES)
     right = {
-        names.expectation(anomaly): ",".join(found["policy"][found["anomaly"] == anomaly]) for anomaly in ANOMALIES
+        names.expectation_parameter(anomaly): ",".join(found["policy"][found["anomaly"] == anomaly])
+        for anomaly in ANOMALIES
     }
     expect(**right)
     assert judged("foresee-the-anomalies", *where) == [True] * len(ANOMALIES)
@@ -330,7 +338,7 @@ def test_a_script_checks_its_answers(expect: Callable[..., None], tmp_path: Path
         ("told.sql", "SELECT 1;\n-- expected: one row", False),  # for people, not for labkit
         ("checked.sql", "SELECT 1;\n-- expect rows=1", True),
     ):
-        keep_script(run, name, text)
+        save_script(run, name, text)
         expect(workload=f"some/{name}")
         assert judged("look-at-the-answers", *where) == [checks, True]
 
@@ -341,10 +349,10 @@ def test_a_script_checks_no_answers_after_its_run(expect: Callable[..., None], t
     checked = ("check", "look-at-the-answers", "--run", str(run.path))
     expect(workload="orders.sql")
     assert re.search(r"not prove.*orders\.sql", invoke(*checked).output), "of a run of before"
-    keep_script(run, "orders.sql", "SELECT 1;")
-    keep_script(run, "orders.sql", "SELECT 1;")  # before the next load of the same run
+    save_script(run, "orders.sql", "SELECT 1;")
+    save_script(run, "orders.sql", "SELECT 1;")  # before the next load of the same run
     with pytest.raises(RunError, match="cannot be changed"):
-        keep_script(read_run(run.path), "orders.sql", "SELECT 1;\n-- expect rows=1")
+        save_script(read_run(run.path), "orders.sql", "SELECT 1;\n-- expect rows=1")
     with (run.path / "logs" / "orders.sql.log").open("a", encoding="utf-8") as script:
         script.write("\n-- expect rows=1")
     done = invoke(*checked)

@@ -34,7 +34,7 @@ def test_list_and_summary_say_whether_a_run_is_valid_and_was_disturbed(
     rows = {row["id"]: row for row in json.loads(invoke("runs", "--json").stdout)}
     keys = ("valid", "problems", "disturbed")
     for run in copies:
-        summary = catalogue.summary(run).as_json()
+        summary = catalogue.build_summary(run).as_json()
         assert [rows[run.id][key] for key in keys] == [summary[key] for key in keys]
     assert [rows[run.id]["valid"] for run in (*copies, cut_off)] == [False, True, True, False]
     assert [rows[run.id]["disturbed"] for run in (copies[2], cut_off)] == [True, None]

@@ -9,7 +9,7 @@ import pytest
 
 from labkit.errors import ClusterError
 from labkit.metrics import Sampler, sampler
-from labkit.metrics.probe import Dated
+from labkit.metrics.probe import TimestampedReadings
 from labkit.metrics.schedule import TickSchedule
 from labkit.results.store import RunStore
 
@@ -69,7 +69,7 @@ def test_ticks_are_due_at_multiples_of_the_interval_however_long_they_take():
 
 
 def test_a_sample_that_is_asked_for_comes_at_once_and_counts_as_none_of_the_others(run, monkeypatch):
-    monkeypatch.setattr(sampler, "PATIENCE_S", 15.0)  # sample_now() returns after twice this at the latest
+    monkeypatch.setattr(sampler, "PROBE_TIMEOUT_S", 15.0)  # sample_now() returns after twice this at the latest
     with sampling(run, Probe(lambda: 1.0), interval_s=3600.0) as made:
         made.sample_now()
         made.sample_now()
@@ -84,7 +84,7 @@ def test_a_reading_of_an_earlier_moment_is_recorded_at_that_moment(run):
 
     class Earlier(Probe):
         async def read(self):
-            return Dated(await super().read(), at_ns)
+            return TimestampedReadings(await super().read(), at_ns)
 
     with sampling(run, Earlier(lambda: 1.0)) as made:
         wait_until(lambda: made.ticks >= 3)
@@ -127,7 +127,7 @@ def test_a_failing_probe_is_one_event_absent_values_and_no_harm_to_others(run):
 
 
 def test_a_probe_that_never_answers_fails_and_delays_no_other(run, monkeypatch):
-    monkeypatch.setattr(sampler, "PATIENCE_S", 0.3)
+    monkeypatch.setattr(sampler, "PROBE_TIMEOUT_S", 0.3)
     silent, sound = Probe(lambda: asyncio.sleep(3600, 1.0)), Probe(lambda: 2.0, node="pg8")
     with sampling(run, silent, sound) as made:
         wait_until(lambda: made.ticks >= 15)
@@ -157,7 +157,7 @@ def test_an_error_of_the_with_block_is_not_replaced(run):
 
 
 def test_parts_are_flushed_as_time_goes_by_and_a_second_sampler_adds_its_own(run, monkeypatch):
-    monkeypatch.setattr(sampler, "FLUSH_S", 0.2)
+    monkeypatch.setattr(sampler, "FLUSH_INTERVAL_S", 0.2)
     rows = 0
     for _ in range(2):
         with sampling(run, Probe(lambda: 1.0)) as made:

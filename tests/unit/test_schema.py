@@ -19,9 +19,9 @@ from releases import lists
 from labkit._internal import paths
 from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
-from labkit.experiments.declared import RUN_KINDS
 from labkit.experiments.quorum_commit import findings as quorum_commit
-from labkit.results import event_types, steps
+from labkit.experiments.spec import RUN_KINDS
+from labkit.results import event_types, failover_steps
 from labkit.results.schema import BLOCKS, AttemptBlock, Event, Record, RunRecord, TrialBlock, events, trial_events
 from labkit.results.store import Run, RunStore, read_run
 
@@ -74,10 +74,10 @@ def test_an_event_that_was_noted_is_read_as_it_was(
 ) -> None:
     run = RunStore(tmp_path_factory.mktemp("runs")).create("failover", {})
     noted = [
-        trial_events.Detected(kind="detected", block=0, node=node, reason=reason),
-        events.Position(second=0.0, node=node, wal_bytes=rows, loaded=True, replay_lag_s=lag),
-        event_types.event("promote", took_ms=1.0, node=node, left_behind={node: reason}),
-        event_types.event("fence_failed", problem=reason),
+        trial_events.FailureDetected(kind="detected", block=0, node=node, reason=reason),
+        events.LagSample(second=0.0, node=node, wal_bytes=rows, loaded=True, replay_lag_s=lag),
+        event_types.build_event("promote", took_ms=1.0, node=node, left_behind={node: reason}),
+        event_types.build_event("fence_failed", problem=reason),
         Event(kind="of a newer labkit", more=rows),
     ]
     for event in noted:
@@ -135,7 +135,7 @@ def test_an_attempt_says_what_came_of_it_or_why_it_was_not_made(tmp_path: Path) 
 
 
 def test_a_wrong_replication_in_an_event_is_named(run: Run) -> None:
-    run.note(event_types.event("synchronous", mode="ANY 1", level="on", states={}))
+    run.note(event_types.build_event("synchronous", mode="ANY 1", level="on", states={}))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8").replace("ANY 1", "some"), encoding="utf-8")
     with pytest.raises(RunUnreadable, match=r"line 1 .* mode: 'some'"):
@@ -157,7 +157,7 @@ def test_a_parameter_that_a_finding_needs_is_named_with_its_file(
     recorded = sample_of("quorum-commit")
     run = RunStore(tmp_path).create("quorum-commit", asked)
     run.update(blocks=recorded.blocks, demonstrations=recorded.record.demonstrations)
-    for read in (catalogue.answer, quorum_commit.stopped):
+    for read in (catalogue.build_answer, quorum_commit.stopped):
         with pytest.raises(RunUnreadable) as caught:
             read(run)
         assert str(run.path / "run.json") in str(caught.value)
@@ -183,7 +183,7 @@ def test_a_run_json_that_was_cut_off_says_so(run: Run) -> None:
     ],
 )
 def test_a_damaged_event_is_named_by_its_line_and_field(run: Run, line: str, said: str) -> None:
-    run.note(event_types.event("detected", node="pg1", reason="gone"))
+    run.note(event_types.build_event("detected", node="pg1", reason="gone"))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8") + line + "\n", encoding="utf-8")
     for read in (run.events, lambda: run.events_of(trial_events.Fault)):
@@ -214,9 +214,9 @@ def test_a_writer_cannot_note_a_wrong_type(run: Run) -> None:
     with pytest.raises(ValidationError):
         run.update(nodes=["pg1"])
     with pytest.raises(ValidationError):
-        event_types.event("fault", node="pg1")
+        event_types.build_event("fault", node="pg1")
     with pytest.raises(TypeError, match=r"fault.*no colour"):
-        event_types.event("fault", fault="kill", node="pg1", at_ns=1, colour="red")
+        event_types.build_event("fault", fault="kill", node="pg1", at_ns=1, colour="red")
     with pytest.raises(TypeError, match=r"LoadBlock.*durability-matrix"):
         run.note_block(a_load())
     with pytest.raises(TypeError, match=r"TrialBlock.*no colour"):
@@ -239,7 +239,7 @@ def test_recorded_runs_open_and_are_written_as_they_were(path: Path) -> None:
     )
     assert not run.record.model_extra
     assert not any(block.model_extra for block in run.blocks)
-    assert all(type(event) is event_types.known()[event.kind] for event in run.events_of(Event))
+    assert all(type(event) is event_types.types_by_kind()[event.kind] for event in run.events_of(Event))
 
 
 def test_a_survey_from_before_roles_were_noted_is_of_replicas() -> None:
@@ -273,4 +273,4 @@ def test_the_readme_of_the_data_names_every_field() -> None:
     named = set(re.findall(r"`(\w+)`", README.read_text(encoding="utf-8")))
     every = fields(RunRecord).union(*map(fields, BLOCKS.values()))
     assert every - named == set()
-    assert event_types.known().keys() - {step.failed for step in steps.TRIAL} - named == set()
+    assert event_types.types_by_kind().keys() - {step.failed for step in failover_steps.TRIAL} - named == set()

@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from labkit.errors import BadInput
-from labkit.loadgen.workloads.script.evaluation import Evaluator
-from labkit.loadgen.workloads.script.expressions import MAX_DEPTH, parse
-from labkit.loadgen.workloads.script.reading import read
+from labkit.loadgen.workloads.script.evaluation import ExpressionCompiler
+from labkit.loadgen.workloads.script.expressions import MAX_DEPTH, parse_expression
+from labkit.loadgen.workloads.script.parser import parse_script
 
 NESTED: dict[str, Callable[[int], str]] = {
     "parentheses": lambda depth: "(" * depth + ":scale" + ")" * depth,
@@ -26,12 +26,12 @@ NESTED: dict[str, Callable[[int], str]] = {
 @pytest.mark.parametrize("kind", NESTED)
 def test_an_expression_runs_at_the_limit_and_is_refused_beyond_it(kind: str) -> None:
     text = NESTED[kind](MAX_DEPTH)
-    assert Evaluator(Random(0), {}).function(parse(text, 0, len(text)))({"scale": 1}) == 1
-    assert pickle.dumps(read(f"\\set a {text}\nSELECT :a;", "deep.sql"))  # for the load generator's processes
+    assert ExpressionCompiler(Random(0), {}).compile_expression(parse_expression(text, 0, len(text)))({"scale": 1}) == 1
+    assert pickle.dumps(parse_script(f"\\set a {text}\nSELECT :a;", "deep.sql"))  # for the load generator's processes
     for depth in (MAX_DEPTH + 1, 5000):
         with pytest.raises(BadInput, match=f"{MAX_DEPTH} levels"):
-            read(f"\\set a {NESTED[kind](depth)}\nSELECT :a;", "deep.sql")
+            parse_script(f"\\set a {NESTED[kind](depth)}\nSELECT :a;", "deep.sql")
 
 
 def test_if_has_no_limit() -> None:
-    assert len(read("\\if true\n" * 2000 + "SELECT 1;\n" + "\\endif\n" * 2000, "deep.sql").statements) == 1
+    assert len(parse_script("\\if true\n" * 2000 + "SELECT 1;\n" + "\\endif\n" * 2000, "deep.sql").statements) == 1

@@ -11,7 +11,7 @@ import pytest
 from labkit.errors import BadInput
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.loadgen.workloads.script.mix import read_mix, read_setup
+from labkit.loadgen.workloads.script.script_files import read_script_mix, read_setup
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_what_is_wrong_with_a_script_is_told_at_once(script: str) -> None:
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_files_from_windows_say_the_same(tmp_path: Path, encoding: str) -> None:
     (file := tmp_path / "mine.sql").write_text("SELECT 'Z\u00fcrich\n';\n-- writes\n", encoding, newline="\r\n")
-    (script,) = read_mix(str(file)).scripts
+    (script,) = read_script_mix(str(file)).scripts
     assert script.is_marked
     assert script.statements[0].sql == read_setup(str(file)).statements[0].sql == "SELECT 'Z\u00fcrich\n'"
 

@@ -5,19 +5,18 @@ from __future__ import annotations
 import pytest
 
 from labkit.errors import BadInput
-from labkit.loadgen.workloads.script.builtins import BUILTINS
-from labkit.loadgen.workloads.script.commands import (
+from labkit.loadgen.workloads.script.builtin_scripts import BUILTINS
+from labkit.loadgen.workloads.script.parser import parse_script, parse_setup
+from labkit.loadgen.workloads.script.steps import (
+    ExpectedNotNull,
     ExpectedRows,
     Jump,
-    NotNull,
     Pipeline,
-    Set,
+    SetVariable,
     Sleep,
     Statement,
-    ValuesFrom,
+    ValuesFromQuery,
 )
-from labkit.loadgen.workloads.script.reading import read
-from labkit.loadgen.workloads.script.setup import read_statements
 
 GOOD = r"""-- values id, city from SELECT id, city FROM users LIMIT 10;
 /* a comment /* within another */ */
@@ -43,21 +42,21 @@ END
 
 
 def test_a_script_is_read_into_its_steps() -> None:
-    steps = read(GOOD.replace(":aid; $$", "; $$"), "good.sql").steps
-    kinds = [ValuesFrom, Set, Statement, Statement, Jump, Statement, Jump, Jump, Statement, Jump, Sleep]
+    steps = parse_script(GOOD.replace(":aid; $$", "; $$"), "good.sql").steps
+    kinds = [ValuesFromQuery, SetVariable, Statement, Statement, Jump, Statement, Jump, Jump, Statement, Jump, Sleep]
     assert [type(step) for step in steps] == [*kinds, Pipeline, Statement, Pipeline, Statement]
-    assert steps[0] == ValuesFrom(("id", "city"), "SELECT id, city FROM users LIMIT 10", 1, 25)
+    assert steps[0] == ValuesFromQuery(("id", "city"), "SELECT id, city FROM users LIMIT 10", 1, 25)
     balance = steps[3]
     assert isinstance(balance, Statement)
     assert balance.sql.endswith("WHERE id = $1 AND owner = $2::text")
     assert (balance.variables, balance.line) == (("aid", "aid"), 6)
-    assert balance.expects == (ExpectedRows("=", 1), NotNull("balance"))
+    assert balance.expects == (ExpectedRows("=", 1), ExpectedNotNull("balance"))
     # \if leads to \elif, that to \else; each part before the last leads to the end.
     assert [step.to for step in steps if isinstance(step, Jump)] == [7, 11, 10, 11]
 
 
 def test_comments_that_mean_something_are_known_however_they_are_written() -> None:
-    script = read("SELECT 1;\n-- Expected: rows=1\n-- expected to be quick\n-- writes", "a.sql")
+    script = parse_script("SELECT 1;\n-- Expected: rows=1\n-- expected to be quick\n-- writes", "a.sql")
     assert script.statements[0].expects == (ExpectedRows("=", 1),)
     assert script.is_marked
 
@@ -67,16 +66,16 @@ def test_every_character_of_a_statement_is_found_again_in_its_script() -> None:
     text = (
         "SELECT 1;\n/*+ IndexScan(t) */ -- of one\n BEGIN /* two\n lines */;\nSELECT :long_name,\n :n + 1;\n/* end */"
     )
-    script = read(text, "a.sql", ("long_name", "n"))
+    script = parse_script(text, "a.sql", ("long_name", "n"))
     assert [step.line for step in script.statements] == [1, 3, 5]
     hinted, last = script.statements[1:]
     assert hinted.sql.startswith("/*+ IndexScan(t) */")
     assert hinted.begins_transaction
-    assert last.place(None) == "5"
+    assert last.format_position(None) == "5"
     lines = text.splitlines()
     for step in (hinted, last):
         for at, character in enumerate(step.sql, 1):
-            line, column = map(int, step.place(str(at)).split(":"))
+            line, column = map(int, step.format_position(str(at)).split(":"))
             assert character in "$12\n" or lines[line - 1][column - 1] == character
 
 
@@ -84,7 +83,7 @@ def test_a_statement_ends_where_pgbench_ends_it() -> None:
     body = "CREATE OR REPLACE FUNCTION f(a int) RETURNS int BEGIN ATOMIC SELECT CASE a WHEN 1 THEN 2 END; SELECT 3; END"
     rule = "CREATE RULE r AS ON INSERT TO t DO ALSO (SELECT 1; SELECT 2)"
     texts = [body, rule, "BEGIN", "SELECT a$1 FROM t)", "END"]
-    assert [step.sql for step in read(";\n".join(texts), "a.sql").statements] == texts
+    assert [step.sql for step in parse_script(";\n".join(texts), "a.sql").statements] == texts
 
 
 ORDINARY = """-- Expected rows: 3
@@ -95,7 +94,7 @@ SELECT a[1:cardinality(a) - 1], a[lo:hi], a[:f(1)], a[2 :"Hi"], json_object('k':
 
 @pytest.mark.parametrize("before", ["", "SELECT 1 AS one \\gset\n"])
 def test_ordinary_sql_is_sent_as_it_is(before: str) -> None:
-    last = read(before + ORDINARY, "a.sql").steps[-1]
+    last = parse_script(before + ORDINARY, "a.sql").steps[-1]
     assert isinstance(last, Statement)
     assert (last.sql, last.variables, last.expects) == (ORDINARY.splitlines()[-1], (), ())
 
@@ -103,19 +102,19 @@ def test_ordinary_sql_is_sent_as_it_is(before: str) -> None:
 def test_a_file_that_makes_tables_has_none_of_the_language_of_scripts() -> None:
     texts = ["SELECT a[:hi], ':scale'", "CREATE FUNCTION f(int) RETURNS int RETURN $1", "DO $x$ a[1:scale]; \\d $x$"]
     text = "-- expect rows=1\n-- values a from SELECT 1\n\\set ON_ERROR_STOP on\n" + ";\n".join(texts)
-    assert [step.sql for step in read_statements(text, "a.sql").statements] == texts
+    assert [step.sql for step in parse_setup(text, "a.sql").statements] == texts
     with pytest.raises(BadInput, match=r"a.sql:1:1: \\connect .*psql"):
-        read_statements("\\connect shop\nSELECT 1;", "a.sql")
+        parse_setup("\\connect shop\nSELECT 1;", "a.sql")
 
 
 def test_how_long_a_script_sleeps_is_added_up() -> None:
     rest = "\\sleep 2\n\\if :client_id\n\\sleep 9\n\\endif\n\\sleep 3\nSELECT 1"
-    assert read(rest, "a.sql").sleeps_s == 9
-    assert read(rest.replace("9", "4"), "a.sql").sleeps_s == 5
+    assert parse_script(rest, "a.sql").sleeps_s == 9
+    assert parse_script(rest.replace("9", "4"), "a.sql").sleeps_s == 5
 
 
 def test_the_built_in_scripts_are_read() -> None:
-    assert {name: len(read(text, name).statements) for name, text in BUILTINS.items()} == {
+    assert {name: len(parse_script(text, name).statements) for name, text in BUILTINS.items()} == {
         "select-only": 1,
         "simple-update": 5,
         "tpcb-like": 7,
@@ -157,7 +156,7 @@ PROBLEMS = [
 
 def test_all_problems_are_told_at_once_each_with_its_place() -> None:
     with pytest.raises(BadInput) as refused:
-        read(BAD, "bad.sql")
+        parse_script(BAD, "bad.sql")
     assert len(refused.value.problems) == len(PROBLEMS)
     for problem, expected in zip(refused.value.problems, PROBLEMS, strict=True):
         assert problem.startswith(f"bad.sql:{expected}")
@@ -191,5 +190,5 @@ def test_all_problems_are_told_at_once_each_with_its_place() -> None:
 )
 def test_a_problem_has_its_own_words(text: str, problem: str) -> None:
     with pytest.raises(BadInput) as refused:
-        read(text, "a.sql")
+        parse_script(text, "a.sql")
     assert refused.value.problems[0].startswith(f"a.sql:{problem}")

@@ -15,8 +15,8 @@ from fix_service_runs import CPU_US, PARTS, POOLS, Served, build
 
 from labkit import plots
 from labkit.analysis import frames
-from labkit.analysis.charts import Changes
-from labkit.analysis.frames import service
+from labkit.analysis.charts import ChangeChart
+from labkit.analysis.frames import http_service
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
 from labkit.experiments.service import attribution, figures, findings
@@ -69,9 +69,9 @@ def test_beside_other_programs_it_is_unknown_what_the_limit_was(make_service_run
 
 
 def test_parts_are_shares_of_the_latency_and_add_up_to_it(service_run: Run) -> None:
-    parts = service.latency_parts(service_run)
+    parts = http_service.latency_parts(service_run)
     assert parts["added_up"].to_numpy() == pytest.approx(1, abs=0.05)
-    shares = attribution.shares(service_run).groupby("part")["share"].mean()
+    shares = attribution.latency_breakdown(service_run).groupby("part")["share"].mean()
     assert shares.to_dict() == pytest.approx({name: share for name, share in PARTS.items() if name != "wait"}, abs=1e-3)
     assert "parts unknown" not in [doubt.tag for doubt in service_run.answer.doubts]
 
@@ -81,21 +81,21 @@ def test_parts_that_do_not_add_up_say_nothing(make_service_run: MakeRun) -> None
     assert run.answer.tag == "parts unknown"
     assert re.search("110|109", run.answer.doubt)
     assert "of its time" not in run.answer.heading
-    assert isinstance(picture(run), Changes)
+    assert isinstance(picture(run), ChangeChart)
 
 
 def test_cpu_per_request_is_that_of_each_process_with_the_service_and_without(service_run: Run) -> None:
-    found = attribution.cpu(service_run).set_index(["through", "process"])["us"]
+    found = attribution.cpu_breakdown(service_run).set_index(["through", "process"])["us"]
     assert found[True, "service"] == pytest.approx(CPU_US["service"], rel=0.02)
     assert found[True, "servers"] == pytest.approx(found[False, "servers"], rel=0.02)
     assert (False, "service") not in found.index
-    idle = service.cpu_per_request(service_run)["idle_service_cores"].dropna()
+    idle = http_service.cpu_per_request(service_run)["idle_service_cores"].dropna()
     assert idle.to_numpy() == pytest.approx(0.001)
     assert attribution.cpu_table(service_run).iloc[-1]["share of a core"] == "0.1 %"
 
 
 def test_little_s_law_holds_for_every_pool(service_run: Run) -> None:
-    pools = findings.through(service.pools(service_run))
+    pools = findings.through(http_service.pools(service_run))
     assert set(pools["node"]) == {node for pool in POOLS.values() for node in pool}
     assert pools["busy"].to_numpy() == pytest.approx(pools["in_use"].to_numpy(), rel=0.01)
     assert pools["queued"].to_numpy() == pytest.approx(pools["waiting"].to_numpy(), rel=0.01)
@@ -137,7 +137,7 @@ def test_what_cannot_work_is_refused_before_anything_starts(values: dict[str, An
 def test_what_was_not_sampled_or_timed_is_said(make_service_run: MakeRun) -> None:
     run = make_service_run(pools=(), policies=(), rounds=1)
     run.update(blocks=[block.changed(host_cpu=None) for block in run.blocks])
-    assert np.isnan(attribution.shares(run)["low"]).all()
+    assert np.isnan(attribution.latency_breakdown(run)["low"]).all()
     assert re.search("1 round.*no range", run.answer.adds)
     assert "not known" in attribution.cpu_table(run).to_string()
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
 
-from labkit.loadgen.service.metrics import BUCKETS_S, NodeDurations
+from labkit.loadgen.service.metrics import BUCKETS_S, PerNodeHistogram
 
 NAME, TEXT = "labkit_query_seconds", "How long."
 
@@ -14,10 +14,10 @@ NAME, TEXT = "labkit_query_seconds", "How long."
 @given(st.dictionaries(st.sampled_from(["pg1", "pg2"]), st.lists(st.integers(0, 30_000_000))))
 def test_prometheus_reads_what_prometheus_clients_own_histogram_says(durations_us: dict[str, list[int]]) -> None:
     ours, theirs = CollectorRegistry(), CollectorRegistry()
-    nodes = NodeDurations(NAME, TEXT, ours)
+    nodes = PerNodeHistogram(NAME, TEXT, ours)
     histogram = Histogram(NAME, TEXT, ["node"], registry=theirs, buckets=BUCKETS_S)
     for node, of_node in durations_us.items():
-        add, observe = nodes.of(node).add, histogram.labels(node).observe
+        add, observe = nodes.for_node(node).add, histogram.labels(node).observe
         for duration_us in of_node:
             add(1000 * duration_us)
             observe(duration_us / 1e6)

@@ -107,13 +107,13 @@ def test_blocks_of_every_experiment_that_times_anything_are_accounted_for_in_one
 
     run = RunStore(tmp_path).create(experiment, {})
     run.update(blocks=sample(experiment, lambda _: None).blocks[:4])
-    run_sampling.note_host_cpu(run, _sampler(used))
+    run_sampling.record_host_cpu(run, _sampler(used))
     assert asked == [block.measured_ns for block in run.blocks]
     assert all(to_ns > from_ns for from_ns, to_ns in asked)
     noted = read_run(run.path).blocks
     assert all((block.host_cpu, block.disturbed) == (BUSY, True) for block in noted)
     asked.clear()
-    run_sampling.note_host_cpu(run, _sampler(used))
+    run_sampling.record_host_cpu(run, _sampler(used))
     assert asked == [], "an account that is noted stays"
 
 
@@ -125,7 +125,7 @@ def test_blocks_of_less_than_a_second_are_too_short_to_be_judged_alone(tmp_path:
     assert first.measured_s < 1
     assert first.measured_ns is not None
     begun_ns = first.measured_ns[0]
-    run_sampling.note_host_cpu(
+    run_sampling.record_host_cpu(
         run, _sampler(lambda from_ns, _: a_host_cpu(others=0.3) if from_ns == begun_ns else QUIET)
     )
     assert run.blocks[0].host_cpu is not None
@@ -142,7 +142,7 @@ def test_a_sampler_of_cpu_alone_writes_nothing_and_accounts_for_all(tmp_path: Pa
             pass
         sampler.sample_now()
         ended = run.now_ns()
-        used = sampler.account().of(began, ended)
+        used = sampler.cpu_counters().of(began, ended)
     assert (sampler.rows, run.has("samples")) == (0, False)
     assert used is not None
     assert used.lab is not None

@@ -9,7 +9,7 @@ import pandas as pd
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.results.checkers.acknowledged import split_brain
+from labkit.results.checkers.outages import split_brain
 from labkit.results.schema import SplitBrain
 
 LONG = 10_000

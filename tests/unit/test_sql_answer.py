@@ -33,4 +33,4 @@ class HalfAnAnswer:
 def test_an_answer_without_an_end_is_waited_for_no_longer_than_asked() -> None:
     here, there = socket.socketpair()
     with here, there, pytest.raises(ClusterError, match=r"timed out after 0\.05 s"):
-        sql.answer(SimpleNamespace(pgconn=HalfAnAnswer(here)), b"SELECT 1", 0.05)  # type: ignore[arg-type]
+        sql.query_with_timeout(SimpleNamespace(pgconn=HalfAnAnswer(here)), b"SELECT 1", 0.05)  # type: ignore[arg-type]

@@ -10,11 +10,11 @@ import pytest
 
 from labkit import BadInput
 from labkit._internal import paths
-from labkit.analysis.animation import Readers, Writers, spoken
-from labkit.course.playground import framing, story, verbs
-from labkit.course.playground.quests import GOALS, QuestBoard
+from labkit.analysis.animation import ReaderStats, WriterStats, to_plain_text
+from labkit.course.playground import actions, frame_builder, narration
+from labkit.course.playground.cluster_state import ClusterState, ServerState
+from labkit.course.playground.quests import QUEST_SPECS, QuestBoard
 from labkit.course.playground.settings import QUESTS, Settings
-from labkit.course.playground.situation import Post, Situation
 from labkit.errors import RunUnreadable
 from labkit.results.ledger import INTENT, OK, Ledger, LedgerTail
 
@@ -22,15 +22,15 @@ from labkit.results.ledger import INTENT, OK, Ledger, LedgerTail
 def test_a_tail_sees_each_record_once_while_the_ledger_stays_small(tmp_path: Path) -> None:
     file = tmp_path / "ledger"
     tail, seen = LedgerTail(file), []
-    assert tail.fresh() == []
+    assert tail.read_new() == []
     ledger = Ledger(file, ["pg1", "pg2"], 0, most_transactions=5)
     for key in range(100):
-        ledger.intend(key, 1, 1, key)
+        ledger.record_intent(key, 1, 1, key)
         if key % 3 == 0:
-            seen += tail.fresh()
-        ledger.settle(key, 1, 1, key, OK)
+            seen += tail.read_new()
+        ledger.record_outcome(key, 1, 1, key, OK)
     ledger.close()
-    seen += tail.fresh()
+    seen += tail.read_new()
     tail.close()
     assert [(e.key, e.node, e.kind) for e in seen] == [(k, "pg2", kind) for k in range(100) for kind in (INTENT, OK)]
     assert sum(each.stat().st_size for each in tmp_path.iterdir()) < 400
@@ -38,31 +38,31 @@ def test_a_tail_sees_each_record_once_while_the_ledger_stays_small(tmp_path: Pat
 
 def test_a_tail_waits_for_the_rest_of_a_record(tmp_path: Path) -> None:
     ledger = Ledger(tmp_path / "whole", ["pg1"], 0)
-    ledger.intend(7, 1, 0, 0)
+    ledger.record_intent(7, 1, 0, 0)
     ledger.close()
     tail, seen = LedgerTail(tmp_path / "slow"), []
     with (tmp_path / "slow").open("wb", buffering=0) as slow:
         for byte in (tmp_path / "whole").read_bytes():
             assert not seen
             slow.write(bytes([byte]))
-            seen += tail.fresh()
+            seen += tail.read_new()
     assert [entry.key for entry in seen] == [7]
     tail.close()
     (tmp_path / "slow").write_text("something else")
     with pytest.raises(RunUnreadable):
-        tail.fresh()
+        tail.read_new()
     tail.close()
 
 
 def test_bad_settings_are_told_at_once() -> None:
     with pytest.raises(BadInput, match=r"(?s)'moon'.*colour.*'win'"):
-        Settings.of("lose, win", distance="moon", colour="red")
-    assert Settings.of(confirm=None) == Settings()
+        Settings.from_options("lose, win", distance="moon", colour="red")
+    assert Settings.from_options(confirm=None) == Settings()
 
 
 def test_each_quest_has_a_lesson() -> None:
-    assert tuple(GOALS) == QUESTS
-    assert all((paths.configs().parent / "notebooks" / goal.notebook).exists() for goal in GOALS.values())
+    assert tuple(QUEST_SPECS) == QUESTS
+    assert all((paths.configs().parent / "notebooks" / goal.notebook).exists() for goal in QUEST_SPECS.values())
 
 
 @pytest.mark.parametrize("manager", ["", "Patroni"])
@@ -71,33 +71,38 @@ def test_in_every_situation_the_hint_names_a_button_that_is_there(manager: str) 
     roles = ((True, False, False), (True, False, True), (True, True, False), (False, False, False))
     for states, (leads, rival, astray) in itertools.product(itertools.product(troubles, repeat=3), roles):
         posts = tuple(
-            Post(name, state, cut, its, None if its else "pg1", state == "up" and not cut, astray and not its)  # type: ignore[arg-type]
+            ServerState(name, state, cut, its, None if its else "pg1", state == "up" and not cut, astray and not its)  # type: ignore[arg-type]
             for name, (state, cut), its in zip(("pg1", "pg2", "pg3"), states, (leads, rival, False), strict=True)
         )
-        now = Situation(0, posts, posts[: 1 + rival], Settings().switches, Writers(9, 9), Readers((), 0), manager)
+        now = ClusterState(
+            0, posts, posts[: 1 + rival], Settings().switches, WriterStats(9, 9), ReaderStats((), 0), manager
+        )
         for names in ((), *((name,) for name in QUESTS)):
-            move = QuestBoard(names, managed=bool(manager)).move(now)
-            assert spoken(move.hint)
-            if move.click and move.click[0] in verbs.DEEDS:
-                assert not verbs.refusal(now, *move.click), now
-            assert move.click or names or now.is_whole or manager, now
-        assert spoken(framing.frame(now, move).story)
+            move = QuestBoard(names, managed=bool(manager)).next_step(now)
+            assert to_plain_text(move.hint)
+            if move.click and move.click[0] in actions.ACTIONS:
+                assert not actions.refusal_reason(now, *move.click), now
+            assert move.click or names or now.is_healthy or manager, now
+        assert to_plain_text(frame_builder.build_frame(now, move).story)
 
 
 def test_a_manager_is_said_to_wait_for_the_lease_only_while_it_does() -> None:
-    def after(old: Post, vacant_s: float = 0.0) -> Situation:
-        posts = (old, Post("pg2", "up", follows="pg1"), Post("pg3", "up", follows="pg1"))
-        switches, readers = Settings().switches, Readers((), 0)
-        return Situation(0, posts, posts[:1], switches, Writers(9, 0), readers, "Patroni", vacant_s=vacant_s)
+    def after(old: ServerState, vacant_s: float = 0.0) -> ClusterState:
+        posts = (old, ServerState("pg2", "up", follows="pg1"), ServerState("pg3", "up", follows="pg1"))
+        switches, readers = Settings().switches, ReaderStats((), 0)
+        return ClusterState(0, posts, posts[:1], switches, WriterStats(9, 0), readers, "Patroni", vacant_s=vacant_s)
 
     killed, unplugged, cut = (
-        Post("pg1", "dead", leads=True),
-        Post("pg1", "dead", True, True),
-        Post("pg1", "up", True, True),
+        ServerState("pg1", "dead", leads=True),
+        ServerState("pg1", "dead", True, True),
+        ServerState("pg1", "up", True, True),
     )
-    waits = ["waits until the lease" in spoken(story.repair(now).hint) for now in map(after, (killed, unplugged, cut))]
+    waits = [
+        "waits until the lease" in to_plain_text(narration.next_repair_step(now).hint)
+        for now in map(after, (killed, unplugged, cut))
+    ]
     assert waits == [False, True, True]
-    assert re.search("Nobody.*lease", spoken(story.repair(after(unplugged, 1)).hint))
-    assert story.repair(after(unplugged, 30)).click == ("start", "pg1")
-    assert re.search("pg1.*cut off.*Patroni", verbs.switch_refusal(after(cut), "confirm"))
-    assert not verbs.switch_refusal(after(cut), "distance")
+    assert re.search("Nobody.*lease", to_plain_text(narration.next_repair_step(after(unplugged, 1)).hint))
+    assert narration.next_repair_step(after(unplugged, 30)).click == ("start", "pg1")
+    assert re.search("pg1.*cut off.*Patroni", actions.switch_refusal_reason(after(cut), "confirm"))
+    assert not actions.switch_refusal_reason(after(cut), "distance")

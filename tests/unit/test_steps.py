@@ -15,22 +15,22 @@ from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.trial import TrialSteps
 from labkit.ha.failover import FailoverSteps
-from labkit.results import steps
-from labkit.results.event_types import event
+from labkit.results import failover_steps
+from labkit.results.event_types import build_event
 from labkit.results.store import Run, RunStore
 
 
 def test_each_step_needs_only_steps_before_it_and_notes_that_it_ended() -> None:
-    for place, step in enumerate(steps.FAILOVER):
-        assert set(step.needs) <= set(steps.FAILOVER[:place])
-        assert step.name in [moment.named() for moment in step.moments]
-    kinds = [moment.named() for moment in steps.moments()]
+    for place, step in enumerate(failover_steps.FAILOVER):
+        assert set(step.needs) <= set(failover_steps.FAILOVER[:place])
+        assert step.name in [moment.default_kind() for moment in step.moments]
+    kinds = [moment.default_kind() for moment in failover_steps.event_classes()]
     assert len(set(kinds)) == len(kinds)
 
 
 def test_each_step_has_the_method_that_takes_it_and_a_verb_that_explains_itself() -> None:
-    for step in steps.TRIAL:
-        assert hasattr(FailoverSteps if step in steps.FAILOVER else TrialSteps, step.name)
+    for step in failover_steps.TRIAL:
+        assert hasattr(FailoverSteps if step in failover_steps.FAILOVER else TrialSteps, step.name)
         assert step.name in dir(FailoverDrill)
         verb = getattr(FailoverDrill, step.name)
         assert (verb.__name__, verb.__qualname__) == (step.name, f"FailoverDrill.{step.name}")
@@ -53,8 +53,8 @@ def test_each_step_has_the_method_that_takes_it_and_a_verb_that_explains_itself(
 )
 def test_where_nothing_was_to_repair_it_says_what_the_server_is_set_to(found: dict[str, str], said: str) -> None:
     """A failover that goes on where another was cut off finds what that one has set."""
-    repaired = event(steps.REPAIR.name, took_ms=1.0, settings={}, found=found)
-    assert repaired.says() == (f"nothing to repair{said}" if found else said)
+    repaired = build_event(failover_steps.REPAIR.name, took_ms=1.0, settings={}, found=found)
+    assert repaired.describe() == (f"nothing to repair{said}" if found else said)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ import pytest
 from fix_runs import edit
 
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.results.parts import PartWriter
+from labkit.results.parquet import PartWriter
 from labkit.results.store import Run, RunStore
 
 OPS = {
@@ -37,7 +37,7 @@ from pathlib import Path
 import numpy as np
 import labkit.loadgen.generator.engine
 from labkit.results.layout import Table, View
-from labkit.results.parts import SCHEMAS, PartWriter, Tables
+from labkit.results.parquet import SCHEMAS, PartWriter, Tables
 rows = {OPS!r}
 with PartWriter(Path(sys.argv[1]), "ops") as writer:
     known = set(sys.modules)

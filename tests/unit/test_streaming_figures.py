@@ -15,7 +15,14 @@ from labkit.analysis.plots.style import BLACK
 from labkit.experiments.streaming_replication import figures, findings
 from labkit.experiments.streaming_replication.answer import answer, picture
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
-from labkit.results.schema.events import Commits, Conflict, Position, Rebuilt, SlotStep, Visibility
+from labkit.results.schema.events import (
+    CommitLatencies,
+    LagSample,
+    RecoveryConflict,
+    ReplicaRebuilt,
+    SlotSample,
+    Visibility,
+)
 from labkit.results.store import Run, RunStore
 
 LEVELS = ("off", "local", "remote_write", "on", "remote_apply")
@@ -32,7 +39,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
         at: list[int] = sorted(rng.integers(0, 20 << 20, 4).tolist())
         behind = dict(zip(("sent", "write", "flush", "replay"), at, strict=True))
         made.note(
-            Position(
+            LagSample(
                 second=step / 10,
                 node=node,
                 wal_bytes=0,
@@ -42,16 +49,16 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
             )
         )
     for number, level in enumerate(LEVELS):
-        made.note(Commits(level=level, synchronous="pg2", latency_ms=[0.2 + number] * 40, seconds=2.0))
+        made.note(CommitLatencies(level=level, synchronous="pg2", latency_ms=[0.2 + number] * 40, seconds=2.0))
         for node in REPLICAS:
             stale = np.concatenate([-rng.exponential(1, 20), rng.exponential(100, 20)])
             missed = (stale - 0.1).tolist()
             made.note(Visibility(level=level, node=node, stale_ms=stale.tolist(), missed_ms=missed, resolution_ms=0.1))
     settings = {"hot_standby_feedback": "off", "max_standby_streaming_delay": "200ms"}
-    made.note(Conflict(node="pg2", after_s=0.3, sqlstate="40001", message="cancelled", detail="", **settings))
-    made.note(SlotStep(node="pg3", wal_status="reserved", safe_wal_bytes=1 << 20, retained_bytes=28 << 20))
-    made.note(SlotStep(node="pg3", wal_status="lost", safe_wal_bytes=None, retained_bytes=None))
-    made.note(Rebuilt(node="pg3", seconds=1.0))
+    made.note(RecoveryConflict(node="pg2", after_s=0.3, sqlstate="40001", message="cancelled", detail="", **settings))
+    made.note(SlotSample(node="pg3", wal_status="reserved", safe_wal_bytes=1 << 20, retained_bytes=28 << 20))
+    made.note(SlotSample(node="pg3", wal_status="lost", safe_wal_bytes=None, retained_bytes=None))
+    made.note(ReplicaRebuilt(node="pg3", seconds=1.0))
     made.mark("complete")
     return made
 
@@ -101,7 +108,7 @@ def test_a_row_that_no_later_read_missed_was_found_at_once_however_late_its_firs
     """remote_apply: half of the first answers come after the commit, as reads are made one after the other."""
     made = RunStore(tmp_path).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
     answered = np.linspace(-0.2, 0.3, 40)
-    made.note(Commits(level="remote_apply", synchronous="pg2", latency_ms=[1.0] * 40, seconds=2.0))
+    made.note(CommitLatencies(level="remote_apply", synchronous="pg2", latency_ms=[1.0] * 40, seconds=2.0))
     early = {"stale_ms": answered.tolist(), "missed_ms": (answered - 0.31).tolist(), "resolution_ms": 0.3}
     made.note(Visibility(level="remote_apply", node="pg2", **early))
     (row,) = findings.differences(made).itertuples()
@@ -117,7 +124,7 @@ def test_a_row_that_no_later_read_missed_was_found_at_once_however_late_its_firs
 def test_rows_that_were_missed_are_counted_and_never_rounded_away(tmp_path: Path, commits: int, missed: int) -> None:
     """Of a run that was cut off after its first level."""
     made = RunStore(tmp_path).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
-    made.note(Commits(level="local", synchronous="pg2", latency_ms=[1.0] * commits, seconds=2.0))
+    made.note(CommitLatencies(level="local", synchronous="pg2", latency_ms=[1.0] * commits, seconds=2.0))
     assert answer(made).says.startswith("Unknown")
     assert picture(made) is None
     seen = [*[7.0] * missed, *[-1.0] * (commits - missed)]

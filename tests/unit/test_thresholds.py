@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 
 import labkit
 from benchmarks import verdicts
-from labkit.analysis.report.page import Front, page
+from labkit.analysis.report.page import FrontMatter, render_page
 from labkit.analysis.statistics import compare
-from labkit.analysis.thresholds import written
-from labkit.analysis.thresholds.results import Decisions
+from labkit.analysis.thresholds import parser
+from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.errors import BadInput, RunError, RunNotFound
 from labkit.results import labels
-from labkit.results.schema import Configured, HostCpu, Tuned
+from labkit.results.schema import HostCpu, NonDefaultSetting, ServerConfiguration
 from labkit.results.store import Run
 
 ONE = ("get-user",)
@@ -33,7 +33,7 @@ def _own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
 
 
-def said(found: Decisions) -> list[str]:
+def said(found: ThresholdReport) -> list[str]:
     return [row.verdict for row in found.rows]
 
 
@@ -50,14 +50,14 @@ def said(found: Decisions) -> list[str]:
     ],
 )
 def test_a_threshold_is_read_as_people_write_it(text: str, limit: float, of: str) -> None:
-    (found,), _ = written.read([text])
+    (found,), _ = parser.parse_thresholds([text])
     assert (found.limit, found.of) == (pytest.approx(limit), of)
 
 
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(st.lists(st.sampled_from([*"<>=+-%:,.e01 ", "p", "p99", "errors", "lost", "ms", "1e999", "٣"]), max_size=8))
 def test_any_text_is_a_threshold_or_has_one_problem(parts: list[str]) -> None:
-    found, problems = written.read(["".join(parts)])
+    found, problems = parser.parse_thresholds(["".join(parts)])
     assert len(found) + len(problems) == 1
 
 
@@ -74,7 +74,7 @@ def test_all_that_is_wrong_is_said_before_anything_starts(tmp_path: Path) -> Non
 
 
 def test_the_range_decides_and_ci_is_told(make_run: MakeRun, tmp_path: Path) -> None:
-    with labels.given("<b> & co"):
+    with labels.label_new_runs("<b> & co"):
         run = make_run(workloads=ONE, rates={REPLICAS: 1500})
     p50 = run.table()["p50_ms"][0]
     texts = ["replicas: requests/s > +20 %", f"primary: p50 < {p50:.3f} ms", "primary: requests/s > 1200"]
@@ -103,7 +103,9 @@ def test_a_threshold_on_errors_replaces_the_limit_of_one_percent_and_nothing_els
     done = invoke("report", run.id, "--no-report", "--expect", "errors < 5 %", "--strict")
     assert (done.exit_code, "Not valid" in done.stdout) == (0, False)
     assert "Allowed" in done.stdout
-    assert "Passed: 2 held" in page({"cells": [], "metadata": {}}, Front(judged=labkit.expect(run, "errors < 5 %")))
+    assert "Passed: 2 held" in render_page(
+        {"cells": [], "metadata": {}}, FrontMatter(judged=labkit.expect(run, "errors < 5 %"))
+    )
     assert said(labkit.expect(run, "replicas: errors < 2 %")) == ["broken"]
     assert not labkit.expect(run, "primary: errors < 5 %")
     assert said(labkit.expect(run, "replicas: p99 < 1 s")) == ["cannot tell"]
@@ -111,15 +113,15 @@ def test_a_threshold_on_errors_replaces_the_limit_of_one_percent_and_nothing_els
 
 
 def test_labels_name_the_sides_and_a_regression_is_stopped(make_run: MakeRun) -> None:
-    def runs(label: str, rate: float, server: Configured) -> list[Run]:
-        with labels.given(label):
+    def runs(label: str, rate: float, server: ServerConfiguration) -> list[Run]:
+        with labels.label_new_runs(label):
             made = [make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0, rate=rate, seed=n) for n in range(3)]
         for run in made:
             run.update(configured={"pg1": server})
         return made
 
-    plain = Configured(version="15.4", tls=False, settings={}, indexes={})
-    tuned = {"work_mem": Tuned(value="64MB", default="4MB")}
+    plain = ServerConfiguration(version="15.4", tls=False, settings={}, indexes={})
+    tuned = {"work_mem": NonDefaultSetting(value="64MB", default="4MB")}
     old = runs("with index, 15", 1000, plain.changed(indexes={"public.by_day": "orders (day)"}, settings=tuned))
     new = runs("main", 500, plain)
     assert labkit.open_run("main").label == "main"
@@ -140,11 +142,11 @@ def test_labels_name_the_sides_and_a_regression_is_stopped(make_run: MakeRun) ->
 
 
 def test_a_label_hides_neither_its_newest_run_nor_another_one(make_run: MakeRun) -> None:
-    with labels.given("main"):
+    with labels.label_new_runs("main"):
         old, _ = (make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0, rate=rate) for rate in (2000, 500))
     assert said(labkit.expect("main", "requests/s > 900")) == ["broken"]
-    assert labels.problems(old.id)
-    assert labels.problems(old.id[-6:])
+    assert labels.find_problems(old.id)
+    assert labels.find_problems(old.id[-6:])
 
 
 def test_no_other_run_is_judged_in_the_place_of_one_that_is_missing(make_run: MakeRun) -> None:
@@ -163,10 +165,12 @@ def test_no_other_run_is_judged_in_the_place_of_one_that_is_missing(make_run: Ma
 
 def test_an_edited_script_and_another_version_are_named_and_no_default_is_guessed(make_run: MakeRun) -> None:
     old, new = (make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0) for _ in range(2))
-    tuned = {"effective_io_concurrency": Tuned(value="16", default="1")}  # 16 is the default of PostgreSQL 18
-    ssl = {"ssl": Tuned(value="on", default="off")}
+    tuned = {
+        "effective_io_concurrency": NonDefaultSetting(value="16", default="1")
+    }  # 16 is the default of PostgreSQL 18
+    ssl = {"ssl": NonDefaultSetting(value="on", default="off")}
     for run, version, settings_, digit in ((old, "15.4", tuned, "a"), (new, "18.1", ssl, "b")):
-        server = Configured(version=version, tls="ssl" in settings_, settings=settings_)
+        server = ServerConfiguration(version=version, tls="ssl" in settings_, settings=settings_)
         run.update(configured={"pg1": server}, scripts={"my.sql": f"sha256:{digit * 64}"})
     assert compare.parameters(old, new).to_numpy().tolist() == [
         ["text of my.sql", "aaaaaa", "bbbbbb"],

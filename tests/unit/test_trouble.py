@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.results.checkers.trouble import RouteRequests, through
+from labkit.results.checkers.fault_impact import RouteRequests, measure_impact
 
 MS = 1_000_000
 TROUBLE, BACK, END = 1000 * MS, 3000 * MS, 6000 * MS
@@ -27,7 +27,7 @@ def reads(
 
 
 def test_nothing_happened() -> None:
-    found = through(reads(), TROUBLE, BACK, END, replicas=2)
+    found = measure_impact(reads(), TROUBLE, BACK, END, replicas=2)
     assert (found.requests, found.errors, found.hanging, found.bad_s, found.even_s) == (500, 0, 0, 0.0, 0.0)
     assert found.misled is None
 
@@ -35,8 +35,8 @@ def test_nothing_happened() -> None:
 @given(begin=st.integers(100, 250), tenths=st.integers(1, 20))
 def test_bad_seconds_are_those_in_which_a_request_failed_or_hung(begin: int, tenths: int) -> None:
     span = (10 * begin, 10 * begin + 100 * tenths)
-    failed = through(reads(failing=span), TROUBLE, None, END, replicas=2)
-    hung = through(reads(hanging=span), TROUBLE, None, END, replicas=2)
+    failed = measure_impact(reads(failing=span), TROUBLE, None, END, replicas=2)
+    hung = measure_impact(reads(hanging=span), TROUBLE, None, END, replicas=2)
     assert failed.errors == hung.hanging == 10 * tenths
     assert failed.bad_s == hung.bad_s
     assert tenths / 10 <= failed.bad_s + 1e-9 <= (tenths + 1) / 10 + 1e-9
@@ -45,12 +45,12 @@ def test_bad_seconds_are_those_in_which_a_request_failed_or_hung(begin: int, ten
 
 
 def test_the_load_is_even_again_once_the_node_has_its_share() -> None:
-    found = through(reads(away=(1000, 4000)), TROUBLE, BACK, END, replicas=2)
+    found = measure_impact(reads(away=(1000, 4000)), TROUBLE, BACK, END, replicas=2)
     assert found.even_s == pytest.approx(0.8, abs=0.11)  # half a share, in half a second that ends at 4.25 s
-    never = through(reads(away=(1000, 6000)), TROUBLE, BACK, END, replicas=2)
+    never = measure_impact(reads(away=(1000, 6000)), TROUBLE, BACK, END, replicas=2)
     assert never.even_s is None
 
 
 def test_answers_count_as_misled_only_while_the_node_should_give_none() -> None:
-    found = through(reads(away=(2000, 6000)), TROUBLE, BACK, END, replicas=2, wrong_ns=(TROUBLE, 3000 * MS))
+    found = measure_impact(reads(away=(2000, 6000)), TROUBLE, BACK, END, replicas=2, wrong_ns=(TROUBLE, 3000 * MS))
     assert found.misled == pytest.approx(0.25)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from labkit._internal import units
-from labkit.analysis.words import percent
+from labkit.analysis.formatting import percent
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,8 @@ from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover import findings
 from labkit.experiments.streaming_replication import findings as streaming
 from labkit.ha.failover import readback
-from labkit.results.checkers import audit, evidence
-from labkit.results.schema.events import NodeSeen, Stall
+from labkit.results.checkers import audit, completeness
+from labkit.results.schema.events import NodeSnapshot, Stall
 from labkit.results.store import Run, RunStore, read_run
 
 PROMOTED = "survivors/block-00000-promoted.parquet"
@@ -34,7 +34,7 @@ def test_a_stray_copy_of_a_part_is_named_and_counts_nothing_twice(tmp_path: Path
     run = a_failover(tmp_path)
     stray = run.path / "survivors" / "block-00000-promoted-1.parquet"
     shutil.copy(run.path / PROMOTED, stray)
-    (problem,) = evidence.problems(read_run(run.path))
+    (problem,) = completeness.find_problems(read_run(run.path))
     assert problem.startswith(f"{stray} is not noted")
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
@@ -68,7 +68,7 @@ def test_a_part_whose_digest_was_taken_out_of_run_json_is_not_judged(tmp_path: P
     run = a_failover(tmp_path)
     keys = np.arange(3, dtype=np.int64)
     (run.path / PROMOTED).unlink()
-    readback.record(run, 0, "promoted", "pg2", keys, keys)
+    readback.record_rows(run, 0, "promoted", "pg2", keys, keys)
     edit(run, lambda content: content["digests"].pop(PROMOTED))
     with pytest.raises(RunDamaged, match=r"run\.json .*sha256"):
         read_run(run.path)
@@ -78,7 +78,7 @@ def test_a_part_whose_digest_was_taken_out_of_run_json_is_not_judged(tmp_path: P
         assert f"{run.path / 'run.json'} is not what" in done.stderr
     edit(run, without=("seal",))
     with pytest.raises(RunDamaged, match=f"{PROMOTED} .*not noted"):
-        audit.of_run(read_run(run.path), 0)
+        audit.audit_run(read_run(run.path), 0)
 
 
 def test_a_verdict_that_was_edited_in_run_json_is_not_told(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def cut_off_in_the_second_block(root: Path) -> Run:
         columns |= {"node": ["pg1"] * 3, "intent_ns": [1, 2, 3], "done_ns": [2, 3, 4]}
         with run.writer("writes", number) as writer:
             writer.write(columns | {"outcome": ["ok"] * 3, "sqlstate": [""] * 3})
-        readback.record(run, number, "promoted", "pg2", keys, keys)
+        readback.record_rows(run, number, "promoted", "pg2", keys, keys)
         if number == 0:
             run.note_block(a_trial(mode="ANY 1"))
     return read_run(run.path)
@@ -109,17 +109,17 @@ def cut_off_in_the_second_block(root: Path) -> Run:
 def test_of_a_block_that_did_not_end_nothing_is_read_and_that_is_said(tmp_path: Path) -> None:
     run = cut_off_in_the_second_block(tmp_path)
     assert run.table("survivors")["key"].tolist() == [0, 1, 2]
-    assert audit.of_run(run, 0).verdict == "true"
+    assert audit.audit_run(run, 0).verdict == "true"
     with pytest.raises(RunDamaged, match=r"00001-promoted.parquet .*not noted.*not end"):
         run.table("survivors", block=1)
-    killed, missing, unread = evidence.problems(run)
+    killed, missing, unread = completeness.find_problems(run)
     assert re.search("not finish.*killed", killed)
     assert re.search("^1 of 2 .*missing: ANY 1/on kill", missing)
     assert unread.endswith("not read: writes/block-00001.parquet, survivors/block-00001-promoted.parquet")
     with run.driven():
         running = read_run(run.path)
         assert running.table("survivors")["key"].tolist() == [0, 1, 2]
-        assert not any("not noted" in problem for problem in evidence.problems(running)), "it may end yet"
+        assert not any("not noted" in problem for problem in completeness.find_problems(running)), "it may end yet"
     run.drop_unfinished()
     assert not run.has("survivors", 1)
 
@@ -128,7 +128,7 @@ def test_the_terminal_names_what_is_missing_of_a_matrix(tmp_path: Path, monkeypa
     run = cut_off_in_the_second_block(tmp_path / "runs")
     document = new_notebook(cells=[new_markdown_cell("# What is lost?")])
     nbformat.write(document, tmp_path / "executed.ipynb")
-    drawn = report.Executed(document, tmp_path / "executed.ipynb", run)
+    drawn = report.ExecutedNotebook(document, tmp_path / "executed.ipynb", run)
     monkeypatch.setattr(report, "execute", lambda *_: drawn)
     missing = "Not valid: 1 of 2 planned blocks is missing: ANY 1/on kill (1 of 2)."
     told = invoke("report", str(run.path))
@@ -157,7 +157,7 @@ def with_events(root: Path) -> Run:
 def test_events_that_are_not_those_that_were_recorded_are_named(what: str, tmp_path: Path) -> None:
     run = with_events(tmp_path)
     assert [stall.from_ns for stall in read_run(run.path).events_of(Stall)] == [1, 2, 3]
-    assert evidence.problems(run) == []
+    assert completeness.find_problems(run) == []
     file = run.path / "events.jsonl"
     first, second, third = file.read_bytes().splitlines(keepends=True)
     how = "is not what"
@@ -170,7 +170,7 @@ def test_events_that_are_not_those_that_were_recorded_are_named(what: str, tmp_p
         file.write_bytes(b"".join(left[what]))
         how = "holds more" if what == "one more line" else how
     damaged = read_run(run.path)
-    (problem,) = evidence.problems(damaged)
+    (problem,) = completeness.find_problems(damaged)
     assert problem.startswith(f"{file} {how}")
     with pytest.raises(RunDamaged):
         damaged.events_of(Stall)
@@ -180,17 +180,17 @@ def test_events_that_are_not_those_that_were_recorded_are_named(what: str, tmp_p
     assert done.exit_code == 1
     assert f"damaged: {file} {how}" in done.stderr
     damaged.mark("complete")
-    assert len(evidence.problems(read_run(run.path))) == 1, "no digest is taken of what was damaged before"
+    assert len(completeness.find_problems(read_run(run.path))) == 1, "no digest is taken of what was damaged before"
 
 
 def test_a_complete_run_of_before_whose_events_are_gone_was_not_cut_off(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("streaming-replication", {})
     with pytest.raises(RunUnreadable, match=r"cut off.*'node'"):
-        streaming.noted(run, NodeSeen)
+        streaming.require_events(run, NodeSnapshot)
     run.mark("complete")
     run.record.events = None  # it carries no digest of them
     with pytest.raises(RunDamaged, match=r"complete.*events.jsonl.*'node'") as error:
-        streaming.noted(run, NodeSeen)
+        streaming.require_events(run, NodeSnapshot)
     assert error.value.exit_code == 1
 
 
@@ -213,7 +213,7 @@ def test_rows_that_were_read_back_and_are_not_kept_are_no_zero(tmp_path: Path) -
     row = findings.headline(run).loc[0]
     assert row["verdict"] == "unknown"
     assert [row[name] for name in ("acknowledged", "lost", "recovered", "gone")] == [None] * 4
-    assert "not kept" in audit.of_run(run, 0).reason
+    assert "not kept" in audit.audit_run(run, 0).reason
     assert findings.written(run).loc["acknowledged", "rows"] == f"{ROWS:,}", "what the ledger holds is known"
 
 

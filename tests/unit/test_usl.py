@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.analysis.statistics import curves, usl
+from labkit.analysis.statistics import curve_fitting, scalability_law
 
-KNOWN = dict.fromkeys(usl.PARAMETERS, (1e-9, 1.0))
+KNOWN = dict.fromkeys(scalability_law.PARAMETERS, (1e-9, 1.0))
 
 
-def a_fit(sigma: float, kappa: float) -> usl.Fit:
-    return usl.Fit(1000, sigma, kappa, fell=True, intervals=KNOWN, missed={1.0: 0.0}, scatter=0.0)
+def a_fit(sigma: float, kappa: float) -> scalability_law.UslFit:
+    return scalability_law.UslFit(1000, sigma, kappa, fell=True, intervals=KNOWN, missed={1.0: 0.0}, scatter=0.0)
 
 
 USERS = np.array([1, 2, 5, 10, 20, 50, 100, 200, 500, 1000], float)
@@ -23,17 +23,19 @@ USERS = np.array([1, 2, 5, 10, 20, 50, 100, 200, 500, 1000], float)
 
 @given(lam=st.floats(100, 50_000), sigma=st.floats(0.001, 0.5), kappa=st.floats(1e-7, 1e-3))
 def test_points_of_the_law_give_its_parameters_back(lam: float, sigma: float, kappa: float) -> None:
-    found = usl.fit(USERS.tolist(), usl.law(USERS, lam, sigma, kappa).tolist())
+    found = scalability_law.fit_usl(USERS.tolist(), scalability_law.usl_throughput(USERS, lam, sigma, kappa).tolist())
     assert found.lam == pytest.approx(lam, rel=0.02)
-    assert found.throughput(USERS) == pytest.approx(usl.law(USERS, lam, sigma, kappa), rel=0.02)
+    assert found.throughput(USERS) == pytest.approx(scalability_law.usl_throughput(USERS, lam, sigma, kappa), rel=0.02)
     assert found.fits
     if found.knee < math.inf:
         assert found.knee == pytest.approx(math.sqrt((1 - found.sigma) / found.kappa))
 
 
 def test_a_block_in_which_nothing_was_answered_is_no_point() -> None:
-    points = usl.law(USERS, 1000, 0.05, 1e-5).tolist()
-    assert usl.fit([*USERS, 5.0], [*points, 0.0]).lam == pytest.approx(usl.fit(USERS.tolist(), points).lam)
+    points = scalability_law.usl_throughput(USERS, 1000, 0.05, 1e-5).tolist()
+    assert scalability_law.fit_usl([*USERS, 5.0], [*points, 0.0]).lam == pytest.approx(
+        scalability_law.fit_usl(USERS.tolist(), points).lam
+    )
 
 
 def test_intervals_hold_the_truth_about_as_often_as_they_say() -> None:
@@ -43,7 +45,9 @@ def test_intervals_hold_the_truth_about_as_often_as_they_say() -> None:
     inside = dict.fromkeys(truth, 0)
     trials = 100
     for _ in range(trials):
-        found = usl.fit(users.tolist(), (usl.law(users, **truth) * rng.normal(1, 0.03, len(users))).tolist())
+        found = scalability_law.fit_usl(
+            users.tolist(), (scalability_law.usl_throughput(users, **truth) * rng.normal(1, 0.03, len(users))).tolist()
+        )
         for name, value in truth.items():
             low, high = found.intervals[name]
             inside[name] += low <= value <= high
@@ -58,8 +62,8 @@ def test_at_half_a_user_gets_half(kappa: float, sigma: float) -> None:
 
 
 def test_too_few_levels_are_refused() -> None:
-    with pytest.raises(ValueError, match=f"at least {usl.FEWEST} different"):
-        usl.fit([1, 2, 3, 3], [1, 2, 3, 3])
+    with pytest.raises(ValueError, match=f"at least {scalability_law.MIN_USER_LEVELS} different"):
+        scalability_law.fit_usl([1, 2, 3, 3], [1, 2, 3, 3])
 
 
 @pytest.mark.parametrize("scatter", [0.02, 0.05])
@@ -67,11 +71,13 @@ def test_a_knee_is_told_only_where_throughput_was_seen_to_fall(scatter: float) -
     """Up to 64 users, a curve that becomes flat at once is nearest to a law that bends down."""
     rng = np.random.default_rng(8)
     users = np.tile([1.0, 2, 4, 8, 16, 32, 64], 3)
-    truths = {"flat": (users**-4 + 12.0**-4) ** -0.25, "falls": usl.law(users, 1.0, 0.02, 2e-3)}
+    truths = {"flat": (users**-4 + 12.0**-4) ** -0.25, "falls": scalability_law.usl_throughput(users, 1.0, 0.02, 2e-3)}
     told = dict.fromkeys(truths, 0)
     for name, truth in truths.items():
         for _ in range(40):
-            found = usl.fit(users.tolist(), (1000 * truth * rng.normal(1, scatter, len(users))).tolist())
+            found = scalability_law.fit_usl(
+                users.tolist(), (1000 * truth * rng.normal(1, scatter, len(users))).tolist()
+            )
             told[name] += found.knee < 64
     assert told["flat"] <= 3  # without a look at the rounds it was more than half of them
     assert told["falls"] >= 36
@@ -80,17 +86,19 @@ def test_a_knee_is_told_only_where_throughput_was_seen_to_fall(scatter: float) -
 def test_scatter_excuses_what_it_explains_and_not_more() -> None:
     rng = np.random.default_rng(7)
     users = np.repeat(USERS, 3)
-    law = usl.law(users, 3000, 0.05, 1e-5)
-    noisy = usl.fit(users.tolist(), (law * np.exp(0.1 * rng.normal(size=len(users)))).tolist())
+    law = scalability_law.usl_throughput(users, 3000, 0.05, 1e-5)
+    noisy = scalability_law.fit_usl(users.tolist(), (law * np.exp(0.1 * rng.normal(size=len(users)))).tolist())
     assert noisy.fits
-    assert noisy.scatter > curves.FAR
+    assert noisy.scatter > curve_fitting.MISFIT_TOLERANCE
     bent = np.where(users == 50, 1.6, 1.0)
-    assert not usl.fit(users.tolist(), (law * bent * np.exp(0.3 * rng.normal(size=len(users)))).tolist()).fits
+    assert not scalability_law.fit_usl(
+        users.tolist(), (law * bent * np.exp(0.3 * rng.normal(size=len(users)))).tolist()
+    ).fits
 
 
 def test_nodes_that_bring_all_of_their_own_add_up() -> None:
-    found = usl.more_nodes(1, [100.0, 100.02, 99.98], 2, [200.04, 200.0, 199.96], 8)
-    assert isinstance(found, usl.Nodes)
+    found = scalability_law.extrapolate_nodes(1, [100.0, 100.02, 99.98], 2, [200.04, 200.0, 199.96], 8)
+    assert isinstance(found, scalability_law.NodeExtrapolation)
     assert found.throughput == pytest.approx(100 * found.nodes, rel=1e-3)
     assert found.sigma == pytest.approx(0)
     assert (found.low < found.throughput).all()
@@ -98,15 +106,15 @@ def test_nodes_that_bring_all_of_their_own_add_up() -> None:
 
 
 def test_nodes_that_share_a_machine_add_nothing() -> None:
-    found = usl.more_nodes(1, [100.0, 120, 80], 2, [100.0, 121, 79.5], 8)
-    assert isinstance(found, usl.Nodes)
+    found = scalability_law.extrapolate_nodes(1, [100.0, 120, 80], 2, [100.0, 121, 79.5], 8)
+    assert isinstance(found, scalability_law.NodeExtrapolation)
     assert found.throughput == pytest.approx(np.full(8, found.throughput[0]), rel=0.02)
 
 
 def test_nothing_is_extrapolated_from_rates_that_follow_no_law() -> None:
-    assert "the same" in str(usl.more_nodes(1, [100.0, 102, 98], 2, [150.0, 153, 147], 8))
-    assert "fewer than 3 rounds" in str(usl.more_nodes(1, [100.0, 100.0], 2, [150.0, 150.0], 8))
-    assert "less than 1" in str(usl.more_nodes(1, [100.0, 102, 98], 2, [80.0, 81, 79], 8))
-    assert "more than 2/1" in str(usl.more_nodes(1, [100.0, 102, 98], 2, [220.0, 222, 219], 8))
+    assert "the same" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [150.0, 153, 147], 8))
+    assert "fewer than 3 rounds" in str(scalability_law.extrapolate_nodes(1, [100.0, 100.0], 2, [150.0, 150.0], 8))
+    assert "less than 1" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [80.0, 81, 79], 8))
+    assert "more than 2/1" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [220.0, 222, 219], 8))
     with pytest.raises(ValueError, match="two different"):
-        usl.more_nodes(2, [1.0], 2, [1.0], 8)
+        scalability_law.extrapolate_nodes(2, [1.0], 2, [1.0], 8)

@@ -5,18 +5,18 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.loadgen.routing.asking import Seen
-from labkit.loadgen.routing.watch import fit
+from labkit.loadgen.routing.node_polling import NodeStatus
+from labkit.loadgen.routing.replica_watcher import eligible_replicas
 
 REPLICAS = ["pg2", "pg3", "pg4"]
-SEEN = st.builds(Seen, at_s=st.floats(0, 10), is_replica=st.booleans(), lsn=st.integers(0, 100))
+SEEN = st.builds(NodeStatus, at_s=st.floats(0, 10), is_replica=st.booleans(), lsn=st.integers(0, 100))
 
 
 @given(seen=st.dictionaries(st.sampled_from(["pg1", *REPLICAS]), SEEN), limit=st.none() | st.integers(0, 50))
 def test_somebody_is_always_asked_and_the_unfit_only_where_nobody_is_fit(
-    seen: dict[str, Seen], limit: int | None
+    seen: dict[str, NodeStatus], limit: int | None
 ) -> None:
-    found = fit(seen, REPLICAS, now_s=10, silent_s=5, max_lag_bytes=limit)
+    found = eligible_replicas(seen, REPLICAS, now_s=10, silent_s=5, max_lag_bytes=limit)
     assert found
     assert set(found) <= set(REPLICAS)
     answering = [name for name in REPLICAS if name in seen and seen[name].is_replica and seen[name].at_s >= 5]

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from labkit.loadgen.generator.wire import AFTER_ONE_ROW, MOST_ROWS, PlainAnswer, is_in_the_clear
+from labkit.loadgen.generator.wire_protocol import MAX_ROWS, ONE_ROW_SUFFIX, SimpleResponse, is_unencrypted
 
 Rows = list[list[bytes | None]]
 
@@ -54,7 +54,7 @@ OTHERS = [
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_whole_plain_answer_is_read_and_nothing_else(seed: int) -> None:
-    chance, found = Random(seed), PlainAnswer()
+    chance, found = Random(seed), SimpleResponse()
     for _ in range(50):
         rows, columns = some_rows(chance)
         messages = answer(rows, columns)
@@ -71,19 +71,19 @@ def test_a_whole_plain_answer_is_read_and_nothing_else(seed: int) -> None:
 
 
 def test_many_rows_are_left_to_libpq() -> None:
-    assert PlainAnswer().read(b"".join(answer([[b"1"]] * MOST_ROWS, 1)))
-    assert not PlainAnswer().read(b"".join(answer([[b"1"]] * (MOST_ROWS + 1), 1)))
+    assert SimpleResponse().read(b"".join(answer([[b"1"]] * MAX_ROWS, 1)))
+    assert not SimpleResponse().read(b"".join(answer([[b"1"]] * (MAX_ROWS + 1), 1)))
 
 
 @pytest.mark.parametrize("key", [b"", b"key"])
 def test_no_piece_of_a_longer_answer_has_the_frame_of_one_row(key: bytes) -> None:
-    found, whole = PlainAnswer(), b"".join(answer([[b"key", b"12345"]], 2))
+    found, whole = SimpleResponse(), b"".join(answer([[b"key", b"12345"]], 2))
     assert found.read(whole)
-    begins = found.frame(key) + key
+    begins = found.row_prefix(key) + key
     assert whole.startswith(begins)
-    assert found.frame(b"yek") == b""
-    longer = b"".join(answer([[b"key", b"12345" + AFTER_ONE_ROW]], 2))[: len(whole)]
-    assert longer.endswith(AFTER_ONE_ROW)
+    assert found.row_prefix(b"yek") == b""
+    longer = b"".join(answer([[b"key", b"12345" + ONE_ROW_SUFFIX]], 2))[: len(whole)]
+    assert longer.endswith(ONE_ROW_SUFFIX)
     assert not longer.startswith(begins)
 
 
@@ -92,7 +92,7 @@ def test_an_encrypted_connection_is_left_to_libpq_with_all_its_bytes(first: byte
     """The answer to a Parse as it is, in a record of TLS, and in a packet of GSSAPI."""
     client, server = socket.socketpair()
     with client, server:
-        assert not is_in_the_clear(client.fileno())
+        assert not is_unencrypted(client.fileno())
         server.sendall(first)
-        assert is_in_the_clear(client.fileno()) == (first == message(b"1"))
+        assert is_unencrypted(client.fileno()) == (first == message(b"1"))
         assert client.recv(99) == first

@@ -11,7 +11,7 @@ import pytest
 SCRIPT = """
 import os
 from dataclasses import dataclass
-from labkit.clusters.system.workers import Workers
+from labkit.clusters.system.worker_pool import WorkerPool as Workers
 
 print("executed", flush=True)
 
@@ -51,7 +51,7 @@ def test_reports_put_no_module_in_the_place_of_another() -> None:
 
 CHECKS = """
 import sys
-from labkit.cli import iri_grammar
+from labkit.cli import lazy_iri_grammar as iri_grammar
 iri_grammar.build_on_demand()
 from jsonschema import FormatChecker
 assert "rfc3987_syntax" not in sys.modules

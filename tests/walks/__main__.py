@@ -25,7 +25,7 @@ def main() -> int:
     parser.add_argument("--shorten", type=int, default=1, metavar="N", help="so many for each broken rule")
     parser.add_argument("--again", nargs="+", metavar="WALK", help="take these, as they were printed; tell each story")
     asked = parser.parse_args()
-    with interrupts.sigterm(), folder_for_servers(in_memory()) as folder, data_in(folder):
+    with interrupts.raise_on_sigterm(), folder_for_servers(in_memory()) as folder, data_in(folder):
         if asked.again:
             return _take_again(asked.again, asked.workers)
         return _take_all(asked)

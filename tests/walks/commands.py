@@ -18,12 +18,12 @@ from labkit.cli import main
 from labkit.clusters import sql, waiting
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.ha import up_down
-from labkit.ha.failover import note
+from labkit.ha.failover import journal
 
 SIDE_EFFECTS: tuple[tuple[Any, str], ...] = (
     *((EmbeddedServer, name) for name in ("start", "stop", "kill", "put", "clear", "program")),
     *((sql, name) for name in ("configure", "create_slot", "drop_slot", "begin_promotion")),
-    *((note, name) for name in ("write", "remove")),
+    *((journal, name) for name in ("write", "remove")),
 )
 """What labkit does to servers, their files and its own notes: before each of these a command can be surprised."""
 

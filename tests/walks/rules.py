@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from labkit.clusters import synchronize
+from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
 from walks.world import SOON_S, World
@@ -127,10 +127,10 @@ class Judge:
         At a level that waits for none, those of sessions that set a higher one do.
         """
         with self.world.leader.session() as connection:
-            found = synchronize.current(connection)
+            found = sync_replication.read_setting(connection)
         asked = self.world.asked
         listed = found.mode != "off" or asked.mode == "off"
-        if (listed and found.promises >= asked.promises) or self._may_be_lower:
+        if (listed and found.guaranteed_replicas >= asked.promises) or self._may_be_lower:
             return ""
         return f"commits wait for {found}, {found.level}; they were told to wait for {asked}, {asked.level}"
 

@@ -10,7 +10,7 @@ from multiprocessing import get_context
 from multiprocessing.sharedctypes import Synchronized
 
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.system.local_ports import PORTS
+from labkit.clusters.system.local_ports import DEFAULT_PORT_RANGE
 from walks.walk import Walk, again, draw, shorten
 from walks.world import Worlds
 
@@ -48,7 +48,12 @@ def again_one(text: str) -> Walk:
 def _begin(begun: Synchronized[int], workers: int) -> None:
     with begun.get_lock():
         number, begun.value = begun.value, begun.value + 1
-    low, high = (int(port) for port in os.environ.get("LABKIT_PORTS", f"{PORTS.start}-{PORTS.stop - 1}").split("-"))
+    low, high = (
+        int(port)
+        for port in os.environ.get("LABKIT_PORTS", f"{DEFAULT_PORT_RANGE.start}-{DEFAULT_PORT_RANGE.stop - 1}").split(
+            "-"
+        )
+    )
     each = (high - low + 1) // workers
     os.environ["LABKIT_PORTS"] = f"{low + number * each}-{low + (number + 1) * each - 1}"
     _worlds.append(Worlds(f"walk{number}"))

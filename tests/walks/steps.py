@@ -80,7 +80,7 @@ def _of_each(names: Sequence[str]) -> Iterator[Step]:
     def asked(query: bytes) -> Callable[[World, Node], object]:
         def ask(_: World, node: Node) -> None:
             with node.session() as connection:
-                sql.answer(connection, query, 5.0)
+                sql.query_with_timeout(connection, query, 5.0)
 
         return ask
 

@@ -6,7 +6,7 @@ import contextlib
 
 from labkit.clusters import sql
 from labkit.errors import ClusterError
-from labkit.ha.failover import note
+from labkit.ha.failover import journal
 from walks.rules import Broken, Judge
 from walks.world import World, server
 
@@ -66,7 +66,7 @@ def _is_whole(world: World) -> bool:
 
 def _cut_off(world: World) -> list[str]:
     """Nodes whose rejoin has not ended, as `labkit status` says."""
-    return [name for name in _others(world) if note.returning(world.cluster, name).begun]
+    return [name for name in _others(world) if journal.read_rejoin(world.cluster, name).begun]
 
 
 def _others(world: World) -> list[str]:

@@ -18,11 +18,11 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.sql import Role
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LabkitError, WaitTimeout
-from labkit.ha.failover import faults, note
+from labkit.ha.failover import faults, journal
 from walks.commands import Commands, Ended, Surprise
 from walks.writers import TABLE, Writers
 
@@ -104,7 +104,7 @@ class World:
     def streaming(self, since: int = 0) -> set[str]:
         """Who streams from the primary, and has been sent what it had at `since`; nobody if it does not answer."""
         with contextlib.suppress(ClusterError), self.leader.session() as connection:
-            return sql.followers(connection, since)
+            return sql.streaming_replicas(connection, since)
         return set()
 
     def left_behind(self, nodes: Collection[str], deadline_s: float = SOON_S) -> set[str]:
@@ -132,13 +132,13 @@ class World:
         for node in self.replicas():
             with contextlib.suppress(ClusterError), node.session() as connection:
                 delay = sql.settings(connection, ["recovery_min_apply_delay"])["recovery_min_apply_delay"]
-                if node.name in self.following and delay == "0" and not sql.replay_paused(connection):
+                if node.name in self.following and delay == "0" and not sql.is_replay_paused(connection):
                     found.add(node.name)
         return found
 
     def unfinished(self) -> bool:
         """Whether a failover was cut off."""
-        return note.read(self.cluster) is not None
+        return journal.read_failover(self.cluster) is not None
 
     # --- doing ----------------------------------------------------------------------------------------------------
 

@@ -84,7 +84,7 @@ class Writers:
             connection.execute("INSERT INTO commits VALUES (%s)", [key])
             yield
             connection.pgconn.send_query(b"COMMIT")
-            if sql.answered(connection, PATIENCE_S):
+            if sql.wait_for_response(connection, PATIENCE_S):
                 result = connection.pgconn.get_result()
                 if result is not None and result.status == pq.ExecStatus.COMMAND_OK:
                     self.acknowledged.append(Commit(key, node.name, sent, time.monotonic()))
@@ -118,7 +118,7 @@ class Writers:
         """For as long as the connection lives; a replica is asked now and then whether it is the primary."""
         while not self._over.is_set():
             self._busy.wait()
-            if sql.answer(connection, b"SELECT pg_is_in_recovery()", PATIENCE_S) == "f":
+            if sql.query_with_timeout(connection, b"SELECT pg_is_in_recovery()", PATIENCE_S) == "f":
                 while self._busy.is_set() and not self._over.wait(PAUSE_S):
                     self._insert(node, connection)
             self._over.wait(LOOK_AGAIN_S)
@@ -128,7 +128,9 @@ class Writers:
         warnings: list[object] = []
         connection.add_notice_handler(warnings.append)
         key, sent = next(self._keys), time.monotonic()
-        sql.answer(connection, f"INSERT INTO commits SELECT {key} {source} RETURNING key".encode(), patience_s)
+        sql.query_with_timeout(
+            connection, f"INSERT INTO commits SELECT {key} {source} RETURNING key".encode(), patience_s
+        )
         connection.remove_notice_handler(warnings.append)
         if not warnings:
             self.acknowledged.append(Commit(key, node.name, sent, time.monotonic()))

@@ -25,7 +25,7 @@ from html import escape
 from pathlib import Path
 
 from labkit._internal.lsn import lsn_text
-from labkit.analysis.animation import words
+from labkit.analysis.animation import captions
 from labkit.analysis.animation.frame import Frame, ServerView
 
 _HERE = Path(__file__).parent
@@ -33,7 +33,7 @@ _JS_FILES = ("dom", "film", "cards", "panels", "wires", "scene", "strip", "hands
 
 
 @cache
-def script() -> str:
+def build_script() -> str:
     """Return JavaScript that defines `labkitPicture` and starts the replays above it.
 
     The script is safe to run twice, and inside a module.
@@ -50,7 +50,7 @@ def _read_minified(file: Path) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Reel:
+class Clip:
     """The frames of one replay. A single frame is shown as a still, without the time slider."""
 
     label: str
@@ -61,7 +61,7 @@ class Reel:
     """Shown below the time slider, to explain how the numbers were obtained."""
 
 
-def replay_html(reels: Sequence[Reel], *, with_script: bool = True) -> str:
+def replay_html(reels: Sequence[Clip], *, with_script: bool = True) -> str:
     """Return self-contained HTML for a replay. With several clips, the reader gets buttons to choose one.
 
     A page with a Content Security Policy omits the script here and includes `build_script()` once, below all replays.
@@ -70,11 +70,11 @@ def replay_html(reels: Sequence[Reel], *, with_script: bool = True) -> str:
         raise ValueError("a replay needs at least one clip, and each clip at least one frame")
     return (
         f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_json_element, reels))}</div>"
-        + f"<script>{script()}</script>" * with_script
+        + f"<script>{build_script()}</script>" * with_script
     )
 
 
-def replay_output(reels: Sequence[Reel]) -> dict[str, str]:
+def replay_output(reels: Sequence[Clip]) -> dict[str, str]:
     """Return a replay as a notebook's JavaScript output, by MIME type.
 
     A sanitizer drops such an output, whereas it would show a script inside HTML as text.
@@ -84,7 +84,7 @@ def replay_output(reels: Sequence[Reel]) -> dict[str, str]:
     return {"application/javascript": code, "text/plain": ""}
 
 
-def _json_element(clip: Reel) -> str:
+def _json_element(clip: Clip) -> str:
     start_s = clip.frames[0].time_s if clip.start_s is None else clip.start_s
     return (
         f'<script type="application/json" data-label="{escape(clip.label)}" data-note="{escape(clip.note)}"'
@@ -121,9 +121,9 @@ def _encode_server(server: ServerView, frame: Frame) -> dict[str, object]:
         "wal_lsn": None if server.wal_lsn is None else lsn_text(server.wal_lsn),
         "replayed_lsn": None,
         "unreplayed_bytes": max(0, (server.wal_lsn or 0) - (server.replayed_lsn or 0)) if known else None,
-        "caption": server.caption or words.caption(server, frame),
-        "holds": _encode_value(server.holds or words.holdings(server, frame)),
-        "forecast": _encode_value(words.forecast(server, frame.noun)),
+        "caption": server.caption or captions.server_caption(server, frame),
+        "holds": _encode_value(server.holds or captions.describe_rows(server, frame)),
+        "forecast": _encode_value(captions.describe_promotion_loss(server, frame.noun)),
     }
 
 

@@ -6,46 +6,46 @@ from dataclasses import dataclass
 from typing import Literal
 
 Tone = Literal["plain", "strong", "good", "late", "bad"]
-Sign = Literal["", "plug", "kill", "freeze", "cut", "start", "crown", "copy", "switch", "fence"]
+Icon = Literal["", "plug", "kill", "freeze", "cut", "start", "crown", "copy", "switch", "fence"]
 """The icon on a button or on the time slider."""
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class TextSpan:
     """A span of text with one style."""
 
     text: str
     tone: Tone = "plain"
 
 
-Phrase = tuple[Piece | str, ...]
+RichText = tuple[TextSpan | str, ...]
 """Spans of text that are concatenated without a separator."""
 
 
-def strong(text: str) -> Piece:
-    return Piece(text, "strong")
+def strong(text: str) -> TextSpan:
+    return TextSpan(text, "strong")
 
 
-def good(text: str) -> Piece:
-    return Piece(text, "good")
+def good(text: str) -> TextSpan:
+    return TextSpan(text, "good")
 
 
-def bad(text: str) -> Piece:
-    return Piece(text, "bad")
+def bad(text: str) -> TextSpan:
+    return TextSpan(text, "bad")
 
 
-def spoken(phrase: Phrase) -> str:
+def to_plain_text(phrase: RichText) -> str:
     """Return the text without its styles."""
     return "".join(span if isinstance(span, str) else span.text for span in phrase)
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class ActionButton:
     """A button on a server's card. A click calls `act(verb, server name)`."""
 
     verb: str
     words: str
-    sign: Sign = ""
+    sign: Icon = ""
     note: str = ""
     """A second line, such as the result of `format_loss()`. It may change in every frame."""
     tone: Tone = "plain"
@@ -60,7 +60,7 @@ class Offer:
 
 
 @dataclass(frozen=True, slots=True)
-class Price:
+class PotentialLoss:
     """The number of acknowledged rows that would be lost if a server were promoted now."""
 
     rows: int
@@ -91,17 +91,17 @@ class ServerView:
     """The number of acknowledged rows missing on the server, drawn as dots on its link."""
     alone: int = 0
     """The number of acknowledged rows that only this primary has, during a split brain."""
-    price: Price | None = None
+    price: PotentialLoss | None = None
     """Shown as a line of text if the server has no buttons; otherwise the promote button's note shows it."""
-    offers: tuple[Offer, ...] = ()
+    offers: tuple[ActionButton, ...] = ()
     caption: str = ""
     """Shown next to the name. The default is `captions.server_caption()`."""
-    holds: Phrase = ()
+    holds: RichText = ()
     """Shown below the bar of rows. The default is `captions.describe_rows()`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Writers:
+class WriterStats:
     """The state of the writing clients."""
 
     confirmed: int
@@ -115,7 +115,7 @@ class Writers:
 
 
 @dataclass(frozen=True, slots=True)
-class Readers:
+class ReaderStats:
     """The state of the reading clients."""
 
     ask: tuple[str, ...]
@@ -124,7 +124,7 @@ class Readers:
 
 
 @dataclass(frozen=True, slots=True)
-class Notch:
+class SwitchOption:
     """One option of a switch."""
 
     value: str
@@ -139,7 +139,7 @@ class Switch:
 
     name: str
     words: str
-    notches: tuple[Notch, ...]
+    notches: tuple[SwitchOption, ...]
     value: str
     enabled: bool = True
 
@@ -159,7 +159,7 @@ class Quest:
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class AuditListing:
     """A list of rows from an audit: lost rows, or rows that only one of two primaries has."""
 
     title: str
@@ -171,16 +171,16 @@ class Listing:
 
 
 @dataclass(frozen=True, slots=True)
-class Happening:
+class EventMark:
     """An event on the time slider. It only has to appear in one frame; repeats in later frames are ignored."""
 
     time_s: float
-    sign: Sign
+    sign: Icon
     words: str
 
 
 @dataclass(frozen=True, slots=True)
-class Lease:
+class LeaderLease:
     """An HA manager's leader lease. When it expires, the manager elects another primary."""
 
     manager: str
@@ -190,7 +190,7 @@ class Lease:
 
 
 @dataclass(frozen=True, slots=True)
-class Doing:
+class ActionStatus:
     """The action in progress, which disables all buttons, or the reason why the last action was refused or failed."""
 
     words: str
@@ -204,18 +204,18 @@ class Frame:
 
     time_s: float
     """Increases from frame to frame."""
-    story: Phrase
-    hint: Phrase = ()
+    story: RichText
+    hint: RichText = ()
     servers: tuple[ServerView, ...] = ()
     """Always in the same order."""
-    writers: Writers | None = None
-    readers: Readers | None = None
+    writers: WriterStats | None = None
+    readers: ReaderStats | None = None
     at_risk: int | None = None
     """The rows at risk, charted on the time slider. The default is the smallest potential loss of any server."""
     switches: tuple[Switch, ...] = ()
     quests: tuple[Quest, ...] = ()
-    audit: tuple[Listing, ...] = ()
-    marks: tuple[Happening, ...] = ()
-    lease: Lease | None = None
-    doing: Doing | None = None
+    audit: tuple[AuditListing, ...] = ()
+    marks: tuple[EventMark, ...] = ()
+    lease: LeaderLease | None = None
+    doing: ActionStatus | None = None
     noun: Literal["order", "row"] = "order"

@@ -7,16 +7,16 @@ from collections.abc import Callable
 
 from markupsafe import Markup
 
-from labkit.analysis.charts import Chart, styled
+from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook import Output, html_output
-from labkit.analysis.words import not_valid
-from labkit.results.schema.answer import Answer, Next
+from labkit.analysis.charts.notebook_output import CellOutput, html_output
+from labkit.analysis.formatting import not_valid_sentences
+from labkit.results.schema.answer import Answer, FollowUp
 
 _LONG_HEADING_CHARS = 160  # a longer heading gets a smaller font
 
 
-def html(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], heading: str = "h1") -> Markup:
+def render_answer(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], heading: str = "h1") -> Markup:
     """Render the question, the answer, the main warning, the chart and the follow-up questions.
 
     `anchor` maps a section's heading to its id, or to an empty string if the page has no such section.
@@ -24,60 +24,70 @@ def html(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], he
     return tag(
         "div.lk.lk-answer",
         tag(f"{heading}.question", answer.question),
-        [tag("p.invalid", with_code(problem)) for problem in not_valid(answer.problems)],
+        [tag("p.invalid", render_inline_code(problem)) for problem in not_valid_sentences(answer.problems)],
         tag(
             f"p.says.{'long' * (len(answer.heading) > _LONG_HEADING_CHARS)}",
-            tag("strong", unbroken(answer.says)),
+            tag("strong", add_no_break_spaces(answer.says)),
             " ",
-            unbroken(answer.adds),
+            add_no_break_spaces(answer.adds),
         ),
-        tag("p.doubt", with_code(f"{answer.doubt}.")) if answer.doubt else "",
+        tag("p.doubt", render_inline_code(f"{answer.doubt}.")) if answer.doubt else "",
         picture.html() if picture else "",
         tag("div.cards", [_follow_up_card(follow_up, anchor) for follow_up in answer.next]) if answer.next else "",
     )
 
 
-def in_notebook(answer: Answer, picture: Chart | None, below: str = "") -> str:
+def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") -> str:
     """Render an Answer with its style sheet. Links use JupyterLab's anchors: the heading with hyphens for spaces."""
-    return styled(html(answer, picture, lambda section: section.replace(" ", "-"), "p") + tag("small", below))
-
-
-def summary_output(answer: Answer) -> Output:
-    """Return the answer's sentence and its most serious warning, as a notebook shows them above the figure."""
-    return html_output(
-        *(tag("strong", with_code(problem)) for problem in not_valid(answer.problems)),
-        tag("span", tag("strong", unbroken(answer.says)), " ", unbroken(answer.adds), style="font-size:1.25em"),
-        with_code(f"{answer.doubt}.") if answer.doubt else "",
+    return with_style_sheet(
+        render_answer(answer, picture, lambda section: section.replace(" ", "-"), "p") + tag("small", below)
     )
 
 
-def next_output(answer: Answer, below: str) -> Output:
+def summary_output(answer: Answer) -> CellOutput:
+    """Return the answer's sentence and its most serious warning, as a notebook shows them above the figure."""
+    return html_output(
+        *(tag("strong", render_inline_code(problem)) for problem in not_valid_sentences(answer.problems)),
+        tag(
+            "span",
+            tag("strong", add_no_break_spaces(answer.says)),
+            " ",
+            add_no_break_spaces(answer.adds),
+            style="font-size:1.25em",
+        ),
+        render_inline_code(f"{answer.doubt}.") if answer.doubt else "",
+    )
+
+
+def follow_ups_output(answer: Answer, below: str) -> CellOutput:
     """Return the further questions and their answers, as a notebook shows them below the figure."""
     items = [
         tag(
             "li",
             tag("b", follow_up.question),
             " ",
-            with_code(f"{follow_up.answer} `{follow_up.command}`".removesuffix(" ``")),
+            render_inline_code(f"{follow_up.answer} `{follow_up.command}`".removesuffix(" ``")),
         )
         for follow_up in answer.next
     ]
     return html_output(tag("ul", items) if items else "", tag("em", below))
 
 
-def with_code(sentence: str) -> Markup:
+def render_inline_code(sentence: str) -> Markup:
     """Escape a sentence for HTML, and turn text in backticks into <code> elements."""
     parts = re.split("`([^`]+)`", sentence)
-    return Markup().join(tag("code", part) if i % 2 else unbroken(part) for i, part in enumerate(parts))
+    return Markup().join(tag("code", part) if i % 2 else add_no_break_spaces(part) for i, part in enumerate(parts))
 
 
-def unbroken(sentence: str) -> str:
+def add_no_break_spaces(sentence: str) -> str:
     """Insert no-break spaces between a number and its unit, and inside a confidence interval."""
     return re.sub(r"(?<=\d) (?=%|…|(m?s|cores?)\b)|(?<=[±…]) (?=[−+\d])", "\N{NO-BREAK SPACE}", sentence)
 
 
-def _follow_up_card(follow_up: Next, anchor: Callable[[str], str]) -> Markup:
+def _follow_up_card(follow_up: FollowUp, anchor: Callable[[str], str]) -> Markup:
     place = anchor(follow_up.section) if follow_up.section else ""
     more = tag("a", "More", href=f"#{place}", title=follow_up.section) if place else ""
     command = tag("code", follow_up.command) if follow_up.command else ""
-    return tag("section", tag("b", follow_up.question), tag("p", with_code(follow_up.answer), " ", command, " ", more))
+    return tag(
+        "section", tag("b", follow_up.question), tag("p", render_inline_code(follow_up.answer), " ", command, " ", more)
+    )

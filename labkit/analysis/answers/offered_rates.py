@@ -8,25 +8,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from labkit.analysis.statistics import pieces
+from labkit.analysis.statistics import batch_means
 from labkit.results.schema import ImportedBlock
-from labkit.results.schema.answer import Doubt, Row
+from labkit.results.schema.answer import Caveat, KeyFigure
 
-OTHER_LOADS = Doubt(
+DIFFERENT_LOADS_WARNING = Caveat(
     phrase="The offered loads seem to differ: throughput does not show which is faster", tag="other loads"
 )
 _LARGE_CHANGE = 0.1
 
 
 @dataclass(frozen=True)
-class Offered:
+class OfferedLoadRows:
     """The throughput rows that cannot decide which of baseline and candidate is faster."""
 
-    undeciding: tuple[Row, ...] = ()
-    other_loads: tuple[Row, ...] = ()  # the subset that shows clearly different offered loads
+    undeciding: tuple[KeyFigure, ...] = ()
+    other_loads: tuple[KeyFigure, ...] = ()  # the subset that shows clearly different offered loads
 
 
-def among(rows: Sequence[Row], blocks: Sequence[ImportedBlock]) -> Offered:
+def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]) -> OfferedLoadRows:
     """Find the throughput rows that reflect the offered load. `rows` compare requests/s, mean latency and p99.
 
     By Little's law, closed-loop clients gain throughput only as far as the mean latency falls. A larger change comes
@@ -38,12 +38,12 @@ def among(rows: Sequence[Row], blocks: Sequence[ImportedBlock]) -> Offered:
     min_ratio = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
     max_ratio = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
     unexplained = [row for row in rates if 1 + (row.low or 0) > max_ratio or 1 + (row.high or 0) < min_ratio]
-    shortest_ms = min(1000 * block.measured_s * (pieces.PIECES if block.cut else 1) for block in blocks)
+    shortest_ms = min(1000 * block.measured_s * (batch_means.SEGMENTS if block.cut else 1) for block in blocks)
     edge_effect = min(
         _LARGE_CHANGE, max([0.0, *(ms or 0 for row in tails for ms in (row.before, row.value))]) / shortest_ms
     )
     slight = [row for row in rates if row.shows != "nothing" and abs(row.change or 0) < edge_effect]
-    return Offered(
+    return OfferedLoadRows(
         tuple(rates if all(block.paced for block in blocks) else unexplained + slight),
         tuple(row for row in unexplained if abs(row.change or 0) > _LARGE_CHANGE),
     )

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pandas as pd
 
-from labkit.analysis.answers.lines import WIDTH
+from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH
 
 _GAP = "  "
 _MIN_WRAP_WIDTH = 24  # cells are never wrapped narrower than this, however wide the index is
@@ -24,7 +24,7 @@ class _Column(NamedTuple):
     align: str = ">"
 
 
-def fitted(table: pd.DataFrame, width: int = WIDTH) -> str:
+def fit_to_width(table: pd.DataFrame, width: int = TERMINAL_WIDTH) -> str:
     """Format the whole table within `width`. Headers and long cells are wrapped; nothing is truncated."""
     if max(map(len, (text := table.to_string()).splitlines())) <= width:
         return text
@@ -40,7 +40,7 @@ def fitted(table: pd.DataFrame, width: int = WIDTH) -> str:
 def _index_columns(table: pd.DataFrame) -> list[_Column]:
     levels = [[*map(str, table.index.get_level_values(level))] for level in range(table.index.nlevels)]
     return [
-        _make_column(str(head or ""), cells, WIDTH // 2)._replace(align="<")
+        _make_column(str(head or ""), cells, TERMINAL_WIDTH // 2)._replace(align="<")
         for head, cells in zip(table.index.names, levels, strict=True)
     ]
 

@@ -14,9 +14,9 @@ matplotlib code belongs in `labkit.analysis.plots`.
 
 # mypy: implicit-reexport
 # ruff: noqa: F401
-from labkit.analysis.charts.bars import Bar, Bars, Part, Phases
-from labkit.analysis.charts.changes import Changes
-from labkit.analysis.charts.grid import Grid, GridCell
-from labkit.analysis.charts.markup import Below, Beside, Chart, Tone, style, styled
-from labkit.analysis.charts.plot import Mark, Plot, Series
+from labkit.analysis.charts.bars import Bar, BarChart, PhaseChart, Segment
+from labkit.analysis.charts.change_chart import ChangeChart
+from labkit.analysis.charts.grid_chart import GridCell, GridChart
+from labkit.analysis.charts.markup import Chart, SideBySide, Stacked, Tone, style_sheet, with_style_sheet
 from labkit.analysis.charts.scales import Axis
+from labkit.analysis.charts.xy_plot import Annotation, Plot, Series

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.digits import figure, known, value_range
-from labkit.analysis.charts.markup import Chart, Tone, at, legend, tag, titled
+from labkit.analysis.answers.formatting import finite_or_none, number, value_interval
+from labkit.analysis.charts.markup import Chart, Tone, css_position, render_legend, tag, titled_figure
 from labkit.analysis.charts.scales import Axis, Scale
 
 
 @dataclass(frozen=True)
-class Part:
+class Segment:
     """One segment of a stacked bar or one phase of a phase chart. `text` is its formatted value."""
 
     name: str
@@ -33,11 +33,11 @@ class Bar:
     low: float | None = None
     high: float | None = None
     tone: Tone = "blue"
-    parts: Sequence[Part] = ()
+    parts: Sequence[Segment] = ()
 
 
 @dataclass(frozen=True)
-class Bars(Chart):
+class BarChart(Chart):
     """Horizontal bars that start at zero. `most` sets the axis maximum, so that adjacent charts can share a scale."""
 
     title: str
@@ -50,33 +50,35 @@ class Bars(Chart):
 
     def html(self) -> Markup:
         scale = self.scale()
-        keys = legend((part.name, part.tone) for bar in self.bars for part in bar.parts)
+        keys = render_legend((part.name, part.tone) for bar in self.bars for part in bar.parts)
         rows = tag("div.rows", [_render_bar(bar, scale) for bar in self.bars])
-        return titled("bars", self.title, rows, keys, hint=self.hint)
+        return titled_figure("bars", self.title, rows, keys, hint=self.hint)
 
 
 def _render_bar(bar: Bar, scale: Scale) -> Markup:
-    value, low, high = (known(number) for number in (bar.value, bar.low, bar.high))
+    value, low, high = (finite_or_none(number) for number in (bar.value, bar.low, bar.high))
     shapes, start = [], 0.0
-    for part in bar.parts or [Part(bar.label, value or 0.0, bar.text, bar.tone)]:
-        position = at(left=scale.share(start), width=scale.share(start + part.value) - scale.share(start))
-        shapes.append(tag(f"i.{part.tone}", style=position, title=f"{part.name}: {part.text or figure(part.value)}"))
+    for part in bar.parts or [Segment(bar.label, value or 0.0, bar.text, bar.tone)]:
+        position = css_position(
+            left=scale.fraction(start), width=scale.fraction(start + part.value) - scale.fraction(start)
+        )
+        shapes.append(tag(f"i.{part.tone}", style=position, title=f"{part.name}: {part.text or number(part.value)}"))
         start += part.value
     if low is not None and high is not None:
-        position = at(left=scale.share(low), width=scale.share(high) - scale.share(low))
-        shapes.append(tag("u", style=position, title=value_range(low, high)))
+        position = css_position(left=scale.fraction(low), width=scale.fraction(high) - scale.fraction(low))
+        shapes.append(tag("u", style=position, title=value_interval(low, high)))
     value_label = tag(
-        "span.value", tag("b", bar.text or figure(bar.value)), " ", tag("small", bar.small) if bar.small else ""
+        "span.value", tag("b", bar.text or number(bar.value)), " ", tag("small", bar.small) if bar.small else ""
     )
     return tag("div", tag("span.name", bar.label), tag("span.track", shapes), value_label)
 
 
 @dataclass(frozen=True)
-class Phases(Chart):
+class PhaseChart(Chart):
     """A duration split into consecutive phases. Widths are proportional to time, as far as the labels allow."""
 
     title: str
-    parts: Sequence[Part]
+    parts: Sequence[Segment]
 
     def html(self) -> Markup:
         total = sum(part.value for part in self.parts) or 1.0
@@ -84,4 +86,4 @@ class Phases(Chart):
             tag(f"span.{part.tone}", tag("b", part.text), part.name, style=f"flex-grow:{100 * part.value / total:.3g}")
             for part in self.parts
         ]
-        return titled("phases", self.title, tag("div", boxes))
+        return titled_figure("phases", self.title, tag("div", boxes))

@@ -13,7 +13,7 @@ from typing import Literal
 from markupsafe import Markup, escape
 
 from labkit._internal import names
-from labkit.analysis.charts.notebook import Output, display_outputs
+from labkit.analysis.charts.notebook_output import CellOutput, display_outputs
 
 Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey"]
 """Colours that colour-blind readers can distinguish. Red marks a loss, a worse result or the second of two arms."""
@@ -44,35 +44,35 @@ def tag(name: str, /, *content: str | Iterable[str], **attributes: object) -> Ma
     return Markup(f"<{element}{rendered}>{inside}</{element}>")
 
 
-def at(**shares: float) -> str:
+def css_position(**shares: float) -> str:
     """Return inline CSS that positions an element by fractions of its parent: `left=0.25` gives `left:25%`."""
     return ";".join(f"{name}:{100 * share:.4g}%" for name, share in shares.items())
 
 
-def titled(kind: str, title: str, *content: str | Iterable[str], hint: str = "", **attributes: object) -> Markup:
+def titled_figure(kind: str, title: str, *content: str | Iterable[str], hint: str = "", **attributes: object) -> Markup:
     """Build a <figure> of the CSS class `kind`, with the title as its caption."""
     caption = tag("figcaption", title, " ", tag("small", hint) if hint else "") if title else ""
     return tag(f"figure.{kind}", caption, *content, **attributes)
 
 
-def legend(entries: Iterable[tuple[str, str]]) -> Markup:
+def render_legend(entries: Iterable[tuple[str, str]]) -> Markup:
     """Build a legend from pairs of a name and the CSS classes of its swatch, listing each name once."""
     keys = [tag("span", tag(f"i.{kind}"), name, data_name=name) for name, kind in dict(entries).items() if name]
     return tag("div.legend", keys) if keys else Markup()
 
 
 @cache
-def style() -> str:
+def style_sheet() -> str:
     """Return the style sheet for charts and Answers. Its rules apply only inside the CSS class `lk`."""
     return "".join(file.read_text(encoding="utf-8") for file in sorted(Path(__file__).parent.glob("*.css")))
 
 
-def styled(content: Markup) -> str:
+def with_style_sheet(content: Markup) -> str:
     """Prepend the style sheet, for notebooks, which do not load labkit's CSS."""
-    return f"<style>{style()}</style>{content}"
+    return f"<style>{style_sheet()}</style>{content}"
 
 
-def unstyled(html: str) -> str:
+def strip_style_sheet(html: str) -> str:
     """Remove labkit's prepended style sheet, for a page that already has it. Other HTML is returned unchanged."""
     return html.partition("</style>")[2] if html.startswith("<style>.lk") else html
 
@@ -84,24 +84,24 @@ class Chart(ABC):
     def html(self) -> Markup:
         """Return the chart's HTML, to be placed inside an element of the CSS class `lk`."""
 
-    def outputs(self) -> list[Output]:
+    def outputs(self) -> list[CellOutput]:
         """Return the images, plain tables and text that a notebook's cell shows of the chart."""
-        from labkit.analysis.charts.outputs import convert  # loads matplotlib
+        from labkit.analysis.charts.notebook_conversion import convert_chart  # loads matplotlib
 
-        return list(convert(self))
+        return list(convert_chart(self))
 
     def _ipython_display_(self) -> None:
         display_outputs(self.outputs())
 
     def _repr_html_(self) -> str:
-        return styled(tag("div.lk", self.html()))
+        return with_style_sheet(tag("div.lk", self.html()))
 
     def _repr_pretty_(self, printer: object, _: bool) -> None:
         printer.text(getattr(self, "title", type(self).__name__))  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True)
-class Beside(Chart):
+class SideBySide(Chart):
     """Charts side by side, or stacked on a narrow screen."""
 
     charts: Sequence[Chart]
@@ -111,7 +111,7 @@ class Beside(Chart):
 
 
 @dataclass(frozen=True)
-class Below(Chart):
+class Stacked(Chart):
     """Charts stacked vertically."""
 
     charts: Sequence[Chart]

@@ -14,23 +14,23 @@ import pandas as pd
 
 from labkit.analysis import frames
 from labkit.analysis.charts.markup import TONES, Chart, Tone, arm_tones
-from labkit.analysis.charts.metrics import METRICS, OVERVIEW, Metric
-from labkit.analysis.charts.panels import Overview, Panels, Views
-from labkit.analysis.charts.plot import Plot, Series, Shape
+from labkit.analysis.charts.metric_definitions import METRICS, OVERVIEW_METRICS, Metric
+from labkit.analysis.charts.panels import ChartTabs, Overview, Panels
 from labkit.analysis.charts.scales import Axis
-from labkit.analysis.frames import recorded, searches, service
+from labkit.analysis.charts.xy_plot import Plot, Series, Shape
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.frames import http_service, measured_blocks, search_hit_ratio
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import arm_words
 from labkit.errors import BadInput
 from labkit.results.schema import IMPORTED, LoadBlock
 from labkit.results.store import Run
 
-Values = npt.NDArray[np.float64]
-Place = tuple[str, str]  # the row and the column of a plot
-Lines = dict[Place, dict[str, tuple[Values, Values]]]
+FloatArray = npt.NDArray[np.float64]
+PlotKey = tuple[str, str]  # the row and the column of a plot
+LinesByPlot = dict[PlotKey, dict[str, tuple[FloatArray, FloatArray]]]
 
-MOST_POINTS = 300
+MAX_POINTS = 300
 """A line with more points is downsampled."""
 _MAX_DIVIDERS = 30
 _GAP_FACTOR = 3.5  # a line is broken at a gap longer than this many median sampling intervals
@@ -57,7 +57,7 @@ def over_time(
     *,
     arms: Collection[str] = (),
     metrics: Collection[str] = (),
-) -> Views:
+) -> ChartTabs:
     """Chart every metric of a load over time: a tab per metric, a row per workload and a column per arm.
 
     With `other`, two runs (or two lists of runs) appear side by side, with a row per workload and arm. `arms` selects
@@ -70,7 +70,7 @@ def over_time(
     a, b = ([side] if isinstance(side, Run) else list(side) for side in (run, other))
     load = _LoadData(a, b, arms)
     if not load.columns:
-        return Views("Over time", {}, ["No load was measured over time."])
+        return ChartTabs("Over time", {}, ["No load was measured over time."])
     views: dict[str, Panels] = {}
     not_drawn: dict[str, list[str]] = {}
     for metric in (spec for spec in METRICS if not metrics or spec.name in metrics):
@@ -85,10 +85,10 @@ def over_time(
             reasons = "; ".join(absences) or "the run has no values"
             not_drawn.setdefault(f"not measured ({reasons})", []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in not_drawn.items()]
-    return Views("Over time", views, footnotes, choose=not metrics)
+    return ChartTabs("Over time", views, footnotes, choose=not metrics)
 
 
-def overview(run: Run) -> Chart:
+def overview_chart(run: Run) -> Chart:
     """Draw the main metrics of a load: a figure per workload, with a row per metric and a column per arm.
 
     Resources are drawn per server, also where they are zero throughout. A missing metric is named, with the reason.
@@ -97,7 +97,7 @@ def overview(run: Run) -> Chart:
     roles = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in run.record.nodes}
     rows: dict[str, list[Panels]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
-    for metric in OVERVIEW:
+    for metric in OVERVIEW_METRICS:
         lines, absences = load.lines(metric), load.missing_nodes(metric)
         if metric.frame == "resources" and metric.nodes == "servers":
             lines = {place: {n: line for n, line in plot.items() if n in roles} for place, plot in lines.items()}
@@ -111,17 +111,21 @@ def overview(run: Run) -> Chart:
         elif load.is_native and (run.record.provider == "docker" or not metric.optional):
             missing.setdefault("; ".join(absences) or "the run has no values", []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: not measured ({why})." for why, titles in missing.items()]
-    figures = {workload: Overview(searches.label(run, workload), panels) for workload, panels in rows.items() if panels}
-    return Views("Over time", figures, footnotes, choose=False)
+    figures = {
+        workload: Overview(search_hit_ratio.workload_label(run, workload), panels)
+        for workload, panels in rows.items()
+        if panels
+    }
+    return ChartTabs("Over time", figures, footnotes, choose=False)
 
 
-def has_time(run: Run) -> bool:
+def has_time_series(run: Run) -> bool:
     """Return whether the run has a load whose individual requests were recorded."""
     return any(block.reported is None for block in _load_blocks(run))
 
 
 def _load_blocks(run: Run) -> list[LoadBlock]:
-    return recorded.counted(run) if any(isinstance(block, LoadBlock) for block in run.blocks) else []
+    return measured_blocks.counted_blocks(run) if any(isinstance(block, LoadBlock) for block in run.blocks) else []
 
 
 class _LoadData:
@@ -135,7 +139,7 @@ class _LoadData:
         sides = [("A", a), ("B", b)]
         blocks = [(side, block) for side, runs in sides for run in runs for block in _load_blocks(run)]
         self._places = {
-            (block.workload, block.arm, side): (f"{block.workload}, {arm_words(block.arm)}", side)
+            (block.workload, block.arm, side): (f"{block.workload}, {arm_label(block.arm)}", side)
             if b
             else (block.workload, block.arm)
             for side, block in blocks
@@ -144,7 +148,7 @@ class _LoadData:
         self.rows = list(dict.fromkeys(row for row, _ in self._places.values()))
         self.columns = list(dict.fromkeys(column for _, column in self._places.values()))
         self.measured = set(self._places.values())
-        self.dividers: dict[Place, list[float]] = {place: [] for place in self.measured}
+        self.dividers: dict[PlotKey, list[float]] = {place: [] for place in self.measured}
         for side, block in blocks:
             if place := self._places.get((block.workload, block.arm, side)):
                 ends = self.dividers[place]
@@ -172,9 +176,9 @@ class _LoadData:
         rows = _metric_rows(self._missing, metric)
         return {str(why): list(dict.fromkeys(group["node"])) for why, group in rows.groupby("reason", sort=False)}
 
-    def lines(self, metric: Metric) -> Lines:
+    def lines(self, metric: Metric) -> LinesByPlot:
         """Return the x and y values of each line of a metric, by plot and by line name."""
-        lines: Lines = {}
+        lines: LinesByPlot = {}
         frame, x = self._long_format(metric), "latency_ms" if metric.frame == "ecdf" else "second"
         xs, ys = frame[x].to_numpy(float), frame["value"].to_numpy(float) / metric.per
         groups: Any = frame.groupby(["workload", "arm", "run", "line"], sort=False).indices
@@ -200,7 +204,9 @@ class _LoadData:
         return rows.groupby(keys, sort=False)["value"].sum().reset_index() if len(named) > 1 else rows
 
     def _latencies(self) -> pd.DataFrame:
-        has_responses = any(block.right for run in (*self._a, *self._b) for block in recorded.measured(run))
+        has_responses = any(
+            block.right for run in (*self._a, *self._b) for block in measured_blocks.read_measured_blocks(run)
+        )
         return (
             compare.latencies(self._a, self._b)
             if self._b and has_responses
@@ -211,14 +217,14 @@ class _LoadData:
 def _resources(run: Run) -> pd.DataFrame:
     usage = frames.resources(run)
     pooled = (usage["metric"] == "pool_acquires_per_s").any()
-    return pd.concat([usage, service.acquire_times(usage)], ignore_index=True) if pooled else usage
+    return pd.concat([usage, http_service.acquire_times(usage)], ignore_index=True) if pooled else usage
 
 
 def _metric_rows(frame: pd.DataFrame, metric: Metric) -> pd.DataFrame:
     return frame[frame["metric"].isin(metric.columns) & ((frame["node"] == "host") == (metric.nodes == "host"))]
 
 
-def _missing_note(absences: dict[str, list[str]], lines: Lines) -> str:
+def _missing_note(absences: dict[str, list[str]], lines: LinesByPlot) -> str:
     """Describe which nodes have no line, and why."""
     drawn = {name for plot in lines.values() for name in plot}
     absent = {why: [node for node in nodes if node not in drawn] for why, nodes in absences.items()}
@@ -226,20 +232,20 @@ def _missing_note(absences: dict[str, list[str]], lines: Lines) -> str:
 
 
 def _build_panels(
-    load: _LoadData, metric: Metric, lines: Lines, note: str, labels: Mapping[str, str] | None = None
+    load: _LoadData, metric: Metric, lines: LinesByPlot, note: str, labels: Mapping[str, str] | None = None
 ) -> Panels:
     named = {name for plot in lines.values() for name in plot}
     order = list(metric.lines) or sorted(named, key=lambda name: (name in _NON_SERVER_STYLES, len(name), name))
     tones = arm_tones(load.columns)
     timed = metric.frame != "ecdf"
 
-    def series(name: str, column: str, x: Values, y: Values) -> Series:
+    def series(name: str, column: str, x: FloatArray, y: FloatArray) -> Series:
         place = order.index(name)
         tone, shape = _NON_SERVER_STYLES.get(name) or (
             TONES[place % len(TONES)] if name else tones[column],
             _SHAPES[place % 3],
         )
-        x, y = thinned(*_break_at_gaps(x, y)) if timed else (x, y)
+        x, y = downsample(*_break_at_gaps(x, y)) if timed else (x, y)
         return Series(
             (labels or {}).get(name, name), x.tolist(), y.tolist(), tone, "dots" if np.isfinite(y).sum() == 1 else shape
         )
@@ -248,7 +254,7 @@ def _build_panels(
         plot_lines, ends = lines.get((row, column), {}), load.dividers[row, column][:-1]
         has_rounds = any(len(round_ends) > 1 for round_ends in load.dividers.values())
         return Plot(
-            arm_words(column),
+            arm_label(column),
             [series(name, column, *plot_lines[name]) for name in order if name in plot_lines],
             (_TIME_AXIS if has_rounds else _CONTINUOUS_TIME_AXIS) if timed else _LATENCY_AXIS,
             Axis(unit=metric.unit),
@@ -261,19 +267,19 @@ def _build_panels(
     return Panels(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
 
 
-def _break_at_gaps(x: Values, y: Values) -> tuple[Values, Values]:
+def _break_at_gaps(x: FloatArray, y: FloatArray) -> tuple[FloatArray, FloatArray]:
     """Insert NaN at gaps in the samples, so that no line is drawn across them."""
     steps = np.diff(x)
     gaps = np.flatnonzero(steps > _GAP_FACTOR * np.median(steps)) + 1 if len(steps) else np.empty(0, int)
     return np.insert(x, gaps, x[gaps]), np.insert(y, gaps, np.nan)
 
 
-def thinned(x: Values, y: Values) -> tuple[Values, Values]:
+def downsample(x: FloatArray, y: FloatArray) -> tuple[FloatArray, FloatArray]:
     """Reduce a line to about `MAX_POINTS`, keeping the minimum, the maximum and any gap of each bucket."""
-    if len(x) <= MOST_POINTS:
+    if len(x) <= MAX_POINTS:
         return x, y
     kept: set[int] = set()
-    for bucket in np.array_split(np.arange(len(x)), MOST_POINTS // 2):
+    for bucket in np.array_split(np.arange(len(x)), MAX_POINTS // 2):
         finite = bucket[np.isfinite(y[bucket])]
         kept.update(bucket[np.isnan(y[bucket])][:1])
         kept.update(finite[[y[finite].argmin(), y[finite].argmax()]] if len(finite) else ())

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
-from labkit.analysis.charts.markup import Chart, tag, titled
-from labkit.analysis.charts.plot import Plot, keys
+from labkit.analysis.charts.markup import Chart, tag, titled_figure
+from labkit.analysis.charts.xy_plot import Plot, series_legend
 
-CHOICE = '<form class="views choice"'
+TABS_OPENING_TAG = '<form class="views choice"'
 """The start of a tabbed chart's HTML, by which a report recognises it."""
 _MAX_PER_ROW = 3  # up to this many plots share the first one's y ticks; more plots wrap and get their own
 _CHECKED_RADIO, _UNCHECKED_RADIO = (Markup(f'<input type="radio" name="view"{state}>') for state in (" checked", ""))
@@ -28,9 +28,11 @@ class Panels(Chart):
     def html(self) -> Markup:
         plots = [plot for row in self.rows.values() for plot in row]
         series = [line for plot in plots for line in plot.series if line.name]
-        foot = tag("div.foot", keys(series), tag("span.axis", plots[0].x.label))
+        foot = tag("div.foot", series_legend(series), tag("span.axis", plots[0].x.label))
         rows = [_render_row(name, row) for name, row in self.rows.items()]
-        return titled("panels", self.title, rows, foot, tag("small", self.note) if self.note else "", hint=self.hint)
+        return titled_figure(
+            "panels", self.title, rows, foot, tag("small", self.note) if self.note else "", hint=self.hint
+        )
 
 
 @dataclass(frozen=True)
@@ -45,19 +47,21 @@ class Overview(Chart):
         end = max((x for _, plots in rows for plot in plots for line in plot.series for x in line.x), default=1.0)
         drawn = []
         for metric, plots in rows:
-            legend = keys(line for plot in plots for line in plot.series if line.name)
+            legend = series_legend(line for plot in plots for line in plot.series if line.name)
             note = tag("small", metric.note) if metric.note else ""
             drawn.append(
-                titled("panels", metric.title, _render_plots(self.title, plots, end), legend, note, hint=metric.hint)
+                titled_figure(
+                    "panels", metric.title, _render_plots(self.title, plots, end), legend, note, hint=metric.hint
+                )
             )
-        return titled("overview", self.title, drawn, tag("span.axis", rows[0][1][0].x.label))
+        return titled_figure("overview", self.title, drawn, tag("span.axis", rows[0][1][0].x.label))
 
 
 def _render_row(name: str, plots: Sequence[Plot]) -> Markup:
     return tag("b.of", name) + _render_plots(name, plots)
 
 
-def on_shared_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
+def share_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
     """Give the plots the same axes; x reaches at least to `end`."""
     series = [line for plot in plots for line in plot.series]
     x = plots[0].x.scale([end, *(value for line in series for value in line.x)], room=0.03)
@@ -72,18 +76,18 @@ def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) ->
         tag(
             "div.plot",
             tag("span.name", plot.title),
-            replace(plot, title=f"{name}, {plot.title}").area(ticks=4)
+            replace(plot, title=f"{name}, {plot.title}").render_area(ticks=4)
             if plot.series
             else tag("small", "no sample in these rounds"),
             data_name=plot.title,
         )
-        for plot in on_shared_axes(plots, end)
+        for plot in share_axes(plots, end)
     ]
     return tag(f"div.{'in-line' if len(plots) <= _MAX_PER_ROW else 'wrapped'}", drawn)
 
 
 @dataclass(frozen=True)
-class Views(Chart):
+class ChartTabs(Chart):
     """Named charts, shown as tabs if `choose` is true and otherwise all at once. Printing always shows all.
 
     `lines` are footnotes below the charts.

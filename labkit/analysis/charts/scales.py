@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from labkit.analysis.answers.digits import figure
+from labkit.analysis.answers.formatting import number
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class Scale:
     high: float
     log: bool = False
 
-    def share(self, value: float) -> float:
+    def fraction(self, value: float) -> float:
         """Return the position of a value from 0 to 1, clamped to the limits."""
         value = min(max(value, self.low), self.high)
         if self.log:
@@ -69,7 +69,7 @@ class Scale:
         return [i * step for i in range(math.ceil(self.low / step), math.floor(self.high / step + 1e-9) + 1)]
 
 
-def tick(value: float) -> str:
+def format_tick(value: float) -> str:
     """Format a tick label: `0.5`, `200`, `15k`, `2M`."""
     size, letter = next(((size, letter) for size, letter in ((1e6, "M"), (1e3, "k")) if abs(value) >= size), (1, ""))
-    return f"{figure(float(value) / size)}{letter}"
+    return f"{number(float(value) / size)}{letter}"

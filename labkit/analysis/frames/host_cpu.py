@@ -8,14 +8,14 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.units import count
-from labkit.analysis.frames.per_run_cache import read_once
-from labkit.analysis.words import cores, number
+from labkit.analysis.formatting import cores, number
+from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.results.checkers import host_cpu as checker
-from labkit.results.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, CpuCounters, Series, pooled
+from labkit.results.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, CpuCounters, Series, average_usage
 from labkit.results.schema import IMPORTED, Block, HostCpu, LoadBlock
 from labkit.results.store import Run
 
-STEADY = 0.8
+MIN_STEADY_SPEED = 0.8
 """A round in which the CPU ran below this fraction of its highest speed may change a conclusion."""
 _CPU_FIELDS = ("cores", "generator", "lab", "kernel", "others", "idle", "stolen")
 
@@ -31,7 +31,7 @@ def host_cpu(run: Run) -> pd.DataFrame:
       HTTP service was used. Unknown values are NaN; unknown lab, kernel and stolen CPU is included in others.
     - disturbed (bool or None): whether others and stolen together exceeded 10 %.
     """
-    usage_by_block = accounts(run)
+    usage_by_block = cpu_usage_by_block(run)
     rows = []
     for block in run.blocks:
         if (usage := usage_by_block[block.block]) is not None:
@@ -39,11 +39,11 @@ def host_cpu(run: Run) -> pd.DataFrame:
             if isinstance(block, LoadBlock):
                 names |= {"workload": block.workload, "arm": block.arm, "round": block.round}
                 names |= {"intervention": block.intervention or "", "counts": block.counts}
-            rows.append(names | in_cores(usage) | {"disturbed": usage.disturbed})
+            rows.append(names | cores_by_consumer(usage) | {"disturbed": usage.disturbed})
     return pd.DataFrame(rows)
 
 
-def in_cores(usage: HostCpu) -> dict[str, float]:
+def cores_by_consumer(usage: HostCpu) -> dict[str, float]:
     """Return the cores used by each consumer, with servers listed by name; NaN where unknown."""
     parts = {name: getattr(usage, name) for name in _CPU_FIELDS}
     if usage.service is not None:
@@ -51,7 +51,7 @@ def in_cores(usage: HostCpu) -> dict[str, float]:
     return dict(usage.servers or {}) | {name: np.nan if value is None else value for name, value in parts.items()}
 
 
-def accounts(run: Run) -> dict[int, HostCpu | None]:
+def cpu_usage_by_block(run: Run) -> dict[int, HostCpu | None]:
     """Map each block number to its CPU usage, or to None if that is unknown.
 
     The usage is taken from run.json or, for a load block that lacks it, derived from the samples. Samples miss the CPU
@@ -64,23 +64,23 @@ def _usage_of_blocks(run: Run, blocks: Sequence[Block]) -> dict[int, HostCpu | N
     usage_by_block = {block.block: block.host_cpu for block in blocks}
     loads = [block for block in blocks if isinstance(block, LoadBlock) and block.host_cpu is None]
     if loads and (derived := _counters_from_samples(run)):
-        usage_by_block |= {block.block: derived.of(*block.measured_ns) for block in loads}
+        usage_by_block |= {block.block: derived.usage_between(*block.measured_ns) for block in loads}
     return usage_by_block
 
 
-def account_of(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:
+def pooled_cpu_usage(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:
     """Return the duration-weighted CPU usage of some blocks; None if it is unknown for any of them."""
     lengths = [(block.block, block.measured_s) for block in blocks]
     numbers = {number for number, _ in lengths}
     usage_by_block = _usage_of_blocks(run, [block for block in run.blocks if block.block in numbers])
     usages = [(usage_by_block[number], seconds) for number, seconds in lengths]
     known = [(usage, seconds) for usage, seconds in usages if usage is not None]
-    return pooled(known) if known and len(known) == len(usages) else None
+    return average_usage(known) if known and len(known) == len(usages) else None
 
 
 def disturbances(run: Run) -> list[str]:
     """Return a one-sentence warning if other programs took CPU from the run; empty if they did not, or if unknown."""
-    if (summary := shared(run)) is None:
+    if (summary := summarize_disturbance(run)) is None:
         return []
     blocks, total, mean = summary
     others = "other programs" if mean.lab is not None else "other programs, labkit among them,"
@@ -93,16 +93,16 @@ def disturbances(run: Run) -> list[str]:
     ]
 
 
-def shared(run: Run) -> tuple[int, int, HostCpu] | None:
+def summarize_disturbance(run: Run) -> tuple[int, int, HostCpu] | None:
     """Return (disturbed blocks, all measured blocks, CPU usage of the disturbed ones); None if none is disturbed."""
     numbers, blocks = disturbed_blocks(run), _measured_blocks_with_usage(run)
     disturbed = [(usage, block.measured_s) for block, usage in blocks if usage and block.block in numbers]
-    return (len(disturbed), len(blocks), pooled(disturbed)) if disturbed else None
+    return (len(disturbed), len(blocks), average_usage(disturbed)) if disturbed else None
 
 
 def disturbed_blocks(run: Run) -> frozenset[int]:
     """Return the numbers of the blocks in which other programs took CPU, making latency and throughput unreliable."""
-    verdicts = checker.disturbed(
+    verdicts = checker.find_disturbed_blocks(
         [(block, usage) for block, usage in _measured_blocks_with_usage(run) if usage is not None]
     )
     return frozenset(number for number, is_disturbed in verdicts.items() if is_disturbed)
@@ -127,7 +127,7 @@ def uneven_speed(run: Run) -> list[str]:
 
     The list is also empty if the speed is unknown.
     """
-    if (speed := slowest(run)) >= STEADY:
+    if (speed := slowest_relative_speed(run)) >= MIN_STEADY_SPEED:
         return []
     return [
         f"The machine's speed varied: the same fixed task took {number(1 / speed)} times as "
@@ -136,7 +136,7 @@ def uneven_speed(run: Run) -> list[str]:
     ]
 
 
-def slowest(run: Run) -> float:
+def slowest_relative_speed(run: Run) -> float:
     """Return the lowest CPU speed of any round, relative to the fastest round of the same kind; 1 if unknown."""
     speeds: dict[str, list[float]] = {}
     for block, usage in _measured_blocks_with_usage(run):
@@ -147,11 +147,11 @@ def slowest(run: Run) -> float:
 
 def _measured_blocks_with_usage(run: Run) -> list[tuple[Block, HostCpu | None]]:
     """Return the blocks that count towards the run's results, each with its CPU usage."""
-    usage_by_block = accounts(run)
+    usage_by_block = cpu_usage_by_block(run)
     return [(block, usage_by_block[block.block]) for block in run.blocks if block.has_figures and block.measured_ns]
 
 
-@read_once
+@cache_per_run
 def _counters_from_samples(run: Run) -> CpuCounters | None:
     """Build CPU counters from the samples, for a run whose run.json lacks the CPU usage of some or all blocks."""
     host = run.record.host

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit.results.checkers.offered import ERROR_LIMIT
+from labkit.results.checkers.offered_load import ERROR_LIMIT
 from labkit.results.schema import WRONG_ANSWER, ArmTurns
 from labkit.results.store import Run
 
@@ -39,7 +39,7 @@ def paired_rates(run: Run, workload: str, arm: str, against: str) -> tuple[list[
     return None
 
 
-def problems(run: Run) -> list[str]:
+def describe_failures(run: Run) -> list[str]:
     """List the arms whose turns had a wrong response or an error rate above 1 %, one sentence each."""
     return [
         f"{result.workload}, {arm}: {turns.errors:,} of {turns.errors + sum(turns.responses):,} requests failed in the "

@@ -14,7 +14,7 @@ from labkit.results.store import Run
 T = TypeVar("T")
 
 
-def read_once(read: Callable[[Run], T]) -> Callable[[Run], T]:
+def cache_per_run(read: Callable[[Run], T]) -> Callable[[Run], T]:
     """Cache a function's result for as long as the Run object lives, unless the run is unfinished.
 
     All callers get the same object.
@@ -34,7 +34,7 @@ def read_once(read: Callable[[Run], T]) -> Callable[[Run], T]:
 
 def once_a_run(frame_of: Callable[[Run], pd.DataFrame]) -> Callable[[Run], pd.DataFrame]:
     """Cache a DataFrame for as long as the Run object lives, unless the run is unfinished. Each call returns a copy."""
-    cached = read_once(frame_of)
+    cached = cache_per_run(frame_of)
 
     @functools.wraps(frame_of)
     def copied(run: Run) -> pd.DataFrame:

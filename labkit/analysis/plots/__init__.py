@@ -14,8 +14,8 @@ Only `side_by_side` uses pyplot, and nothing here changes matplotlib's global se
 """
 
 from labkit._internal import deprecation
-from labkit.analysis.plots.grid import Panel, beside
 from labkit.analysis.plots.over_time import side_by_side
+from labkit.analysis.plots.panel_grid import Panel, beside
 from labkit.analysis.plots.panels import (
     ACQUIRE,
     ACTIVE,

@@ -17,36 +17,36 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from labkit.analysis.answers import digits
-from labkit.analysis.charts.bars import Bars, Part
-from labkit.analysis.charts.changes import Changes, change_tick, measure_title, row_tone
+from labkit.analysis.answers import formatting
+from labkit.analysis.charts.bars import BarChart, Segment
+from labkit.analysis.charts.change_chart import ChangeChart, format_change_tick, measure_title, row_tone
 from labkit.analysis.charts.markup import COLOURS
-from labkit.analysis.charts.notebook import Output
-from labkit.analysis.charts.plot import Mark, Plot, Series, stack_labels
-from labkit.analysis.charts.scales import tick
-from labkit.analysis.plots.style import drawing
+from labkit.analysis.charts.notebook_output import CellOutput
+from labkit.analysis.charts.scales import format_tick
+from labkit.analysis.charts.xy_plot import Annotation, Plot, Series, stack_labels
+from labkit.analysis.plots.style import style_context
 
-Drawable = Bars | Changes | Plot
+Drawable = BarChart | ChangeChart | Plot
 _WIDTH_IN, _COLUMN_IN = 6.4, 3.7
 _DPI, _CSS_PX_PER_IN, _CHARS_PER_IN = 160, 100, 12
 _SMALL_PT = 9
 _LINE_STYLES = {"line": "-", "dashed": "--", "dotted": ":", "line and dots": "-", "dots": "none"}
 
 
-def image(charts: Sequence[Drawable], title: str = "") -> Output:
+def render_image(charts: Sequence[Drawable], title: str = "") -> CellOutput:
     """Draw charts next to each other, and return the image as a notebook's output."""
     width_in = max(_WIDTH_IN, _COLUMN_IN * len(charts))
     height_in = max(map(_height_in, charts)) + 0.4 * bool(title)
     buffer = io.BytesIO()
     # Do not parse dollar signs in users' labels as mathtext.
-    with drawing(), mpl.rc_context({"text.parse_math": False, "legend.fontsize": _SMALL_PT}):
+    with style_context(), mpl.rc_context({"text.parse_math": False, "legend.fontsize": _SMALL_PT}):
         figure = Figure(figsize=(width_in, height_in), layout="constrained")
         line_chars = int(_CHARS_PER_IN * width_in / len(charts))
         for chart, part in zip(charts, figure.subfigures(1, len(charts), squeeze=False)[0], strict=True):
             ax = part.subplots()
             if isinstance(chart, Plot):
                 handles = _draw_plot(chart, ax, line_chars)
-            elif isinstance(chart, Bars):
+            elif isinstance(chart, BarChart):
                 handles = _draw_bars(chart, ax, line_chars)
             else:
                 handles = _draw_changes(chart, ax, line_chars)
@@ -58,13 +58,13 @@ def image(charts: Sequence[Drawable], title: str = "") -> Output:
         figure.savefig(buffer, format="png", dpi=_DPI, facecolor="white", bbox_inches="tight")
     alt = "; ".join(filter(None, [title, *map(_alt_text, charts)]))
     data = {"image/png": base64.b64encode(buffer.getvalue()).decode(), "text/plain": alt}
-    return Output(data, {"image/png": {"alt": alt, "width": round(_CSS_PX_PER_IN * width_in)}})
+    return CellOutput(data, {"image/png": {"alt": alt, "width": round(_CSS_PX_PER_IN * width_in)}})
 
 
 def _height_in(chart: Drawable) -> float:
     if isinstance(chart, Plot):
         return 1.2 + 0.15 * chart.height
-    if isinstance(chart, Bars):
+    if isinstance(chart, BarChart):
         return 0.7 + 0.55 * len(chart.bars) + 0.3 * math.ceil(len({p.name for b in chart.bars for p in b.parts}) / 2)
     return 1.3 + 0.7 * len(chart.rows)
 
@@ -72,9 +72,9 @@ def _height_in(chart: Drawable) -> float:
 def _alt_text(chart: Drawable) -> str:
     if isinstance(chart, Plot):
         return f"{chart.title} by {chart.x.label}"
-    if isinstance(chart, Bars):
-        return f"{chart.title}: {', '.join(f'{b.label} {b.text or digits.figure(b.value)}' for b in chart.bars)}"
-    return ", ".join(f"{row.label}, {row.measure}: {digits.change(row.change)}" for row in chart.rows)
+    if isinstance(chart, BarChart):
+        return f"{chart.title}: {', '.join(f'{b.label} {b.text or formatting.number(b.value)}' for b in chart.bars)}"
+    return ", ".join(f"{row.label}, {row.measure}: {formatting.change(row.change)}" for row in chart.rows)
 
 
 def _set_title(ax: Axes, title: str, hint: str, line_chars: int) -> None:
@@ -84,18 +84,18 @@ def _set_title(ax: Axes, title: str, hint: str, line_chars: int) -> None:
     ax.annotate(hint, (0, 1), (0, 5), xycoords="axes fraction", textcoords="offset points", size=_SMALL_PT, alpha=0.7)
 
 
-def _draw_bars(chart: Bars, ax: Axes, line_chars: int) -> dict[str, Artist]:
+def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
     """Draw each bar below its label and value, so that long labels do not shorten it. Return the legend."""
     _set_title(ax, chart.title, chart.hint, line_chars)
     for place, bar in enumerate(chart.bars):
-        value, low, high = (digits.known(number) for number in (bar.value, bar.low, bar.high))
+        value, low, high = (formatting.finite_or_none(number) for number in (bar.value, bar.low, bar.high))
         left = 0.0
-        for part in bar.parts or [Part(bar.label, value or 0.0, tone=bar.tone)]:
+        for part in bar.parts or [Segment(bar.label, value or 0.0, tone=bar.tone)]:
             ax.barh(place, part.value, 0.36, left, color=COLOURS[part.tone], edgecolor="white", linewidth=0.5)
             left += part.value
         if low is not None and high is not None:
             ax.plot([low, high], [place, place], color="black", linewidth=1, marker="|")
-        label = ": ".join(filter(None, [bar.label, bar.text or digits.figure(bar.value)]))
+        label = ": ".join(filter(None, [bar.label, bar.text or formatting.number(bar.value)]))
         label += f" ({bar.small})" if bar.small else ""
         ax.text(0, place - 0.22, textwrap.fill(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
     ax.set(xlim=(0, chart.scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
@@ -103,7 +103,7 @@ def _draw_bars(chart: Bars, ax: Axes, line_chars: int) -> dict[str, Artist]:
     return {part.name: Patch(color=COLOURS[part.tone]) for bar in chart.bars for part in bar.parts}
 
 
-def _draw_changes(chart: Changes, ax: Axes, line_chars: int) -> dict[str, Artist]:
+def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
     """Draw each change with its confidence interval and the individual rounds. Return the legend."""
     _set_title(ax, f"Change from {chart.sides[0]} to {chart.sides[1]}", "", line_chars)
     scale = chart.scale()
@@ -119,12 +119,12 @@ def _draw_changes(chart: Changes, ax: Axes, line_chars: int) -> dict[str, Artist
             handles[f"one {unit}"] = ax.scatter(rounds, [place] * len(rounds), 9, "black", alpha=0.5, clip_on=False)
         if row.change is not None:
             ax.plot(row.change, place, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
-        interval = f" ({digits.range_of(row)})" if digits.range_of(row) else ""
-        values = f"{digits.figure(row.before)} → {digits.figure(row.value)}, {digits.change(row.change)}{interval}"
+        interval = f" ({formatting.row_interval(row)})" if formatting.row_interval(row) else ""
+        values = f"{formatting.number(row.before)} → {formatting.number(row.value)}, {formatting.change(row.change)}{interval}"
         label = textwrap.fill(f"{measure_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
         ax.text(scale.low, place - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})
     ax.axvline(0, color="black", linewidth=0.8, zorder=1)
-    ax.set_xticks(scale.ticks(6), map(change_tick, scale.ticks(6)))
+    ax.set_xticks(scale.ticks(6), map(format_change_tick, scale.ticks(6)))
     ax.set(xlim=(scale.low, scale.high), ylim=(len(chart.rows) - 0.7, -0.75), yticks=[])
     ax.spines["left"].set_visible(False)
     return handles
@@ -139,13 +139,13 @@ def _draw_plot(chart: Plot, ax: Axes, line_chars: int) -> dict[str, Artist]:
     for divider in chart.dividers:
         ax.axvline(divider, color=COLOURS["grey"], linewidth=0.5, alpha=0.4)
     for mark in chart.marks:
-        _draw_annotation(mark, ax, extends_left=mark.x is not None and x.share(mark.x) > 0.7)
+        _draw_annotation(mark, ax, extends_left=mark.x is not None and x.fraction(mark.x) > 0.7)
     points = [point for series in chart.series for point in zip(series.x, series.y, series.labels, strict=False)]
     _draw_labels(
-        ax, [(x.share(px), y.share(py), label) for px, py, label in points if math.isfinite(px + py)], line_chars
+        ax, [(x.fraction(px), y.fraction(py), label) for px, py, label in points if math.isfinite(px + py)], line_chars
     )
-    ax.set_xticks(x.ticks(6), map(tick, x.ticks(6)))
-    ax.set_yticks(y.ticks(5), map(tick, y.ticks(5)))
+    ax.set_xticks(x.ticks(6), map(format_tick, x.ticks(6)))
+    ax.set_yticks(y.ticks(5), map(format_tick, y.ticks(5)))
     ax.minorticks_off()
     ax.set(xlim=(x.low, x.high), ylim=(y.low, y.high))
     return {name: key for name, key in handles.items() if name and len(handles) > 1}
@@ -167,7 +167,7 @@ def _draw_series(series: Series, ax: Axes, bottom: float) -> Artist:
     return ax.plot(x, y, color=colour, linestyle=_LINE_STYLES[series.shape], marker=marker, markersize=4)[0]
 
 
-def _draw_annotation(mark: Mark, ax: Axes, *, extends_left: bool) -> None:
+def _draw_annotation(mark: Annotation, ax: Axes, *, extends_left: bool) -> None:
     colour = COLOURS[mark.tone]
     text: dict[str, Any] = {"color": colour, "size": _SMALL_PT, "textcoords": "offset points", "in_layout": False}
     if mark.x is None:

@@ -16,13 +16,13 @@ from matplotlib.figure import Figure
 
 from labkit._internal.units import MIB
 from labkit.analysis import frames
-from labkit.analysis.frames import single_requests
-from labkit.analysis.frames.node_seconds import OF_HOST, OF_NODES
-from labkit.analysis.frames.rows import each, matching
-from labkit.analysis.plots.style import BLACK, GREY, Sheet, drawing, node_style, wrapped
-from labkit.analysis.words import SMALL_PT, arm_words
+from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
+from labkit.analysis.frames import request_table
+from labkit.analysis.frames.node_time_series import HOST_METRICS, NODE_METRICS
+from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.analysis.plots.style import BLACK, GREY, Sheet, node_style, style_context, wrap_text
 from labkit.errors import BadInput
-from labkit.results.finding import Given, open_run
+from labkit.results.run_selection import RunReference, open_run
 from labkit.results.store import Run
 
 
@@ -57,7 +57,7 @@ _MAX_LABELLED_FAULTS, _MAX_ROLES = 8, 4
 
 
 def side_by_side(
-    runs: Given | Sequence[Given] | Mapping[Any, Given],
+    runs: RunReference | Sequence[RunReference] | Mapping[Any, RunReference],
     metrics: str | Sequence[str] | None = None,
     *,
     ax: Axes | None = None,
@@ -87,11 +87,11 @@ def side_by_side(
     given = np.array(ax if axes is None else axes, dtype=object)
     _check_arguments(names, columns, None if ax is None and axes is None else given)
     grid = _new_axes(len(names), len(columns)) if ax is None and axes is None else given.reshape(len(names), -1)
-    with drawing():
+    with style_context():
         for number, (name, row) in enumerate(zip(names, grid, strict=True)):
             _draw_row(_METRICS[name], columns, row, is_first=number == 0)
         for cell, column in zip(grid[0], columns, strict=True):
-            cell.set_title(wrapped(column.title, 32), fontweight="bold", parse_math=False)
+            cell.set_title(wrap_text(column.title, 32), fontweight="bold", parse_math=False)
         for cell in grid[-1]:
             cell.set_xlabel("seconds")
     figure: Figure = grid[0, 0].figure.figure
@@ -111,34 +111,34 @@ class _FigureColumn:
 
     @cached_property
     def resources(self) -> pd.DataFrame:
-        return matching(frames.by_node(self.run), **self.selection)
+        return filter_rows(frames.by_node(self.run), **self.selection)
 
     @cached_property
     def faults(self) -> pd.DataFrame:
-        return matching(frames.faults(self.run), **self.selection)
+        return filter_rows(frames.faults(self.run), **self.selection)
 
 
 def _select_columns(
-    runs: Given | Sequence[Given] | Mapping[Any, Given], workload: str, arm: str
+    runs: RunReference | Sequence[RunReference] | Mapping[Any, RunReference], workload: str, arm: str
 ) -> list[_FigureColumn]:
     listed: Any = runs.values() if isinstance(runs, Mapping) else runs if isinstance(runs, list | tuple) else [runs]
     opened = [open_run(run) for run in listed]
     titles = [str(title) for title in runs] if isinstance(runs, Mapping) else [run.label for run in opened]
     columns = []
     for title, run in zip(titles, opened, strict=True):
-        loads = dict(list(single_requests.per_second(run).groupby(["workload", "arm"], sort=False)))
+        loads = dict(list(request_table.per_second(run).groupby(["workload", "arm"], sort=False)))
         if not loads:
-            raise BadInput(f"runs: {run.id} has no requests over time: {single_requests.why_none(run)}")
+            raise BadInput(f"runs: {run.id} has no requests over time: {request_table.explain_missing_requests(run)}")
         chosen = [
             (name, arm_name)
             for name, arm_name in loads
-            if workload in ("", name) and arm in ("", arm_name, arm_words(str(arm_name)))
+            if workload in ("", name) and arm in ("", arm_name, arm_label(str(arm_name)))
         ]
         if not chosen:
             available = "; ".join(f"workload={name!r}, arm={arm_name!r}" for name, arm_name in loads)
             raise BadInput(f"runs: {run.id} has no such workload and arm; it has {available}")
         for name, arm_name in chosen:
-            load_name = f"{name}, {arm_words(str(arm_name))}"
+            load_name = f"{name}, {arm_label(str(arm_name))}"
             heading = load_name if not title else title if len(chosen) == 1 else f"{title}: {load_name}"
             columns.append(_FigureColumn(heading, run, loads[name, arm_name], {"workload": name, "arm": arm_name}))
     return columns
@@ -175,7 +175,7 @@ def _new_axes(rows: int, columns: int) -> Any:
     size = (2.6 + max(3.0 * columns, 5.0), 0.8 + 1.6 * rows)
     # Outside `style_context`: the first figure loads the backend, and later figures need the settings that it makes.
     figure = pyplot.figure(figsize=size, layout="constrained", FigureClass=_PyplotSheet)
-    with drawing():
+    with style_context():
         return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
 
 
@@ -189,13 +189,13 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
             sparse_style = {"marker": style.get("marker", "o"), "markevery": 1} if np.isfinite(y).sum() < 3 else {}
             (legend[name],) = ax.plot(x, y / metric.divisor, label=name, **style | sparse_style)
             top = max(top, np.nanmax(y) / metric.divisor)
-        if metric.columns[0] in OF_NODES:
+        if metric.columns[0] in NODE_METRICS:
             for node, role in column.resources[["node", "role"]].itertuples(index=False):
                 if roles.setdefault(node, [role])[-1] != role:
                     roles[node].append(role)
         if not lines:
-            reason = wrapped(_why_missing(metric, column), 40 if len(columns) > 1 else 64)
-            ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_PT, transform=ax.transAxes)
+            reason = wrap_text(_why_missing(metric, column), 40 if len(columns) > 1 else 64)
+            ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
         ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
         _mark_faults(ax, column.faults, with_labels=is_first)
     for ax in row:
@@ -209,7 +209,7 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
 def _metric_lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
     """Return x, y and style of each line that has values, by its name."""
     lines = {}
-    if metric.columns[0] in OF_NODES:
+    if metric.columns[0] in NODE_METRICS:
         nodes = column.resources.groupby("node", sort=False)
         for place, (node, rows) in enumerate(nodes):
             # The nodes' markers alternate along the lines, so that nodes with equal values all stay visible.
@@ -218,7 +218,7 @@ def _metric_lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tu
             style = node_style(str(node)) | marks | {"markersize": 5, "clip_on": False}
             lines[str(node)] = rows["second"], rows[list(metric.columns)].sum(axis=1, min_count=1), style
     else:
-        rows = column.resources.drop_duplicates("second") if metric.columns[0] in OF_HOST else column.requests
+        rows = column.resources.drop_duplicates("second") if metric.columns[0] in HOST_METRICS else column.requests
         for name, line, dashes in zip(metric.columns, metric.lines or [""], _DASHES, strict=False):
             lines[line] = rows["second"], rows[name], {"color": BLACK, "linestyle": dashes}
     return {name: (x.to_numpy(), y.to_numpy(float), style) for name, (x, y, style) in lines.items() if y.notna().any()}
@@ -236,7 +236,7 @@ def _why_missing(metric: _PlottedMetric, column: _FigureColumn) -> str:
 
 
 def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:
-    for fault in each(faults):
+    for fault in iter_rows(faults):
         ax.axvline(fault.second, color=_FAULT_COLOUR, linewidth=1, linestyle="--", gid="fault")
     if not with_labels or len(faults) > _MAX_LABELLED_FAULTS:
         return
@@ -244,7 +244,7 @@ def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:
     groups = (faults["second"].diff() > ax.get_xlim()[1] / 25).cumsum()
     for _, near in faults.groupby(groups):
         ax.annotate(
-            "\n".join(wrapped(what, 18) for what in near["what"]),
+            "\n".join(wrap_text(what, 18) for what in near["what"]),
             (near["second"].iloc[0], 0.97),
             (-2, 0),
             xycoords=("data", "axes fraction"),
@@ -252,7 +252,7 @@ def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:
             rotation=90,
             ha="right",
             va="top",
-            size=SMALL_PT,
+            size=SMALL_FONT_PT,
             color=_FAULT_COLOUR,
             in_layout=False,
             bbox={"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.5},

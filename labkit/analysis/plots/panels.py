@@ -11,9 +11,16 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
 from labkit._internal.units import MIB
-from labkit.analysis.plots.grid import Draw, Panel
-from labkit.analysis.plots.style import PLAIN, arm_colour, counts, ink, logarithmic, node_style
-from labkit.analysis.words import number
+from labkit.analysis.formatting import number
+from labkit.analysis.plots.panel_grid import DrawFunction, Panel
+from labkit.analysis.plots.style import (
+    PLAIN_FORMATTER,
+    arm_colour,
+    count_formatter,
+    darken_for_text,
+    node_style,
+    set_log_axis,
+)
 
 _TIME_LABEL = "measured time, s"
 _QUANTILES = {"p50_ms": ("p50", "-"), "p90_ms": ("p90", "--"), "p99_ms": ("p99", ":")}
@@ -52,14 +59,14 @@ def _largest_limit(limits: Iterable[float]) -> float:
     return max((limit for limit in limits if np.isfinite(limit)), default=0.0) or 1.0
 
 
-def throughput(frame: pd.DataFrame, ax: Axes) -> Axes:
+def draw_throughput(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the correct responses per second. `frame`: the `per_second` rows of one workload and arm."""
     _draw_line(frame, ax, "requests_per_s", color=arm_colour(frame["arm"].iloc[0]))
-    ax.yaxis.set_major_formatter(counts())
+    ax.yaxis.set_major_formatter(count_formatter())
     return _finish_axes(frame, ax, "requests/s")
 
 
-def _quantile_lines(prefix: str, label: str) -> Draw:
+def _quantile_lines(prefix: str, label: str) -> DrawFunction:
     def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
         for column, (name, dashes) in _QUANTILES.items():
             colour = arm_colour(frame["arm"].iloc[0])
@@ -69,7 +76,7 @@ def _quantile_lines(prefix: str, label: str) -> Draw:
     return draw
 
 
-def _single_line(column: str, label: str) -> Draw:
+def _single_line(column: str, label: str) -> DrawFunction:
     """Return a function that draws one column of the `per_second` rows of one workload and arm."""
 
     def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
@@ -79,10 +86,10 @@ def _single_line(column: str, label: str) -> Draw:
     return draw
 
 
-errors = _single_line("errors_per_minute", "errors/min")
+draw_errors = _single_line("errors_per_minute", "errors/min")
 
 
-def pool(frame: pd.DataFrame, ax: Axes) -> Axes:
+def draw_pool_connections(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw a service's connections in use, and its open connections as a dotted line. `frame`: `resources` rows."""
     _lines_by("node", "connections")(frame[frame["metric"] == "pool_in_use"], ax)
     for node, samples in frame[frame["metric"] == "pool_size"].groupby("node"):
@@ -90,7 +97,7 @@ def pool(frame: pd.DataFrame, ax: Axes) -> Axes:
     return _finish_axes(frame, ax, "connections")
 
 
-def ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
+def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the cumulative distribution of latency. `frame`: the `ecdf` rows of one workload and arm."""
     colour = arm_colour(frame["arm"].iloc[0])
     # A handful of very fast requests would squeeze all others into a corner: the curve begins at 0.2 %.
@@ -100,12 +107,12 @@ def ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     ax.plot(marks, [0.5, 0.99], "o", color=colour, markersize=5)
     # The percentiles go in the title: in a narrow panel a label could cover the curve.
     words = "\n".join(f"p{q} {number(value)} ms" for q, value in zip((50, 99), marks, strict=True))
-    ax.set_title(f"{ax.get_title()}\n{words}".strip(), color=ink(colour))
+    ax.set_title(f"{ax.get_title()}\n{words}".strip(), color=darken_for_text(colour))
     drawn = [other.dataLim for other in ax.get_shared_x_axes().get_siblings(ax) if other.has_data()]
     decades = np.log10(max(limits.x1 for limits in drawn) / min(limits.x0 for limits in drawn))
     spec = ax.get_subplotspec()
     narrow = spec is not None and spec.get_gridspec().ncols > 2
-    logarithmic(ax, "x", PLAIN, (1,) if decades >= (1 if narrow else 2) else (1, 2, 5))
+    set_log_axis(ax, "x", PLAIN_FORMATTER, (1,) if decades >= (1 if narrow else 2) else (1, 2, 5))
     ax.set_xlabel("latency, ms (log)" if narrow else "latency, ms (logarithmic)")
     ax.set_ylabel("share of requests")
     ax.yaxis.set_major_formatter(PercentFormatter(1))
@@ -113,7 +120,7 @@ def ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def _lines_by(key: str, unit: str, *, scale: float = 1.0, short: Callable[[str], str] = str) -> Draw:
+def _lines_by(key: str, unit: str, *, scale: float = 1.0, short: Callable[[str], str] = str) -> DrawFunction:
     """Return a function that draws a line per node or per metric. A node's line is the sum of its metrics."""
 
     def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
@@ -139,12 +146,12 @@ def _resource_panel(title: str, metric: str | tuple[str, ...], unit: str, nodes:
     return Panel(title, _lines_by("node", unit, scale=scale), (metric,) if isinstance(metric, str) else metric, nodes)
 
 
-THROUGHPUT = Panel("throughput", throughput)
-ERRORS = Panel("errors per minute", errors)
+THROUGHPUT = Panel("throughput", draw_throughput)
+ERRORS = Panel("errors per minute", draw_errors)
 LATENCY = Panel("latency", _quantile_lines("", "latency, ms"))
 ACQUIRE = Panel("waiting for a connection", _quantile_lines("wait_", "wait, ms"))
 SERVICE = Panel("latency without the wait for a connection", _quantile_lines("service_", "service time, ms"))
-ECDF = Panel("distribution of latency", ecdf)
+ECDF = Panel("distribution of latency", draw_ecdf)
 CONNECTIONS = _resource_panel("open connections", _CONNECTION_STATES, "connections", "servers")
 ACTIVE = _resource_panel("connections running a query", "connections_active", "connections", "servers")
 CPU = _resource_panel("CPU of servers, load generator and lab", "cpu_percent", "% of one core", "servers")
@@ -168,10 +175,10 @@ LAG_S = _resource_panel("replication lag in time", "lag_s", "s", "servers")
 ORIGINAL = {
     panel.title: panel
     for panel in (
-        Panel("Throughput", throughput),
-        Panel("Errors per minute", errors),
+        Panel("Throughput", draw_throughput),
+        Panel("Errors per minute", draw_errors),
         *(Panel(f"Latency, {name}", _single_line(column, "latency, ms")) for column, (name, _) in _QUANTILES.items()),
-        Panel("Number of database connections", pool, ("pool_in_use", "pool_size"), "servers"),
+        Panel("Number of database connections", draw_pool_connections, ("pool_in_use", "pool_size"), "servers"),
         _resource_panel("Connection acquire time", "acquire_ms", "ms", "servers"),
         _resource_panel("CPU usage", "cpu_percent", "% of one core", "servers"),
         _resource_panel("Memory usage", "memory_bytes", "MiB", "servers", MIB),

@@ -18,7 +18,7 @@ from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter, LogLocator
 
 from labkit._internal import names
 from labkit._internal.replication import ASYNC, Level
-from labkit.analysis.words import SMALL_PT
+from labkit.analysis.formatting import SMALL_FONT_PT
 
 # M. Okabe, K. Ito, "Color Universal Design" (2008): safe for colour-blind readers. Dashes help in greyscale.
 BLUE, VERMILLION, GREEN, PURPLE, ORANGE, SKY = "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9"
@@ -30,8 +30,8 @@ _ARM_COLOURS = {
     names.ALL_NODES: BLACK,
     names.PRIMARY_ONLY_MORE: GREEN,
     names.REPLICAS_MORE: PURPLE,
-    names.direct(names.PRIMARY_ONLY): SKY,
-    names.direct(names.REPLICAS): ORANGE,
+    names.direct_arm(names.PRIMARY_ONLY): SKY,
+    names.direct_arm(names.REPLICAS): ORANGE,
 }
 _NON_SERVER_STYLES = {
     "host": (BLACK, "-"),
@@ -58,9 +58,9 @@ _RC_PARAMS: Any = {
     "font.size": 10,
     "axes.titlesize": 10,
     "axes.labelsize": 10,
-    "xtick.labelsize": SMALL_PT,
-    "ytick.labelsize": SMALL_PT,
-    "legend.fontsize": SMALL_PT,
+    "xtick.labelsize": SMALL_FONT_PT,
+    "ytick.labelsize": SMALL_FONT_PT,
+    "legend.fontsize": SMALL_FONT_PT,
     "legend.frameon": False,
     "axes.spines.top": False,
     "axes.spines.right": False,
@@ -81,7 +81,7 @@ def arm_colour(arm: str) -> str:
     return _ARM_COLOURS.get(arm) or _OTHER_ARM_COLOURS[sum(arm.encode()) % len(_OTHER_ARM_COLOURS)]
 
 
-def ink(colour: str) -> str:
+def darken_for_text(colour: str) -> str:
     """Darken a colour until text in it has a contrast of 4.5:1 on white (WCAG 2.1, 1.4.3)."""
     while 1.05 / (_luminance(colour) + 0.05) < 4.5:
         red, green, blue = to_rgb(colour)
@@ -95,7 +95,7 @@ def _luminance(colour: str) -> float:
     return 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2]
 
 
-def in_order(arms: Iterable[str]) -> list[str]:
+def sort_arms(arms: Iterable[str]) -> list[str]:
     """Return the distinct arms in the order that all figures use: standard arms first, then others as given."""
     known = list(_ARM_COLOURS)
     return sorted(dict.fromkeys(arms), key=lambda arm: known.index(arm) if arm in known else len(known))
@@ -108,7 +108,7 @@ def node_style(node: str) -> dict[str, Any]:
     return {"color": colour, "linestyle": dashes}
 
 
-def drawing() -> Any:
+def style_context() -> Any:
     """Return a context manager that applies labkit's matplotlib settings without changing the global ones."""
     return mpl.rc_context(_RC_PARAMS)
 
@@ -121,7 +121,7 @@ class Sheet(Figure):
     def svg(self) -> str:
         """Render the figure as one SVG element, with the alt text as its title."""
         buffer, layout = io.StringIO(), self.get_layout_engine()
-        with drawing():
+        with style_context():
             if layout is not None:
                 # Lay out directly: `savefig` would draw the figure an extra time to do so, which doubles the cost.
                 layout.execute(self)
@@ -140,45 +140,45 @@ class Sheet(Figure):
 @contextlib.contextmanager
 def new_sheet(height_in: float) -> Iterator[Sheet]:
     """Yield an empty Sheet of the standard width, with labkit's matplotlib settings applied."""
-    with drawing():
+    with style_context():
         yield Sheet(figsize=(WIDTH_IN, height_in), layout="constrained")
 
 
 _TOOLTIP_PREFIX = "value: "
 
 
-def told(artist: Artist, value: str) -> None:
+def set_tooltip(artist: Artist, value: str) -> None:
     """Give a bar or point a tooltip. It becomes an SVG <title>, so it needs no JavaScript."""
     artist.set_gid(_TOOLTIP_PREFIX + value)
 
 
-def wrapped(text: str, width: int) -> str:
+def wrap_text(text: str, width: int) -> str:
     return "\n".join(textwrap.wrap(text, width))
 
 
-def say(ax: Axes, text: str) -> None:
+def draw_message(ax: Axes, text: str) -> None:
     """Hide the Axes and show a message in its place."""
     ax.set_axis_off()
-    ax.text(0.5, 0.5, wrapped(text, 68), ha="center", va="center", color=GREY, transform=ax.transAxes)
+    ax.text(0.5, 0.5, wrap_text(text, 68), ha="center", va="center", color=GREY, transform=ax.transAxes)
 
 
-def only_words(words: str) -> Sheet:
+def message_sheet(words: str) -> Sheet:
     """Return a Sheet that contains only a message, such as why there is nothing to draw."""
     with new_sheet(0.8) as sheet:
-        say(sheet.subplots(), words)
+        draw_message(sheet.subplots(), words)
     sheet.alt = words
     return sheet
 
 
-PLAIN = FuncFormatter(lambda value, _: f"{value:g}".replace("-", "−"))
+PLAIN_FORMATTER = FuncFormatter(lambda value, _: f"{value:g}".replace("-", "−"))
 
 
-def counts() -> Formatter:
+def count_formatter() -> Formatter:
     """Return a formatter for ticks such as 500, 10k and 2M. Each axis needs its own instance."""
     return EngFormatter(sep="")
 
 
-def logarithmic(ax: Axes, axis: Literal["x", "y"], words: Formatter, steps: tuple[int, ...] = (1, 2, 5)) -> None:
+def set_log_axis(ax: Axes, axis: Literal["x", "y"], words: Formatter, steps: tuple[int, ...] = (1, 2, 5)) -> None:
     """Make an axis logarithmic, with ticks at `steps` in each decade and labels from the formatter `words`."""
     (ax.set_xscale if axis == "x" else ax.set_yscale)("log")
     scale = ax.xaxis if axis == "x" else ax.yaxis
@@ -198,6 +198,6 @@ def level_style(level: Level) -> dict[str, Any]:
     return {"color": colour, "linestyle": dashes}
 
 
-def level_mark(level: Level) -> str:
+def level_marker(level: Level) -> str:
     """Return the marker of a `synchronous_commit` level."""
     return _LEVEL_MARKERS[level]

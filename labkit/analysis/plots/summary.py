@@ -9,36 +9,49 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit.analysis.frames.rows import each, matching
-from labkit.analysis.plots.style import BLACK, Sheet, arm_colour, counts, in_order, ink, new_sheet, say, told, wrapped
+from labkit.analysis.formatting import arm_label, percent, percent_interval, wrap_arm_label
+from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.analysis.plots.style import (
+    BLACK,
+    Sheet,
+    arm_colour,
+    count_formatter,
+    darken_for_text,
+    draw_message,
+    new_sheet,
+    set_tooltip,
+    sort_arms,
+    wrap_text,
+)
 from labkit.analysis.statistics import intervals
-from labkit.analysis.words import arm_lines, arm_words, interval, percent
 
-METRIC_WORDS = {"requests_per_s": "requests/s", "p50_ms": "p50 latency", "p99_ms": "p99 latency"}
+METRIC_LABELS = {"requests_per_s": "requests/s", "p50_ms": "p50 latency", "p99_ms": "p99 latency"}
 
 
-def rate_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
+def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw each arm's mean requests per second as a bar, with its 95 % confidence interval as a whisker.
 
     `frame`: the `rounds` or `reference` rows of one workload. Fewer than three rounds, as in `reference`, give no
     whisker.
     """
-    arms = in_order(frame["arm"])
+    arms = sort_arms(frame["arm"])
     top = 0.0
     for place, arm in enumerate(arms):
         rates = frame.loc[frame["arm"] == arm, "requests_per_s"]
         mean, low, high = (float(limit) for limit in intervals.mean(rates))
-        (bar,) = ax.bar(place, mean, width=0.62, color=arm_colour(arm), label=arm_words(arm))
-        told(bar, f"{arm_words(arm)}: {mean:,.0f} requests/s{'' if np.isnan(low) else f' ({low:,.0f} … {high:,.0f})'}")
+        (bar,) = ax.bar(place, mean, width=0.62, color=arm_colour(arm), label=arm_label(arm))
+        set_tooltip(
+            bar, f"{arm_label(arm)}: {mean:,.0f} requests/s{'' if np.isnan(low) else f' ({low:,.0f} … {high:,.0f})'}"
+        )
         if not np.isnan(low):
             ax.errorbar(place, mean, [[mean - low], [high - mean]], color=BLACK, capsize=5, linewidth=1.2)
         reach = np.nanmax([mean, high])
         ax.annotate(f"{mean:,.0f}", (place, reach), (0, 3), textcoords="offset points", ha="center", va="bottom")
         top = max(top, reach)
-    ax.set_xticks(range(len(arms)), [arm_lines(arm, 12) for arm in arms])
+    ax.set_xticks(range(len(arms)), [wrap_arm_label(arm, 12) for arm in arms])
     ax.set_ylim(0, top * 1.18 or 1)
     ax.grid(visible=False, axis="x")
-    ax.yaxis.set_major_formatter(counts())
+    ax.yaxis.set_major_formatter(count_formatter())
     ax.set_ylabel("requests/s")
     return ax
 
@@ -56,9 +69,9 @@ def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
                 rows = frame[frame["workload"] == workload]
                 ax.set_title(f"{workload}, {side}")
                 if len(rows):
-                    rate_bars(rows, ax)
+                    draw_throughput_bars(rows, ax)
                 else:
-                    say(ax, "not measured")
+                    draw_message(ax, "not measured")
             for ax in row[1:]:
                 ax.set_ylabel("")
         if many:
@@ -73,24 +86,26 @@ def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
 _ORIGINAL_LABEL = "original report: single runs, one pool per node"
 
 
-def relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFrame | None = None) -> Axes:
+def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFrame | None = None) -> Axes:
     """Draw relative differences as points with 95 % confidence intervals, one line per workload and metric.
 
     `frame`: rows of `compare.arms` or `compare.runs` for one pair of arms. A row without an interval gets no point.
     `original`: the columns workload, arm, metric and relative, drawn as diamonds.
     """
     labels = []
-    for place, row in enumerate(each(frame)):
+    for place, row in enumerate(iter_rows(frame)):
         colour = arm_colour(row.arm)
         estimate, low, high = (100 * value for value in (row.relative, row.relative_low, row.relative_high))
         if not np.isnan(low):
             ax.plot([low, high], [place, place], color=colour, linewidth=2.5, solid_capstyle="butt")
         label = "this run" if "this run" not in ax.get_legend_handles_labels()[1] and not np.isnan(low) else None
         (point,) = ax.plot(estimate, place, "o", color=colour, markersize=7, label=label)
-        told(point, f"{percent(row.relative)} ({interval(row.relative_low, row.relative_high)}), n = {row.n}")
-        labels.append(f"{row.workload}\n{METRIC_WORDS.get(row.metric, row.metric)}")
+        set_tooltip(
+            point, f"{percent(row.relative)} ({percent_interval(row.relative_low, row.relative_high)}), n = {row.n}"
+        )
+        labels.append(f"{row.workload}\n{METRIC_LABELS.get(row.metric, row.metric)}")
         if original is not None and len(original):
-            same = matching(original, workload=row.workload, arm=row.arm, metric=row.metric)
+            same = filter_rows(original, workload=row.workload, arm=row.arm, metric=row.metric)
             for value in same["relative"].dropna():
                 label = _ORIGINAL_LABEL if _ORIGINAL_LABEL not in ax.get_legend_handles_labels()[1] else None
                 ax.plot(100 * value, place, "D", mfc="white", mec=BLACK, markersize=6, label=label)
@@ -101,7 +116,7 @@ def relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFrame |
     return ax
 
 
-_NO_INTERVAL = f"inconclusive: a confidence interval needs {intervals.FEWEST} values each"
+_NO_INTERVAL = f"inconclusive: a confidence interval needs {intervals.MIN_ROUNDS} values each"
 
 
 def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sheet:
@@ -110,26 +125,26 @@ def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sh
     Each workload and metric has one line. `frame` holds rows of `compare.arms` or `compare.runs`. `original` holds the
     original report's differences (workload, arm, metric, relative), which are drawn as diamonds.
     """
-    chosen = frame[frame["metric"].isin(list(METRIC_WORDS))]
+    chosen = frame[frame["metric"].isin(list(METRIC_LABELS))]
     pairs = list(dict.fromkeys(zip(chosen["arm"], chosen["against"], strict=True))) or [("", "nothing")]
-    parts = [matching(chosen, arm=arm, against=against) for arm, against in pairs]
-    against = {arm_words(name) for _, name in pairs}
+    parts = [filter_rows(chosen, arm=arm, against=against) for arm, against in pairs]
+    against = {arm_label(name) for _, name in pairs}
     with new_sheet(0.5 * len(chosen) + 0.4 * len(pairs) + 0.9) as sheet:
         panels = sheet.subplots(
             len(pairs), 1, sharex=True, squeeze=False, height_ratios=[len(part) + 0.2 for part in parts]
         )
         for (arm, name), part, ax in zip(pairs, parts, panels[:, 0], strict=True):
-            relative_differences(part, ax, original)
+            draw_relative_differences(part, ax, original)
             if len(part) and part["relative_low"].isna().all():
                 ax.text(0.5, 0.5, _NO_INTERVAL, ha="center", va="center", transform=ax.transAxes)
             if len(pairs) > 1:
-                title = wrapped(f"{arm_words(arm)} against {arm_words(name)}", 60)
-                ax.set_title(title, loc="left", color=ink(arm_colour(arm)))
+                title = wrap_text(f"{arm_label(arm)} against {arm_label(name)}", 60)
+                ax.set_title(title, loc="left", color=darken_for_text(arm_colour(arm)))
         base = f" from {against.pop()}" if len(against) == 1 else ""
         panels[-1, 0].set_xlabel(f"difference{base}, % (bar: 95 % CI)")
         if original is not None and len(original):
             _add_legend(sheet, panels[:, 0])
-    what = "; ".join(f"{arm_words(arm)} against {arm_words(name)}" for arm, name in pairs)
+    what = "; ".join(f"{arm_label(arm)} against {arm_label(name)}" for arm, name in pairs)
     sheet.alt = f"Differences in percent, with 95 % confidence intervals: {what}"
     return sheet
 

@@ -4,6 +4,6 @@
 and which rows each replica was missing. `server_views`, `narration` and `clip_builder` turn that into animation frames.
 """
 
-from labkit.analysis.replay.shown import Replay, replay
+from labkit.analysis.replay.run_replay import Replay, replay
 
 __all__ = ["Replay", "replay"]

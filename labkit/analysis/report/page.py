@@ -13,14 +13,14 @@ from markupsafe import Markup
 
 from labkit.analysis import animation
 from labkit.analysis.answers import html
-from labkit.analysis.charts import Chart, style
+from labkit.analysis.charts import Chart, style_sheet
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.panels import CHOICE
+from labkit.analysis.charts.panels import TABS_OPENING_TAG
 from labkit.analysis.replay import Replay
-from labkit.analysis.report.downloads import Download
-from labkit.analysis.report.executed import Document
-from labkit.analysis.report.sections import INTRODUCTION, REPLAYED, Section, sections
-from labkit.analysis.thresholds.results import Decisions
+from labkit.analysis.report.csv_downloads import Download
+from labkit.analysis.report.notebook_json import Document
+from labkit.analysis.report.sections import INTRODUCTION, REPLAY_HTML_PREFIX, Section, render_sections
+from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.results.schema.answer import Answer
 
 _HERE = Path(__file__).parent
@@ -31,7 +31,7 @@ _RESERVED_IDS = ("made", "replay", "over-time", "details", "method")  # ids of t
 
 
 @dataclass(frozen=True)
-class Front:
+class FrontMatter:
     """The content of a report that does not come from its notebook.
 
     `facts` form the first line. `replay` and `over_time` are always visible. `every_metric` is rendered in a section of
@@ -48,14 +48,14 @@ class Front:
     footer: str = ""
     home: str = ""
     replay: Replay | None = None
-    judged: Decisions | None = None
+    judged: ThresholdReport | None = None
 
 
-def page(notebook: Document, front: Front) -> str:
+def render_page(notebook: Document, front: FrontMatter) -> str:
     """Render a self-contained HTML page. Its Content-Security-Policy allows only our scripts, and no requests."""
-    title, all_sections = sections(notebook, without=_CONCLUSION_HEADING if front.answer else "")
+    title, all_sections = render_sections(notebook, without=_CONCLUSION_HEADING if front.answer else "")
     results = [entry for entry in all_sections if entry.heading not in _METHOD_HEADINGS]
-    if front.every_metric and not any(CHOICE in part for entry in all_sections for part in entry.parts):
+    if front.every_metric and not any(TABS_OPENING_TAG in part for entry in all_sections for part in entry.parts):
         results.append(Section(_OVER_TIME, [tag("div.lk", front.every_metric().html())]))
     results += [entry for entry in (_notes_section(front.answer), _downloads_section(front.downloads)) if entry.parts]
     method = sorted(
@@ -72,7 +72,7 @@ def page(notebook: Document, front: Front) -> str:
         "main",
         _render_facts(front),
         _render_thresholds(front.judged),
-        html.html(front.answer, front.picture, lambda section: anchors.get(section, ""))
+        html.render_answer(front.answer, front.picture, lambda section: anchors.get(section, ""))
         if front.answer
         else tag("h1", title),
         tag(
@@ -92,7 +92,7 @@ def page(notebook: Document, front: Front) -> str:
 
 def _html_document(title: str, body: Markup) -> str:
     css, script = ((_HERE / name).read_text(encoding="utf-8") for name in ("page.css", "page.js"))
-    scripts = [script, *([animation.script()] if REPLAYED in body else [])]
+    scripts = [script, *([animation.build_script()] if REPLAY_HTML_PREFIX in body else [])]
     digests = (base64.b64encode(hashlib.sha256(each.encode()).digest()).decode() for each in scripts)
     allowed = " ".join(f"'sha256-{digest}'" for digest in digests)
     policy = f"default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src {allowed}"
@@ -104,7 +104,7 @@ def _html_document(title: str, body: Markup) -> str:
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta name="color-scheme" content="light dark">
 {tag("title", title)}
-<style>{css}{style()}</style>
+<style>{css}{style_sheet()}</style>
 </head>
 <body>
 {body}
@@ -114,7 +114,7 @@ def _html_document(title: str, body: Markup) -> str:
 """
 
 
-def _render_thresholds(verdicts: Decisions | None) -> Markup:
+def _render_thresholds(verdicts: ThresholdReport | None) -> Markup:
     """Render the threshold verdicts, expanded unless all held. They come first, for readers who arrive from CI."""
     if verdicts is None:
         return Markup()
@@ -124,7 +124,7 @@ def _render_thresholds(verdicts: Decisions | None) -> Markup:
             "li",
             tag("b", row.verdict, data_tone=tones[row.verdict]),
             tag("code", row.threshold.text),
-            tag("strong", html.unbroken(row.measured)),
+            tag("strong", html.add_no_break_spaces(row.measured)),
             tag("span", " · ".join(filter(None, (row.subject, row.remark)))),
         )
         for row in verdicts.worst_first
@@ -163,29 +163,29 @@ def _group_heading(heading: str, name: str) -> Markup:
 
 def _collapsed_section(section: Section, name: str) -> Markup:
     """Render a collapsed section. The id is on the hidden content, so a link to it expands it without JavaScript."""
-    heading = tag("h3", html.with_code(section.heading), _permalink(name, section.heading))
+    heading = tag("h3", html.render_inline_code(section.heading), _permalink(name, section.heading))
     return tag("details.section", tag("summary", heading), tag("div", section.parts, id=name))
 
 
-def _render_facts(front: Front) -> Markup:
+def _render_facts(front: FrontMatter) -> Markup:
     facts = [*front.facts, *([front.answer.setup] if front.answer and front.answer.setup else [])]
     home = tag("a.home", "← all runs", href=front.home) if front.home else ""
-    return tag("p.facts", home, tag("b", facts[:1]), [f" · {html.unbroken(fact)}" for fact in facts[1:]])
+    return tag("p.facts", home, tag("b", facts[:1]), [f" · {html.add_no_break_spaces(fact)}" for fact in facts[1:]])
 
 
-def _render_command(front: Front) -> Markup:
+def _render_command(front: FrontMatter) -> Markup:
     return tag("p.command", tag("code", front.command, tabindex=0), id="made") if front.command else Markup()
 
 
 def _notes_section(answer: Answer | None) -> Section:
     """Build the section for the warnings and notes that do not fit on the first screen."""
     notes = [*(f"{warning.phrase}." for warning in answer.doubts[1:]), *answer.notes] if answer else []
-    return Section(_NOTES, [tag("ul", [tag("li", html.with_code(each)) for each in notes])] if notes else [])
+    return Section(_NOTES, [tag("ul", [tag("li", html.render_inline_code(each)) for each in notes])] if notes else [])
 
 
 def _downloads_section(downloads: Sequence[Download]) -> Section:
     files = [
-        tag("li", tag("a", each.name, href=each.address, download=each.name), f": {each.rows}") for each in downloads
+        tag("li", tag("a", each.name, href=each.data_url, download=each.name), f": {each.rows}") for each in downloads
     ]
     more = "These files are part of this page. Everything else that was recorded is in the run's directory."
     return Section(_DATA, [tag("ul", files), tag("p", more)] if files else [])

@@ -15,7 +15,7 @@ _BROWSERS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-sta
 _DEADLINE_S = 120
 
 
-def browser() -> str:
+def find_browser() -> str:
     """Return the path of Chromium or Chrome. Raises LabkitError if neither is on PATH."""
     program = next((found for name in _BROWSERS if (found := shutil.which(name))), None)
     if program is None:
@@ -24,12 +24,12 @@ def browser() -> str:
     return program
 
 
-def print_page(page: Path) -> Path:
+def print_to_pdf(page: Path) -> Path:
     """Print an HTML file to a PDF next to it and return the PDF's path.
 
     Raises LabkitError if there is no browser or printing fails.
     """
-    program = browser()
+    program = find_browser()
     target = page.with_suffix(".pdf")
     target.unlink(missing_ok=True)
     with tempfile.TemporaryDirectory(prefix="labkit-") as profile:

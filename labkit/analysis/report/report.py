@@ -9,18 +9,18 @@ from pathlib import Path
 
 from labkit._internal import files
 from labkit._internal.units import count
-from labkit.analysis.answers import two_runs
+from labkit.analysis.answers import run_comparison
 from labkit.analysis.charts import Chart
-from labkit.analysis.charts.over_time import has_time, over_time, overview
+from labkit.analysis.charts.over_time import has_time_series, over_time, overview_chart
 from labkit.analysis.replay import Replay, replay
-from labkit.analysis.report import downloads, page
-from labkit.analysis.report.executed import Executed as Executed
-from labkit.analysis.report.executed import read
-from labkit.analysis.report.page import Front
-from labkit.analysis.report.template import comparison_notebook
+from labkit.analysis.report import csv_downloads, page
+from labkit.analysis.report.notebook_json import ExecutedNotebook as ExecutedNotebook
+from labkit.analysis.report.notebook_json import read
+from labkit.analysis.report.page import FrontMatter
+from labkit.analysis.report.template import build_comparison_notebook
 from labkit.analysis.report.template import execute as execute
 from labkit.analysis.statistics.compare import label_of
-from labkit.analysis.thresholds.results import Decisions
+from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.errors import RunUnreadable
 from labkit.results.schema import Summary
 from labkit.results.schema.answer import Answer
@@ -29,20 +29,20 @@ from labkit.results.store import Run
 _MAIN_METRICS = ("throughput", "latency")
 
 
-def export(executed: Path, html: Path, front: Front | None = None) -> Path:
+def export_notebook(executed: Path, html: Path, front: FrontMatter | None = None) -> Path:
     """Write an executed notebook as one self-contained HTML file, with the content of `front` at the top."""
     html.parent.mkdir(parents=True, exist_ok=True)
-    files.replace(html, page.page(read(executed), front or Front()), durable=False)
+    files.write_atomically(html, page.render_page(read(executed), front or FrontMatter()), durable=False)
     return html
 
 
 def publish(
-    executed: Executed,
+    executed: ExecutedNotebook,
     run: Run,
     summary: Summary,
     picture: Chart | None,
     command: str = "",
-    judged: Decisions | None = None,
+    judged: ThresholdReport | None = None,
 ) -> Path:
     """Store a run's summary and write its report. Return the report's path. `command` repeats the run."""
     run.keep_summary(summary)
@@ -57,24 +57,24 @@ def export_run(
     picture: Chart | None,
     command: str = "",
     home: str = "",
-    judged: Decisions | None = None,
+    judged: ThresholdReport | None = None,
 ) -> Path:
     """Write a run's report from its executed notebook to `html`. `home` is the URL of an index page of reports."""
-    timed = has_time(run)
-    front = Front(
+    timed = has_time_series(run)
+    front = FrontMatter(
         answer=judged.applied_to(summary.answer) if judged is not None and summary.answer else summary.answer,
         picture=picture,
         facts=[*filter(None, [run.label]), *_header_facts([run]), *filter(None, [run.record.note])],
         command=command,
-        over_time=overview(run) if timed else None,
+        over_time=overview_chart(run) if timed else None,
         every_metric=(lambda: over_time(run)) if timed else None,
-        downloads=downloads.of_run(run, summary),
+        downloads=csv_downloads.run_downloads(run, summary),
         footer=f"Recorded with labkit as {run.id} ({run.state})",
         home=home,
         replay=_load_replay(run),
         judged=judged,
     )
-    return export(executed, html, front)
+    return export_notebook(executed, html, front)
 
 
 def _load_replay(run: Run) -> Replay | None:
@@ -83,22 +83,22 @@ def _load_replay(run: Run) -> Replay | None:
     return None
 
 
-def compared(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged: Decisions | None = None) -> Path:
+def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged: ThresholdReport | None = None) -> Path:
     """Write the report that compares the runs `b` with the runs `a` next to the last run of `b`. Return its path."""
     notebook, html = b[-1].comparison(a)
     ids = [",".join(run.id for run in side) for side in (a, b)]
-    executed = execute(comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
-    front = Front(
+    executed = execute(build_comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
+    front = FrontMatter(
         answer=answer,
-        picture=two_runs.picture(answer),
+        picture=run_comparison.build_chart(answer),
         facts=[*_header_facts([*a, *b]), *(f"{name} is {_short_ids(side)}" for name, side in (("A", a), ("B", b)))],
         command=f"labkit compare {ids[0]} {ids[1]}",
-        over_time=over_time(a, b, metrics=_MAIN_METRICS) if all(map(has_time, (*a, *b))) else None,
-        downloads=downloads.of_sides(a, b),
+        over_time=over_time(a, b, metrics=_MAIN_METRICS) if all(map(has_time_series, (*a, *b))) else None,
+        downloads=csv_downloads.comparison_downloads(a, b),
         footer=f"A {ids[0]}; B {ids[1]}".replace(",", ", "),
         judged=judged,
     )
-    return export(executed.path, html, front)
+    return export_notebook(executed.path, html, front)
 
 
 def _short_ids(side: Sequence[Run]) -> str:

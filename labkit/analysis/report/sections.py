@@ -12,22 +12,22 @@ from markupsafe import Markup
 
 from labkit._internal import paths
 from labkit.analysis import animation
-from labkit.analysis.charts.markup import tag, unstyled
-from labkit.analysis.report import executed, html_tables
-from labkit.analysis.report.executed import Document
-from labkit.analysis.words import OMITTED
+from labkit.analysis.charts.markup import strip_style_sheet, tag
+from labkit.analysis.formatting import OMITTED_CSS_CLASS
+from labkit.analysis.report import html_embedding, notebook_json
+from labkit.analysis.report.notebook_json import Document
 from labkit.results.store import RUN_MIME
 
 INTRODUCTION = "About this experiment"
 """The heading for content that precedes a notebook's first section."""
-REPLAYED = "<div data-labkit-replay"
+REPLAY_HTML_PREFIX = "<div data-labkit-replay"
 """The prefix that identifies the HTML of a failover replay."""
-IN_PERSON = {"by-hand", "hands-on", "exercises", "more"}
+INTERACTIVE_TAGS = {"by-hand", "hands-on", "exercises", "more"}
 """Tags of cells that are useful only in a live notebook."""
-_OMITTED_TAGS = {*IN_PERSON, "course", "lesson", "shown", "replay", "injected-parameters"}
+_OMITTED_TAGS = {*INTERACTIVE_TAGS, "course", "lesson", "shown", "replay", "injected-parameters"}
 _PHONE_PX, _PAGE_PX = 370, 960
 _ANSI_COLOURS = re.compile(r"\x1b\[[\d;]*m")
-_EMPTY_TABLE = re.compile(rf'<table[^>]* class="[^"]*\b{OMITTED}\b')
+_EMPTY_TABLE = re.compile(rf'<table[^>]* class="[^"]*\b{OMITTED_CSS_CLASS}\b')
 _markdown = mistune.create_markdown(escape=False, plugins=["table"])
 # A Markdown link to another local file: [text](file#heading), but not a URL or an anchor in the same page.
 _FILE_LINK = re.compile(r"\[([^\]]+)\]\((?!https?://|#)([^)#\s]*)(?:#([^)\s]+))?\)")
@@ -43,18 +43,18 @@ class Section:
     parts: list[Markup] = field(default_factory=list)
 
 
-def sections(document: Document, without: str) -> tuple[str, list[Section]]:
+def render_sections(document: Document, without: str) -> tuple[str, list[Section]]:
     """Return a notebook's title and its sections, omitting the one headed `without`.
 
     The last section is a glossary of the terms used.
     """
     title, ordered = "", [Section(INTRODUCTION)]  # a repeated heading continues its earlier section
-    cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(executed.tags(cell))]
+    cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(notebook_json.cell_tags(cell))]
     cells = _without_empty_tables(cells)
     texts, glossary = _rewrite_links(
-        [executed.text(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"]
+        [notebook_json.join_lines(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"]
     )
-    markdown_texts, embed_svg = iter(texts), html_tables.embedding()
+    markdown_texts, embed_svg = iter(texts), html_embedding.make_svg_embedder()
 
     def named(heading: str) -> Section:
         return next((section for section in ordered if section.heading == heading), None) or Section(heading)
@@ -67,9 +67,11 @@ def sections(document: Document, without: str) -> tuple[str, list[Section]]:
                 ordered[-1].parts.append(Markup(_markdown(part)))
 
     for cell in cells:
-        if "parameters" in executed.tags(cell):
+        if "parameters" in notebook_json.cell_tags(cell):
             source = (
-                executed.text(cell["source"]) if cell["cell_type"] == "code" else html.unescape(next(markdown_texts))
+                notebook_json.join_lines(cell["source"])
+                if cell["cell_type"] == "code"
+                else html.unescape(next(markdown_texts))
             )
             ordered.insert(-1, listed := named("Parameters"))
             lines = re.findall(r"(?m)^\w+ = .+", source)
@@ -90,18 +92,20 @@ def _without_empty_tables(cells: list[Document]) -> list[Document]:
     """Drop each cell whose table is empty, and reduce the Markdown cell before it to its headings."""
     kept: list[Document] = []
     for cell in cells:
-        outputs = [executed.text(each.get("data", {}).get("text/html", "")) for each in cell.get("outputs", ())]
+        outputs = [
+            notebook_json.join_lines(each.get("data", {}).get("text/html", "")) for each in cell.get("outputs", ())
+        ]
         if not outputs or not all(_EMPTY_TABLE.search(output) for output in outputs):
             kept.append(cell)
         elif kept and kept[-1]["cell_type"] == "markdown":
-            headings = re.findall(r"(?m)^#+ .+$", executed.text(kept[-1]["source"]))
+            headings = re.findall(r"(?m)^#+ .+$", notebook_json.join_lines(kept[-1]["source"]))
             kept[-1] = {**kept[-1], "source": "\n".join(headings)}
     return kept
 
 
 def _render_code_cell(cell: Document, embed_svg: Callable[[str, str], str]) -> list[Markup]:
     """Render a code cell's outputs, followed by its collapsed source."""
-    code = _collapsed_code("code", executed.text(cell["source"]))
+    code = _collapsed_code("code", notebook_json.join_lines(cell["source"]))
     return [*(_render_output(output, embed_svg) for output in cell["outputs"]), code]
 
 
@@ -115,29 +119,36 @@ def _render_output(output: Document, embed_svg: Callable[[str, str], str]) -> Ma
     if output["output_type"] == "error":
         return tag("pre.error", _ANSI_COLOURS.sub("", "\n".join(output["traceback"])))
     if output["output_type"] == "stream":
-        return tag("pre.printed", executed.text(output["text"])) if output["name"] == "stdout" else Markup()
+        return tag("pre.printed", notebook_json.join_lines(output["text"])) if output["name"] == "stdout" else Markup()
     if RUN_MIME in data or "application/vnd.jupyter.widget-view+json" in data:
         return Markup()
     if "text/html" in data:
-        return _render_html(executed.text(data["text/html"]))
+        return _render_html(notebook_json.join_lines(data["text/html"]))
     if "image/svg+xml" in data:
-        svg, alt = executed.text(data["image/svg+xml"]), output["metadata"].get("image/svg+xml", {}).get("alt", "")
+        svg, alt = (
+            notebook_json.join_lines(data["image/svg+xml"]),
+            output["metadata"].get("image/svg+xml", {}).get("alt", ""),
+        )
         return tag(
-            f"figure.drawn.{'wide' * (html_tables.least_width(svg) > 400)}", Markup(embed_svg(svg, alt)), tabindex=0
+            f"figure.drawn.{'wide' * (html_embedding.min_figure_width(svg) > 400)}",
+            Markup(embed_svg(svg, alt)),
+            tabindex=0,
         )
     if "text/markdown" in data:
-        return Markup(_markdown(executed.text(data["text/markdown"])))
-    return tag("pre.printed", executed.text(data["text/plain"])) if "text/plain" in data else Markup()
+        return Markup(_markdown(notebook_json.join_lines(data["text/markdown"])))
+    return tag("pre.printed", notebook_json.join_lines(data["text/plain"])) if "text/plain" in data else Markup()
 
 
 def _render_html(fragment: str) -> Markup:
-    if fragment.startswith(REPLAYED):  # the page includes the script only once
-        return Markup(fragment.removesuffix(f"<script>{animation.script()}</script>"))
-    if (chart := unstyled(fragment)) != fragment:
+    if fragment.startswith(REPLAY_HTML_PREFIX):  # the page includes the script only once
+        return Markup(fragment.removesuffix(f"<script>{animation.build_script()}</script>"))
+    if (chart := strip_style_sheet(fragment)) != fragment:
         return Markup(chart)
-    min_width = html_tables.width(fragment)
+    min_width = html_embedding.min_table_width(fragment)
     # pandas indents its tables, and adds a style sheet to some.
-    table = re.sub(r">\n\s*<", "><", re.sub(r"(?s)<style scoped>.*?</style>", "", html_tables.with_sentences(fragment)))
+    table = re.sub(
+        r">\n\s*<", "><", re.sub(r"(?s)<style scoped>.*?</style>", "", html_embedding.mark_sentence_cells(fragment))
+    )
     classes = f"{'beyond-phone' * (min_width > _PHONE_PX)}.{'beyond-page' * (min_width > _PAGE_PX)}"
     return tag(f"div.scrolls.{classes}", Markup(table), tabindex=0)
 
@@ -148,7 +159,7 @@ def _rewrite_links(texts: list[str]) -> tuple[list[str], str]:
     A glossary link points to the term's definition in the page, and a link to any other file becomes plain text. Return
     the new texts and a glossary section for the terms used, which is "" if there are none.
     """
-    known, used = terms(), set[str]()
+    known, used = read_glossary(), set[str]()
 
     def rewrite(link: re.Match[str]) -> str:
         words, file, heading = link.groups()
@@ -166,7 +177,7 @@ def _rewrite_links(texts: list[str]) -> tuple[list[str], str]:
     return rewritten, "\n\n".join(["## Terms", *lines]) if lines else ""
 
 
-def terms() -> dict[str, tuple[str, str]]:
+def read_glossary() -> dict[str, tuple[str, str]]:
     """Parse docs/glossary.md into anchor -> (term, definition). Local links in definitions become plain text."""
     page = (paths.docs() / _GLOSSARY).read_text(encoding="utf-8")
     glossary = {}

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from labkit._internal import deprecation
-from labkit.analysis.answers import text
-from labkit.analysis.answers.two_runs import answer
+from labkit.analysis.answers import plain_text
+from labkit.analysis.answers.run_comparison import build_answer
+from labkit.analysis.formatting import Sentences
 from labkit.analysis.statistics.compare import Side
-from labkit.analysis.words import Sentences
 
 deprecation.names(__name__)
 
 
 def two_runs(a: Side, b: Side, metrics: Sequence[str] = ()) -> Sentences:
     """Describe whether the runs B differ from the runs A. `metrics` is a subset of `compare.METRICS`."""
-    return text.sentences(answer(a, b, metrics))
+    return plain_text.all_sentences(build_answer(a, b, metrics))

@@ -12,17 +12,28 @@ import pandas as pd
 
 from labkit._internal.units import MIB, count, gib
 from labkit.analysis import frames
-from labkit.analysis.answers import changes
-from labkit.analysis.frames.diagnosis import DEVIATION_LIMIT
+from labkit.analysis.answers import paired_changes
+from labkit.analysis.formatting import (
+    UNKNOWN,
+    OmittedTable,
+    Table,
+    TextTable,
+    arm_label,
+    cores,
+    number,
+    percent,
+    percent_interval,
+    placeholder_table,
+)
+from labkit.analysis.frames.diagnostics import MAX_DEVIATION_PERCENT
 from labkit.analysis.frames.interleaved_turns import paired_rates
-from labkit.analysis.frames.rows import each, matching
+from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.statistics import compare
+from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, interventions, more_connections
 from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT
-from labkit.analysis.statistics.bottleneck import WORDS, interventions, more_connections
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import Side
-from labkit.analysis.words import UNKNOWN, Omitted, Table, Words, arm_words, cores, instead, interval, number, percent
-from labkit.results.checkers import evidence
+from labkit.results.checkers import completeness
 from labkit.results.store import Run
 
 FIGURES = {
@@ -52,7 +63,7 @@ def figures(frame: pd.DataFrame, *names: str) -> dict[str, pd.Series[str]]:
 
 def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.DataFrame:
     """Build a table from `columns`, indexed by the workload, the arm and the `more` columns of `frame`."""
-    names = [frame["workload"], frame["arm"].map(arm_words), *(frame[name] for name in more)]
+    names = [frame["workload"], frame["arm"].map(arm_label), *(frame[name] for name in more)]
     return pd.DataFrame(columns).set_index(names).rename_axis([None] * len(names))
 
 
@@ -78,11 +89,11 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
         by_arm_name = measured[measured["workload"] == workload].set_index("arm")
         original = reference[reference["workload"] == workload].set_index("arm")
         for figure, label in labels.items():
-            row = {arm_words(arm): number(value) for arm, value in by_arm_name[figure].items()}
-            for comparison in each(matching(compared, workload=workload, metric=figure)):
+            row = {arm_label(arm): number(value) for arm, value in by_arm_name[figure].items()}
+            for comparison in iter_rows(filter_rows(compared, workload=workload, metric=figure)):
                 row |= _difference_cells(comparison, _format_typical_round(run, rounds, comparison), alone=alone)
             if figure in original:
-                row |= {f"original: {arm_words(arm)}": number(value) for arm, value in original[figure].items()}
+                row |= {f"original: {arm_label(arm)}": number(value) for arm, value in original[figure].items()}
             if figure in compare.METRICS and set(compare.ARMS) <= set(original.index):
                 row["original: difference"] = percent(
                     _relative_change(*(original[figure][arm] for arm in compare.ARMS))
@@ -128,21 +139,21 @@ def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> st
     if comparison.metric == "requests_per_s" and (
         rates := paired_rates(run, comparison.workload, comparison.arm, comparison.against)
     ):
-        return " → ".join(number(changes.typical(side)) for side in rates)
+        return " → ".join(number(paired_changes.geometric_mean(side)) for side in rates)
     if run.record.interleaved and comparison.n == 1:  # it would repeat the arms' columns
         return ""
-    sides = changes.pairs(
+    sides = paired_changes.paired_values(
         rounds[rounds["workload"] == comparison.workload], comparison.arm, comparison.against, comparison.metric
     )
-    return " → ".join(number(changes.typical(side)) for side in sides)
+    return " → ".join(number(paired_changes.geometric_mean(side)) for side in sides)
 
 
 def _difference_cells(comparison: Any, typical: str, *, alone: bool) -> dict[str, str]:
     """Return the cells of one comparison: three columns if it is the only one, else one column named after it."""
-    size, limits = percent(comparison.relative), interval(comparison.relative_low, comparison.relative_high)
+    size, limits = percent(comparison.relative), percent_interval(comparison.relative_low, comparison.relative_high)
     if alone:
         return {"typical round": typical, "paired difference": size, "95 % interval": limits}
-    which = f"{arm_words(comparison.arm)} against {arm_words(comparison.against)} (95 % interval)"
+    which = f"{arm_label(comparison.arm)} against {arm_label(comparison.against)} (95 % interval)"
     cell = [f"typical round {typical}"] * bool(typical) + [f"{size} ({limits})"] * (limits != UNKNOWN)
     return {which: ": ".join(cell) or size}
 
@@ -150,7 +161,7 @@ def _difference_cells(comparison: Any, typical: str, *, alone: bool) -> dict[str
 def turns(run: Run) -> pd.DataFrame:
     """Describe the interleaved turns of each workload and arm. Their rates are lower than under continuous load."""
     rows = {
-        (result.workload, arm_words(name)): {
+        (result.workload, arm_label(name)): {
             "nodes": ", ".join(arm.nodes),
             "connections": str(arm.connections),
             "turn, ms": number(1000 * result.turn_s),
@@ -161,18 +172,22 @@ def turns(run: Run) -> pd.DataFrame:
         for result in run.record.interleaved
         for name, arm in result.arms.items()
     }
-    return Table(pd.DataFrame.from_dict(rows, orient="index")) if rows else Omitted(instead("turns", "none were taken"))
+    return (
+        Table(pd.DataFrame.from_dict(rows, orient="index"))
+        if rows
+        else OmittedTable(placeholder_table("turns", "none were taken"))
+    )
 
 
 def comparisons(run: Run) -> pd.DataFrame:
     """List the pairs of arms that are compared and how they differ, or a placeholder if there are none."""
     found = compare.comparisons(run)
     if not found:
-        return instead("comparisons", "no arms are compared")
+        return placeholder_table("comparisons", "no arms are compared")
     rows = {
-        (arm_words(each.arm), arm_words(each.against)): {"what differs": each.in_words or "nothing"} for each in found
+        (arm_label(each.arm), arm_label(each.against)): {"what differs": each.in_words or "nothing"} for each in found
     }
-    return Words(pd.DataFrame.from_dict(rows, orient="index").rename_axis(["arm", "against"]))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index").rename_axis(["arm", "against"]))
 
 
 @compare.of_sides
@@ -187,10 +202,10 @@ def two_runs(a: Side, b: Side) -> pd.DataFrame:
     for key in (tuple(row) for row in compared[["workload", "arm"]].drop_duplicates().itertuples(index=False)):
         for figure, label in FIGURES.items():
             row = {name: number(float(figures.loc[(side, *key), figure])) for side, name in names.items()}
-            for found in each(matching(compared, workload=key[0], arm=key[1], metric=figure)):
+            for found in iter_rows(filter_rows(compared, workload=key[0], arm=key[1], metric=figure)):
                 row["difference"] = percent(found.relative)
-                row["95 % interval"] = interval(found.relative_low, found.relative_high)
-            rows[key[0], arm_words(key[1]), label] = row
+                row["95 % interval"] = percent_interval(found.relative_low, found.relative_high)
+            rows[key[0], arm_label(key[1]), label] = row
     return pd.DataFrame.from_dict(rows, orient="index").fillna("")
 
 
@@ -198,8 +213,8 @@ def parameters(a: Side, b: Side) -> pd.DataFrame:
     """List the parameters that differ between A and B, one per row, or a placeholder if there are none."""
     found = compare.parameters(a, b)
     if found.empty:
-        return instead("parameters that differ", "none")
-    return Words(found.set_index("parameter").rename_axis(None).rename(columns=_side_names(a, b)))
+        return placeholder_table("parameters that differ", "none")
+    return TextTable(found.set_index("parameter").rename_axis(None).rename(columns=_side_names(a, b)))
 
 
 def _side_names(a: Side, b: Side) -> dict[str, str]:
@@ -214,24 +229,27 @@ def bottleneck(run: Run) -> pd.DataFrame:
     tried, in_arms = interventions(run), more_connections(run)
     columns = list(dict.fromkeys(tried["intervention"]))
     rows, limits = {}, find_bottleneck(run)
-    for row in each(limits):
+    for row in iter_rows(limits):
         effects = dict.fromkeys(columns, "not tried")
-        for change in each(matching(tried, workload=row.workload, arm=row.arm)):
+        for change in iter_rows(filter_rows(tried, workload=row.workload, arm=row.arm)):
             effects[change.intervention] = _format_change(change)
         if len(in_arms):
-            wider = each(matching(in_arms, workload=row.workload, arm=row.arm))
+            wider = iter_rows(filter_rows(in_arms, workload=row.workload, arm=row.arm))
             cells = [f"{number(change.before)} → {number(change.after)}: {_format_change(change)}" for change in wider]
             effects[_MORE_CONNECTIONS_COLUMN] = "; ".join(cells) or "not measured"
-        rows[row.workload, arm_words(row.arm)] = effects | {"limit": WORDS[row.limit], "because": row.reason}
+        rows[row.workload, arm_label(row.arm)] = effects | {
+            "limit": LIMIT_DESCRIPTIONS[row.limit],
+            "because": row.reason,
+        }
     was_tried = run.parameters.get("interventions_s") != 0 or len(in_arms) or (limits["limit"] != UNKNOWN_LIMIT).any()
-    return (Words if was_tried else Omitted)(pd.DataFrame.from_dict(rows, orient="index"))
+    return (TextTable if was_tried else OmittedTable)(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 _MORE_CONNECTIONS_COLUMN = "more connections, in the measured rounds"
 
 
 def _format_change(change: Any) -> str:
-    return f"{percent(change.relative)} ({interval(change.low, change.high)})"
+    return f"{percent(change.relative)} ({percent_interval(change.low, change.high)})"
 
 
 def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
@@ -266,14 +284,14 @@ def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """Check Little's law (users = throughput × mean latency) by workload and arm, optionally only for `arms`."""
     found = _filter_arms(frames.littles_law(run), arms)
     if found.empty:
-        return Omitted(instead("users", "the workload was open: there are no users to account for"))
+        return OmittedTable(placeholder_table("users", "the workload was open: there are no users to account for"))
     columns = {
         "users": found["vus"].map(number),
         "answers/s": found["answers_per_s"].map(number),
         "mean time, s": found["mean_s"].map(number),
         "answers/s × mean time": found["in_flight"].map(number),
         "deviation": (found["deviation_percent"] / 100).map(percent),
-        f"within {DEVIATION_LIMIT:g} %": found["ok"].map({True: "yes", False: "no"}),
+        f"within {MAX_DEVIATION_PERCENT:g} %": found["ok"].map({True: "yes", False: "no"}),
     }
     return by_arm(found, columns)
 
@@ -282,8 +300,8 @@ def errors(run: Run) -> pd.DataFrame:
     """Tabulate failed requests by SQLSTATE, or return a placeholder if there were none."""
     found = frames.errors(run)
     if found.empty:
-        return Omitted(instead("errors", "none"))
-    return Words(by_arm(found, {name: found[name] for name in ("sqlstate", "requests", "message")}))
+        return OmittedTable(placeholder_table("errors", "none"))
+    return TextTable(by_arm(found, {name: found[name] for name in ("sqlstate", "requests", "message")}))
 
 
 def disk_space(run: Run) -> pd.DataFrame:
@@ -295,7 +313,7 @@ def disk_space(run: Run) -> pd.DataFrame:
         for metric, rows in found.groupby("metric")
         for moment in ("first", "last")
     }
-    return pd.DataFrame(columns).rename_axis(None) if columns else instead("servers", "not measured")
+    return pd.DataFrame(columns).rename_axis(None) if columns else placeholder_table("servers", "not measured")
 
 
 _REPLICATION_COLUMNS = ("application_name", "state", "sync_state", "sent_lsn", "write_lsn", "flush_lsn", "replay_lsn")
@@ -308,12 +326,12 @@ def replication(run: Run) -> pd.DataFrame:
         for when, recorded in (("before", run.record.replication), ("after", run.record.replication_after))
         for row in recorded
     ]
-    return Words(pd.DataFrame(rows).astype(str).set_index("when") if rows else [])
+    return TextTable(pd.DataFrame(rows).astype(str).set_index("when") if rows else [])
 
 
 def conditions(run: Run) -> pd.DataFrame:
     """Tabulate the machine, software versions and parameters of a run, one per row."""
-    return Words({"value": pd.Series(_condition_values(run))})
+    return TextTable({"value": pd.Series(_condition_values(run))})
 
 
 def conditions_of(a: Side, b: Side) -> pd.DataFrame:
@@ -324,12 +342,12 @@ def conditions_of(a: Side, b: Side) -> pd.DataFrame:
         for place, run in enumerate(runs, start=1)
     }
     facts = list(dict.fromkeys(name for column in columns.values() for name in column.index))
-    return Words(columns, index=facts).fillna(UNKNOWN)
+    return TextTable(columns, index=facts).fillna(UNKNOWN)
 
 
 def _describe_checksums(run: Run) -> str:
     """Describe which of a run's files have checksums. Older runs have them only for their tables, or not at all."""
-    if evidence.carries_none(run):
+    if completeness.lacks_digests(run):
         return "none: it was recorded before there were any"
     files, more = count(len(run.record.digests or {}), "file"), ("events.jsonl", "run.json")
     lacking = [

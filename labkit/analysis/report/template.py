@@ -22,8 +22,8 @@ import pandas as pd
 from labkit._internal import progress
 from labkit._internal.remedies import advice
 from labkit.analysis.charts import Chart
-from labkit.analysis.report import executed
-from labkit.analysis.report.executed import Executed
+from labkit.analysis.report import notebook_json
+from labkit.analysis.report.notebook_json import ExecutedNotebook
 from labkit.errors import LabkitError, RunError
 from labkit.results.store import Run
 
@@ -47,7 +47,7 @@ def read_cells(template: Path) -> list[NotebookCell]:
     return [_cell(f"report-{number}", *part) for number, part in enumerate(parts)]
 
 
-def run_notebook(template: Path, question: str, parameters: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
+def build_run_notebook(template: Path, question: str, parameters: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
     """Build the notebook that reports the run `run_id`. `parameters` are the rows of `Parameters.table()`."""
     lines = [f"{row['name']} = {row['default']!r}  # {row['meaning']}" for row in parameters]
     defaults = "\n".join(["The parameters with their defaults:", "", "```python", *lines, "```"])
@@ -55,19 +55,19 @@ def run_notebook(template: Path, question: str, parameters: Sequence[Mapping[str
     return _notebook(question, "run = labkit.open_run(run_id)\nrun", [*listing, *read_cells(template)])
 
 
-def comparison_notebook() -> dict[str, Any]:
+def build_comparison_notebook() -> dict[str, Any]:
     """Build the notebook that compares `runs_a` with `runs_b`."""
     setup = "a, b = labkit.compare.sides(runs_a, runs_b)"
     return _notebook("What differs between two runs?", setup, read_cells(COMPARISON))
 
 
-def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Path) -> Executed:
+def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Path) -> ExecutedNotebook:
     """Execute a notebook in place and write it to `output`. A parameter may be a Run or a list of runs.
 
     Raises the LabkitError that a cell raised, and RunError for any other exception in a cell. The notebook is written
     in both cases, with the traceback in the cell that failed.
     """
-    cells = Cells([run for value in parameters.values() for run in runs_in(value)])
+    cells = CellExecutor([run for value in parameters.values() for run in as_runs(value)])
     _inject_parameters(notebook["cells"], parameters)
     try:
         for cell in notebook["cells"]:
@@ -77,7 +77,7 @@ def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Pat
             raise
         remedies = []
         with contextlib.suppress(OSError, RunError):  # as on a full disk: the cell's error says more
-            executed.write(notebook, output)
+            notebook_json.write(notebook, output)
             remedies.append(advice(f"see the executed notebook, {output}"))
         if isinstance(error, LabkitError):
             error.remedies = (*error.remedies, *remedies)
@@ -85,8 +85,8 @@ def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Pat
         reason = f"cell {cells.number} of the report: {type(error).__name__}: {error}"
         traceback = [] if remedies else cells.failed["traceback"]
         raise RunError("\n".join([reason, *traceback]), remedy=remedies) from error
-    executed.write(notebook, output)
-    return Executed(notebook, output, executed.displayed(notebook))
+    notebook_json.write(notebook, output)
+    return ExecutedNotebook(notebook, output, notebook_json.displayed_run(notebook))
 
 
 def _notebook(title: str, setup: str, body: Sequence[NotebookCell]) -> dict[str, Any]:
@@ -101,20 +101,20 @@ def _cell(cell_id: str, cell_type: str, source: str, tag: str = "") -> NotebookC
 
 def _inject_parameters(cells: list[NotebookCell], parameters: Mapping[str, Any]) -> None:
     """Add a cell that sets the parameters, as papermill does: after the parameter cell, or else before all code."""
-    plain = {name: ",".join(str(run.path) for run in runs_in(value)) or value for name, value in parameters.items()}
+    plain = {name: ",".join(str(run.path) for run in as_runs(value)) or value for name, value in parameters.items()}
     source = "".join(["# Parameters\n", *(f"{name} = {value!r}\n" for name, value in plain.items())])
     code = [index for index, cell in enumerate(cells) if cell["cell_type"] == "code"]
-    place = next((index + 1 for index in code if "parameters" in executed.tags(cells[index])), code[0])
+    place = next((index + 1 for index in code if "parameters" in notebook_json.cell_tags(cells[index])), code[0])
     cells.insert(place, _cell("injected-parameters", "code", source, "injected-parameters"))
 
 
-def runs_in(value: object) -> list[Run]:
+def as_runs(value: object) -> list[Run]:
     """Return `value` as a list of runs if it is a Run or a list of runs, and an empty list otherwise."""
     items: list[Any] = value if isinstance(value, list) else [value]
     return items if all(isinstance(item, Run) for item in items) else []
 
 
-class Cells:
+class CellExecutor:
     """Executes notebook cells in this process, in one shared namespace.
 
     As in Jupyter, a cell's outputs are its stdout and its last value. `failed` is the error output of the cell that
@@ -133,18 +133,18 @@ class Cells:
 
     def execute(self, cell: dict[str, Any]) -> None:
         """Execute a code cell and store its outputs, unless papermill would skip it. Re-raises its exception."""
-        if cell["cell_type"] != "code" or "skip-execution" in executed.tags(cell):
+        if cell["cell_type"] != "code" or "skip-execution" in notebook_json.cell_tags(cell):
             return
         self.number += 1
         printed = io.StringIO()
         results: list[dict[str, Any]] = []
         try:
             with (
-                progress.reporting(),
+                progress.report_mode(),
                 contextlib.redirect_stdout(printed),
                 pd.option_context("display.max_columns", None),  # otherwise the terminal's width applies
             ):
-                value = self._evaluate(executed.text(cell["source"]).lstrip("\n"), f"<cell {self.number}>")
+                value = self._evaluate(notebook_json.join_lines(cell["source"]).lstrip("\n"), f"<cell {self.number}>")
                 if self._as_images and isinstance(value, Chart):
                     results = [{"output_type": "display_data", **asdict(each)} for each in value.outputs()]
                 elif value is not None:
@@ -167,7 +167,7 @@ class Cells:
         exec(compile(tree, name, "exec", dont_inherit=True), self._variables)
         # DataFrames are cached per Run object. Reuse the caller's, so that the requests are read only once.
         for variable, value in self._variables.items():
-            if same := [self._opened.get(run.path, run) for run in runs_in(value)]:
+            if same := [self._opened.get(run.path, run) for run in as_runs(value)]:
                 self._variables[variable] = same[0] if isinstance(value, Run) else same
         if not isinstance(last, ast.Expr):
             return None

@@ -32,22 +32,27 @@ from typing import Any, Literal, get_args
 import numpy as np
 import pandas as pd
 
-from labkit._internal.units import all_of
-from labkit.analysis.frames import outages
-from labkit.analysis.frames.diagnosis import busy_percent
-from labkit.analysis.frames.host_cpu import account_of
+from labkit._internal.units import join_and
+from labkit.analysis.formatting import cores, count, number, percent, percent_interval
+from labkit.analysis.frames import node_outages
+from labkit.analysis.frames.diagnostics import utilisation_percent
+from labkit.analysis.frames.host_cpu import pooled_cpu_usage
+from labkit.analysis.frames.measured_blocks import (
+    MeasuredBlock,
+    counted_blocks,
+    intervention_blocks,
+    read_intervention_blocks,
+)
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.recorded import MeasuredBlock, counted, short, short_rounds
-from labkit.analysis.frames.rows import each, grouped, matching
+from labkit.analysis.frames.row_helpers import filter_rows, group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.words import cores, count, interval, number, percent
-from labkit.results.checkers import offered
+from labkit.results.checkers import offered_load
 from labkit.results.checkers.comparisons import CONNECTIONS
-from labkit.results.schema import SHARE_THAT_MATTERS, HostCpu, Intervention, LoadBlock
+from labkit.results.schema import SIGNIFICANT_CPU_SHARE, HostCpu, Intervention, LoadBlock
 from labkit.results.store import Run
 
 UNKNOWN = "unknown"
-GAIN_THAT_MATTERS = SHARE_THAT_MATTERS
+MIN_RELEVANT_GAIN = SIGNIFICANT_CPU_SHARE
 """A change is not reported as useless if it may have raised throughput by this fraction."""
 _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "connections doubled": ("pool", "twice the connections"),
@@ -56,7 +61,7 @@ _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "CPU limit doubled": ("servers", "twice the CPU limit"),
 }
 """Intervention -> the limit that it reveals if it raises throughput, and its description."""
-WORDS = {
+LIMIT_DESCRIPTIONS = {
     "offered": "the load that was offered",
     "pool": "the number of connections",
     "users": "contention between its users",
@@ -82,7 +87,9 @@ def interventions(run: Run) -> pd.DataFrame:
     - n (int): the number of rounds that measured both.
     """
     rows = []
-    for (workload, arm), blocks in grouped(short_rounds(run), lambda block: _workload_and_arm(block.facts)).items():
+    for (workload, arm), blocks in group_by(
+        read_intervention_blocks(run), lambda block: _workload_and_arm(block.facts)
+    ).items():
         by_change: dict[str, dict[int, MeasuredBlock]] = {}
         for block in blocks:
             by_change.setdefault(str(block.facts.intervention), {})[block.facts.round] = block
@@ -91,7 +98,7 @@ def interventions(run: Run) -> pd.DataFrame:
             continue
         numbers = sorted(set().union(*by_change.values()))
         rates = [[_throughput(by_change[name].get(number)) for name in names] for number in numbers]
-        for change, *limits in zip(names[1:], *intervals.ratios_to_first(rates), strict=True):
+        for change, *limits in zip(names[1:], *intervals.ratios_to_baseline(rates), strict=True):
             unchanged, changed = by_change["nothing"], by_change[change]
             relative, low, high = (float(limit) - 1 for limit in limits)
             rows.append(
@@ -113,7 +120,7 @@ def more_connections(run: Run) -> pd.DataFrame:
 
     The frame is empty for a sweep, whose rounds have one block per number of users.
     """
-    blocks = counted(run)
+    blocks = counted_blocks(run)
     one_block_per_round = len({(block.workload, block.arm, block.round) for block in blocks}) == len(blocks)
     pools = {_workload_and_arm(block): sum(block.connections.values()) for block in blocks}
     pairs = {
@@ -122,7 +129,7 @@ def more_connections(run: Run) -> pd.DataFrame:
         if one_block_per_round and [difference.thing for difference in pair.differs] == [CONNECTIONS]
     }
     rows = []
-    for row in each(compare.arms(run, ["requests_per_s"])) if pairs else ():
+    for row in iter_rows(compare.arms(run, ["requests_per_s"])) if pairs else ():
         before, after = (pools.get((row.workload, arm), 0) for arm in (row.against, row.arm))
         if (row.against, row.arm) in pairs and before < after:
             rows.append(
@@ -147,11 +154,14 @@ def bottleneck(run: Run) -> pd.DataFrame:
     The other columns give the utilisation of CPUs and connections, which by itself does not identify the limit.
     """
     tried, in_arms = interventions(run), more_connections(run)
-    tried_in, measured_in = grouped(short(run), _workload_and_arm), grouped(counted(run), _workload_and_arm)
+    tried_in, measured_in = (
+        group_by(intervention_blocks(run), _workload_and_arm),
+        group_by(counted_blocks(run), _workload_and_arm),
+    )
     rows = []
     for (workload, arm), blocks in measured_in.items():
         short_blocks = tried_in.get((workload, arm), [])
-        larger_pools = list(each(matching(in_arms.dropna(subset=["low"]), workload=workload, arm=arm)))
+        larger_pools = list(iter_rows(filter_rows(in_arms.dropna(subset=["low"]), workload=workload, arm=arm)))
         evidence = {
             "while it was measured": _blocks_with_same_load(blocks, short_blocks),
             "while more connections were measured": [
@@ -159,11 +169,11 @@ def bottleneck(run: Run) -> pd.DataFrame:
             ],
             "in the short rounds afterwards": short_blocks,
         }
-        changes = _collect_changes(list(each(matching(tried, workload=workload, arm=arm))), larger_pools)
+        changes = _collect_changes(list(iter_rows(filter_rows(tried, workload=workload, arm=arm))), larger_pools)
         limit, reason = _find_limit(run, evidence, bool(short_blocks), changes)
         rows.append({"workload": workload, "arm": arm, "limit": limit, "reason": reason})
     limits = pd.DataFrame(rows, columns=["workload", "arm", "limit", "reason"])
-    return limits.merge(busy_percent(run), how="left", on=["workload", "arm"])
+    return limits.merge(utilisation_percent(run), how="left", on=["workload", "arm"])
 
 
 def _workload_and_arm(block: LoadBlock) -> tuple[str, str]:
@@ -196,7 +206,9 @@ class _Change:
 
     def __str__(self) -> str:
         rounds = "" if self.kind == "short" else f", {self.rounds}"
-        known = "" if np.isnan(self.low) else f" {percent(self.relative)} ({interval(self.low, self.high)}{rounds})"
+        known = (
+            "" if np.isnan(self.low) else f" {percent(self.relative)} ({percent_interval(self.low, self.high)}{rounds})"
+        )
         return f"{self.words}{known}"
 
     @property
@@ -206,7 +218,7 @@ class _Change:
     @property
     def raised(self) -> str:
         """The description of a change that raised throughput, with its confidence interval."""
-        limits = f"95 % interval {interval(self.low, self.high)}, {self.rounds}"
+        limits = f"95 % interval {percent_interval(self.low, self.high)}, {self.rounds}"
         return f"{self.words} ({percent(self.relative)}, {limits})"
 
 
@@ -237,36 +249,37 @@ def _find_limit(
     blocks whose limit is sought.
     """
     measured = next(iter(evidence.values()))
-    if down := outages.summary(run, [node for block in measured for node in block.nodes]):
+    if down := node_outages.describe_down_nodes(run, [node for block in measured for node in block.nodes]):
         return UNKNOWN, down
-    if offered.failing(measured):
+    if offered_load.has_too_many_errors(measured):
         return UNKNOWN, "too many requests failed"
-    if reason := offered.limit(measured):
+    if reason := offered_load.explain_load_limit(measured):
         return "offered", reason
-    usage = account_of(run, measured)
+    usage = pooled_cpu_usage(run, measured)
     for when, blocks in evidence.items():
-        period_usage = account_of(run, blocks)
+        period_usage = pooled_cpu_usage(run, blocks)
         if period_usage is not None and period_usage.disturbed:
             return (
                 UNKNOWN,
                 f"other programs used {cores(period_usage.taken)} of {count(period_usage.cores, 'core')} {when}",
             )
     if raised := sorted(
-        (change for change in changes if shows(change.low, change.high) == "gain"), key=lambda change: -change.low
+        (change for change in changes if classify_gain(change.low, change.high) == "gain"),
+        key=lambda change: -change.low,
     ):
         busy = "" if usage is None else f", with {_describe_cpu_usage(usage)} busy"
-        return raised[0].limit, f"{all_of(change.raised for change in raised)} raised throughput{busy}"
+        return raised[0].limit, f"{join_and(change.raised for change in raised)} raised throughput{busy}"
     if not tried:
         return UNKNOWN, _explain_not_tried(run, "nothing but connections" if changes else "nothing")
     if not changes:
         return UNKNOWN, "nothing could be changed, or there is nothing to compare the change with"
     if without_interval := [change for change in changes if np.isnan(change.low)]:
-        few = [change for change in without_interval if change.n < intervals.FEWEST]
+        few = [change for change in without_interval if change.n < intervals.MIN_ROUNDS]
         no_variance = "a short round had no successful response, or all gave the same result"
         why = "too few short rounds for an interval" if few else no_variance
         return UNKNOWN, f"{why} ({', '.join(map(str, few or without_interval))})"
-    gain = f"{100 * GAIN_THAT_MATTERS:.0f} %"
-    is_inconclusive = any(shows(change.low, change.high) == "nothing" for change in changes)
+    gain = f"{100 * MIN_RELEVANT_GAIN:.0f} %"
+    is_inconclusive = any(classify_gain(change.low, change.high) == "nothing" for change in changes)
     details = (
         f"nothing that was tried raised throughput significantly, but a gain of {gain} cannot be ruled out"
         if is_inconclusive
@@ -277,15 +290,15 @@ def _find_limit(
         details += f", {min(short, key=lambda change: change.n).rounds}"
     if usage is None:
         return UNKNOWN, f"this machine's CPU usage is unknown, and {details}"
-    if not usage.used_up:
+    if not usage.is_saturated:
         elsewhere = "" if usage.servers else ", the servers' CPU was not measured"
         return UNKNOWN, f"only {_describe_cpu_usage(usage)} were busy{elsewhere}; {details}"
     return UNKNOWN if is_inconclusive else "host", f"{_describe_cpu_usage(usage)} were busy, and {details}"
 
 
-def shows(low: float, high: float) -> Literal["gain", "no gain", "nothing"]:
+def classify_gain(low: float, high: float) -> Literal["gain", "no gain", "nothing"]:
     """Classify a change's confidence interval as a significant gain, no relevant gain, or inconclusive ("nothing")."""
-    return "gain" if low > 0 else "no gain" if high < GAIN_THAT_MATTERS else "nothing"
+    return "gain" if low > 0 else "no gain" if high < MIN_RELEVANT_GAIN else "nothing"
 
 
 def _explain_not_tried(run: Run, what: str) -> str:
@@ -293,7 +306,7 @@ def _explain_not_tried(run: Run, what: str) -> str:
         return f"{what} was changed to find out"
     if not run.parameter("interventions_s", float):
         return f"{what} was changed to find out, as `interventions_s` was 0"
-    if run.state != "complete" and not short(run):
+    if run.state != "complete" and not intervention_blocks(run):
         return "the run did not reach the short rounds that would have shown it"
     return f"{what} was changed here to find out; raise `interventions_s`"
 

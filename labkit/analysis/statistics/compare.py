@@ -19,25 +19,25 @@ from typing import Any, ParamSpec, TypeVar
 import numpy as np
 import pandas as pd
 
-import labkit.analysis.statistics.servers as servers
+import labkit.analysis.statistics.server_differences as servers
 from labkit._internal import deprecation
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.frames import interleaved_turns
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, groups
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.recorded import MeasuredBlock, groups
-from labkit.analysis.frames.requests import distribution, figures
+from labkit.analysis.frames.request_stats import distribution, figures
 from labkit.analysis.statistics import intervals
 from labkit.errors import BadInput, RunUnreadable
-from labkit.results.checkers.comparisons import comparisons as of_blocks
-from labkit.results.finding import labelled
+from labkit.results.checkers.comparisons import list_comparisons as of_blocks
 from labkit.results.labels import PREVIOUS
+from labkit.results.run_selection import labelled
 from labkit.results.schema import Comparison, LoadBlock
-from labkit.results.schema.record import BLOCKS
+from labkit.results.schema.run_record import BLOCKS
 from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
 
-FEWEST = intervals.FEWEST  # the minimum number of rounds or runs for a confidence interval
+FEWEST = intervals.MIN_ROUNDS  # the minimum number of rounds or runs for a confidence interval
 ARMS = (PRIMARY_ONLY, REPLICAS)  # the arms of the original report, baseline first
 METRICS = ("requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms", "errors")
 FIELDS = ["baseline", "other", "difference", "low", "high", "relative", "relative_low", "relative_high", "n"]
@@ -68,7 +68,7 @@ def _compare_metrics(
     before: Sequence[Sequence[MeasuredBlock]],
     after: Sequence[Sequence[MeasuredBlock]],
     metrics: Sequence[str],
-    ratio: Callable[[Any, Any], intervals.Limits],
+    ratio: Callable[[Any, Any], intervals.Interval],
 ) -> list[dict[str, Any]]:
     """Compare `after` with `before`, one row per metric. Each element holds the blocks of one round or one run."""
     parts = [[figures(unit) for unit in side] for side in (before, after)]
@@ -93,7 +93,7 @@ def paired(
     units_before, units_after = ([[block] for block in side] for side in (before, after))
     factor = max((block.facts.widening for block in (*before, *after)), default=1.0)
     return _compare_metrics(
-        units_before, units_after, metrics, lambda a, b: intervals.widened(intervals.ratio_of_pairs(a, b), factor)
+        units_before, units_after, metrics, lambda a, b: intervals.widen(intervals.paired_ratio(a, b), factor)
     )
 
 
@@ -144,7 +144,7 @@ def _use_interleaved_turns(row: dict[str, Any], before: list[float], after: list
     """Replace the throughput change in a row of `paired` with the one measured in interleaved turns."""
     if row["metric"] != "requests_per_s" or len(before) < FEWEST:
         return row
-    relative, low, high = (float(limit) - 1 for limit in intervals.ratio_of_pairs(before, after))
+    relative, low, high = (float(limit) - 1 for limit in intervals.paired_ratio(before, after))
     absolute = {"difference": row["baseline"] * relative, "low": row["baseline"] * low, "high": row["baseline"] * high}
     return row | absolute | {"relative": relative, "relative_low": low, "relative_high": high, "n": len(before)}
 
@@ -216,7 +216,9 @@ def runs(a: Side, b: Side, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     rows = [
         {"workload": workload, "arm": arm, "against": "run A", **row}
         for workload, arm in _common_arms([*a, *b])
-        for row in _compare_metrics(blocks[0][workload, arm], blocks[1][workload, arm], metrics, intervals.ratio)
+        for row in _compare_metrics(
+            blocks[0][workload, arm], blocks[1][workload, arm], metrics, intervals.unpaired_ratio
+        )
     ]
     return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *FIELDS])
 

@@ -18,7 +18,7 @@ import numpy.typing as npt
 import scipy  # submodules load lazily
 
 CONFIDENCE = 0.95
-FEWEST = 3
+MIN_ROUNDS = 3
 """The minimum number of rounds or runs. With fewer, the t interval is too wide and relies too much on normal noise."""
 
 _QUANTILE = (1 + CONFIDENCE) / 2
@@ -28,14 +28,14 @@ _MIN_HALF_WIDTH = 1e-9
 """On the log scale, an interval narrower than this is only rounding error."""
 
 Vector = npt.NDArray[np.float64]
-Limits = tuple[Vector, Vector, Vector]
+Interval = tuple[Vector, Vector, Vector]
 """(estimate, low, high), each with one value per sample; scalars for a single sample."""
 
-FEWEST_TO_END = 6
-WIDER = 1.1  # see `can_stop_early`
+MIN_ROUNDS_TO_STOP = 6
+EARLY_STOP_WIDENING = 1.1  # see `can_stop_early`
 
 
-def share_at_most(found: int, trials: int) -> float:
+def proportion_upper_bound(found: int, trials: int) -> float:
     """Return the exact one-sided (Clopper–Pearson) upper bound of the proportion found / trials; 1 without trials.
 
     For found = 0 it is 1 − 0.05^(1/n) at 95 %, about 3/n (the rule of three). See C. J. Clopper, E. S. Pearson, "The
@@ -46,7 +46,7 @@ def share_at_most(found: int, trials: int) -> float:
     return float(scipy.special.betaincinv(found + 1, trials - found, CONFIDENCE))
 
 
-def share(found: float, trials: float) -> tuple[float, float]:
+def proportion_interval(found: float, trials: float) -> tuple[float, float]:
     """Return the exact two-sided (Clopper–Pearson) interval of the proportion found / trials; (0, 1) without trials.
 
     It assumes that the trials are independent.
@@ -56,7 +56,7 @@ def share(found: float, trials: float) -> tuple[float, float]:
     return low, high
 
 
-def share_of_rounds(found: Sequence[int], trials: Sequence[int]) -> tuple[float, float]:
+def clustered_proportion_interval(found: Sequence[int], trials: Sequence[int]) -> tuple[float, float]:
     """Return the confidence interval of a pooled proportion when trials within a round are correlated.
 
     The variance between rounds gives an effective sample size, capped at the actual number of trials, which is passed
@@ -67,8 +67,8 @@ def share_of_rounds(found: Sequence[int], trials: Sequence[int]) -> tuple[float,
     counts, sizes = np.asarray(found, dtype=np.float64), np.asarray(trials, dtype=np.float64)
     rounds, total = int((sizes > 0).sum()), float(sizes.sum())
     if not 0 < counts.sum() < total:
-        return share(float(counts.sum()), total)
-    if rounds < FEWEST:
+        return proportion_interval(float(counts.sum()), total)
+    if rounds < MIN_ROUNDS:
         return np.nan, np.nan
     proportion = counts.sum() / total
     squared_error = rounds / (rounds - 1) * ((counts - proportion * sizes) ** 2).sum() / total**2
@@ -78,21 +78,21 @@ def share_of_rounds(found: Sequence[int], trials: Sequence[int]) -> tuple[float,
     effective_size = (
         min(total, t_correction * proportion * (1 - proportion) / squared_error) if squared_error else total
     )
-    return share(proportion * effective_size, effective_size)
+    return proportion_interval(proportion * effective_size, effective_size)
 
 
-def trials_for(share: float) -> int:
+def trials_needed(share: float) -> int:
     """Return how many trials without an event it takes for `proportion_interval` to end below `share`."""
     return math.ceil(math.log(1 - _QUANTILE) / math.log1p(-share))
 
 
-def most_by_chance(trials: int, share: float = 1 - CONFIDENCE, surprise: float = 0.01) -> int:
+def max_count_by_chance(trials: int, share: float = 1 - CONFIDENCE, surprise: float = 0.01) -> int:
     """Return the count that a Binomial(`trials`, `share`) variable exceeds with probability at most `surprise`."""
     cdf = scipy.special.bdtr(np.arange(trials + 1), trials, share)
     return int(np.searchsorted(cdf, 1 - surprise))
 
 
-def mean(values: npt.ArrayLike) -> Limits:
+def mean(values: npt.ArrayLike) -> Interval:
     """Return means along the last axis with their confidence intervals.
 
     The interval is mean · exp(± t · standard error / mean), that is Student's t for the logarithm of the mean, because
@@ -109,7 +109,7 @@ def mean(values: npt.ArrayLike) -> Limits:
     return middle, positive / factor, positive * factor
 
 
-def median(values: npt.ArrayLike) -> Limits:
+def median(values: npt.ArrayLike) -> Interval:
     """Return medians along the last axis with distribution-free confidence intervals.
 
     The limits are order statistics whose ranks follow from the binomial distribution: W. J. Conover, "Practical
@@ -124,7 +124,7 @@ def median(values: npt.ArrayLike) -> Limits:
     return np.median(sample, axis=-1), sample[..., outside - 1], sample[..., n - outside]
 
 
-def ratio_of_pairs(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
+def paired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
     """Return the geometric mean of after ÷ before along the last axis, with its confidence interval.
 
     Values at the same index come from the same round. The interval is Student's t on the log ratios, so noise that
@@ -134,7 +134,7 @@ def ratio_of_pairs(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
     return geometric_mean(np.exp(_log_or_nan(after) - _log_or_nan(before)))
 
 
-def ratios_to_first(values: npt.ArrayLike, *, at_once: bool = True) -> Limits:
+def ratios_to_baseline(values: npt.ArrayLike, *, at_once: bool = True) -> Interval:
     """Return the geometric mean ratio of each condition to the first one, with confidence intervals.
 
     `values` has the shape (…, rounds, conditions), with NaN for missing values, which must be at the same positions
@@ -162,7 +162,7 @@ def ratios_to_first(values: npt.ArrayLike, *, at_once: bool = True) -> Limits:
     levels = logarithms @ solved.T
     noise = logarithms - levels @ design.T
     freedom = len(design) - int(np.linalg.matrix_rank(design))
-    enough = (measured[:, 1:] & measured[:, :1]).sum(axis=0) >= FEWEST
+    enough = (measured[:, 1:] & measured[:, :1]).sum(axis=0) >= MIN_ROUNDS
     middle = np.where(enough, levels[..., len(measured) :], np.nan)
     error = np.sqrt((noise**2).sum(axis=-1, keepdims=True) / max(freedom, 1) * (solved**2).sum(axis=1)[len(measured) :])
     upper = 1 - (1 - _QUANTILE) / (len(enough) if at_once else 1)
@@ -170,7 +170,7 @@ def ratios_to_first(values: npt.ArrayLike, *, at_once: bool = True) -> Limits:
     return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
 
 
-def geometric_mean(values: npt.ArrayLike) -> Limits:
+def geometric_mean(values: npt.ArrayLike) -> Interval:
     """Return geometric means along the last axis, with Student's t intervals on the log scale.
 
     The result is NaN if a value is not positive. The limits are also NaN for fewer than `MIN_ROUNDS` values, or for
@@ -181,7 +181,7 @@ def geometric_mean(values: npt.ArrayLike) -> Limits:
     return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
 
 
-def ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
+def unpaired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
     """Return the ratio after ÷ before of the geometric means of two independent samples, with Welch's interval.
 
     The samples lie along the last axis and may differ in size and variance: B. L. Welch, "The generalization of
@@ -191,7 +191,7 @@ def ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
     """
     a, b = _log_or_nan(before), _log_or_nan(after)
     middle = np.asarray(b.mean(axis=-1) - a.mean(axis=-1))
-    if min(a.shape[-1], b.shape[-1]) < FEWEST:
+    if min(a.shape[-1], b.shape[-1]) < MIN_ROUNDS:
         return np.exp(middle), np.full_like(middle, np.nan), np.full_like(middle, np.nan)
     squared = [_squared_error(side) for side in (a, b)]
     parts = sum(error**2 / (side.shape[-1] - 1) for error, side in zip(squared, (a, b), strict=True))
@@ -201,7 +201,7 @@ def ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
     return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
 
 
-def widened(limits: Limits, factor: float) -> Limits:
+def widen(limits: Interval, factor: float) -> Interval:
     """Widen a confidence interval by `factor` on the log scale, to allow for rounds that are not independent."""
     middle, low, high = limits
     if factor == 1:
@@ -209,18 +209,18 @@ def widened(limits: Limits, factor: float) -> Limits:
     return middle, middle * (low / middle) ** factor, middle * (high / middle) ** factor
 
 
-def wider_for(intervals: int, values: int) -> float:
+def bonferroni_factor(intervals: int, values: int) -> float:
     """Return how much wider a t interval over `values` values gets with a Bonferroni correction for `intervals`."""
     alone, shared = scipy.special.stdtrit(values - 1, [_QUANTILE, 1 - (1 - _QUANTILE) / intervals])
     return float(shared / alone)
 
 
-def change(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
+def early_stopping_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
     """Return `paired_ratio`, widened for rounds that end by the rule of `can_stop_early`."""
-    return widened(ratio_of_pairs(before, after), WIDER)
+    return widen(paired_ratio(before, after), EARLY_STOP_WIDENING)
 
 
-def is_known(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -> npt.NDArray[np.bool_]:
+def can_stop_early(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -> npt.NDArray[np.bool_]:
     """Return whether paired rounds may stop: the half-width of their confidence interval is at most `within`.
 
     The rule uses only the interval's width, never its position, so it does not wait for a gain. But it stops sooner
@@ -228,10 +228,10 @@ def is_known(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -> npt.
     rounds, and the intervals of such a run are widened by `EARLY_STOP_WIDENING`. `python -m benchmarks.stopping`
     measures their coverage.
     """
-    _, low, high = change(before, after)
+    _, low, high = early_stopping_ratio(before, after)
     # Check both percentage points (as the summary shows) and the log ratio, or a loss would stop sooner than no change.
     half = np.maximum(high - low, np.log(high / low)) / 2
-    return np.asarray((half <= within) & (np.shape(before)[-1] >= FEWEST_TO_END))
+    return np.asarray((half <= within) & (np.shape(before)[-1] >= MIN_ROUNDS_TO_STOP))
 
 
 def _log_or_nan(values: npt.ArrayLike) -> Vector:
@@ -251,7 +251,7 @@ def _squared_error(sample: Vector) -> Vector:
 def _half_width(sample: Vector, upper: float = _QUANTILE) -> Vector:
     """Return the half-width of the t interval of the mean along the last axis; NaN below `MIN_ROUNDS` values."""
     n = sample.shape[-1]
-    if n < FEWEST:
+    if n < MIN_ROUNDS:
         return np.full(sample.shape[:-1], np.nan)
     return np.asarray(scipy.special.stdtrit(n - 1, upper) * np.sqrt(_squared_error(sample)))
 

@@ -21,14 +21,14 @@ import numpy as np
 import numpy.typing as npt
 import scipy  # submodules load lazily
 
-from labkit.analysis.statistics.curves import Fitted, fitted
+from labkit.analysis.statistics.curve_fitting import FitQuality, fit_curve
 from labkit.analysis.statistics.intervals import Vector
 
-FEWEST = 4  # distinct connection counts needed to fit the three parameters of PoolModel
+MIN_POOL_SIZES = 4  # distinct connection counts needed to fit the three parameters of PoolModel
 
 
 @dataclass(frozen=True)
-class Flow:
+class SteadyState:
     """The steady-state throughput and mean times of a load."""
 
     per_s: float
@@ -36,12 +36,12 @@ class Flow:
     wait_s: float  # the part of latency_s spent waiting for a connection
 
 
-def servers(service_s: float, count: int, most: int) -> Vector:
+def multi_server_rates(service_s: float, count: int, most: int) -> Vector:
     """Return the rates of `count` parallel servers with service time `service_s`, for 1 … `most` requests present."""
     return np.minimum(np.arange(1, most + 1), count) / service_s
 
 
-def pair(one: Vector, other: Vector) -> Vector:
+def combine_stations(one: Vector, other: Vector) -> Vector:
     """Return the rates of the single station that is equivalent to two in series. The inputs have equal length."""
     return _pair_throughput(one, other, np.arange(1, len(one) + 1))
 
@@ -56,7 +56,7 @@ def _pair_throughput(one: Vector, other: Vector, requests: npt.NDArray[np.int64]
     return np.asarray(np.exp(log_g_previous - log_g))
 
 
-def closed(users: int, think_s: float, rates: Vector) -> Flow:
+def solve_closed(users: int, think_s: float, rates: Vector) -> SteadyState:
     """Solve a closed model, in which `users` alternate between thinking and a request to the pool.
 
     `rates` has one entry per connection. The result is exact for exponential service times (as `combine_stations`
@@ -72,10 +72,10 @@ def closed(users: int, think_s: float, rates: Vector) -> Flow:
         probabilities = (in_pool == users).astype(np.float64)
     per_s = float(probabilities @ rate)
     waiting = float(probabilities @ np.maximum(in_pool - len(rates), 0))
-    return Flow(per_s, float(probabilities @ in_pool) / per_s, waiting / per_s)
+    return SteadyState(per_s, float(probabilities @ in_pool) / per_s, waiting / per_s)
 
 
-def opened(arrivals_per_s: float, rates: Vector) -> Flow | None:
+def solve_open(arrivals_per_s: float, rates: Vector) -> SteadyState | None:
     """Solve an open model with Poisson arrivals at the pool; return None if the pool is overloaded.
 
     `rates` has one entry per connection. With `multi_server_rates` this is M/M/c: A. K. Erlang, "Solution of some
@@ -90,10 +90,10 @@ def opened(arrivals_per_s: float, rates: Vector) -> Flow | None:
     probabilities = scipy.special.softmax(steps)
     waiting = float(probabilities[-1]) * load / (1 - load)
     in_pool = float(probabilities @ np.arange(len(steps))) + waiting
-    return Flow(arrivals_per_s, in_pool / arrivals_per_s, waiting / arrivals_per_s)
+    return SteadyState(arrivals_per_s, in_pool / arrivals_per_s, waiting / arrivals_per_s)
 
 
-def least_added_s(before_per_s: float, after_per_s: float) -> float:
+def min_added_service_s(before_per_s: float, after_per_s: float) -> float:
     """Return a lower bound on the extra service time per request that explains a drop in closed-loop throughput.
 
     The bound does not depend on the number of users. 1/X grows by at most the service demand D added at a station, with
@@ -106,7 +106,7 @@ def least_added_s(before_per_s: float, after_per_s: float) -> float:
 
 
 @dataclass(frozen=True)
-class PoolModel(Fitted):
+class PoolModel(FitQuality):
     """A model of throughput as a function of the number of connections, fitted to a sweep of pool sizes.
 
     A connection in use is either queueing for the one saturated resource (the service's event loop, or the last free
@@ -125,7 +125,7 @@ class PoolModel(Fitted):
         return _pool_throughput(np.arange(1, connections + 1), self.busy_s, self.elsewhere_s, self.crowding)
 
 
-def fit(connections: Sequence[int], per_s: Sequence[float]) -> PoolModel:
+def fit_pool_model(connections: Sequence[int], per_s: Sequence[float]) -> PoolModel:
     """Fit a PoolModel to throughput that was measured with all connections in use; see `curve_fitting.fit_curve`.
 
     Raises ValueError for fewer than `MIN_POOL_SIZES` distinct connection counts.
@@ -137,12 +137,12 @@ def fit(connections: Sequence[int], per_s: Sequence[float]) -> PoolModel:
 
     quickest_s = 1 / max(per_s)
     start = {"busy_s": (quickest_s, quickest_s), "elsewhere_s": (quickest_s, quickest_s), "crowding": (1e-3, 1e-2)}
-    (busy_s, elsewhere_s, crowding), quality = fitted(law, start, connections, per_s)
+    (busy_s, elsewhere_s, crowding), quality = fit_curve(law, start, connections, per_s)
     return PoolModel(busy_s, elsewhere_s, crowding, **vars(quality))
 
 
 def _pool_throughput(in_use: npt.NDArray[np.int64], busy_s: float, elsewhere_s: float, crowding: float) -> Vector:
     """Return the model's requests per second for each given number of connections in use."""
     max_in_use = int(in_use.max())
-    crowded = servers(busy_s, 1, max_in_use) / (1 + crowding * np.arange(max_in_use))
-    return _pair_throughput(crowded, servers(max(elsewhere_s, 1e-12), max_in_use, max_in_use), in_use)
+    crowded = multi_server_rates(busy_s, 1, max_in_use) / (1 + crowding * np.arange(max_in_use))
+    return _pair_throughput(crowded, multi_server_rates(max(elsewhere_s, 1e-12), max_in_use, max_in_use), in_use)

@@ -13,24 +13,24 @@ from xml.etree import ElementTree
 import pandas as pd
 
 from labkit._internal import files
+from labkit._internal.error_text import escape_controls
 from labkit._internal.units import UNKNOWN
-from labkit._internal.wording import printable
-from labkit.analysis.answers import digits
-from labkit.analysis.thresholds.written import Threshold
-from labkit.results.schema.answer import Answer, Doubt
+from labkit.analysis.answers import formatting
+from labkit.analysis.thresholds.parser import Threshold
+from labkit.results.schema.answer import Answer, Caveat
 
-Decision = Literal["broken", "cannot tell", "held"]
-_VERDICT_ORDER: tuple[Decision, ...] = ("broken", "cannot tell", "held")
+ThresholdVerdict = Literal["broken", "cannot tell", "held"]
+_VERDICT_ORDER: tuple[ThresholdVerdict, ...] = ("broken", "cannot tell", "held")
 _INVALID_IN_XML = re.compile("[\ufffe\uffff]")
 
 
 @dataclass(frozen=True)
-class Decided:
+class ThresholdResult:
     """The verdict of one threshold on one workload and arm, or one kind of trial. Values are in the limit's unit."""
 
     threshold: Threshold
     subject: str
-    verdict: Decision
+    verdict: ThresholdVerdict
     value: float
     low: float
     high: float
@@ -44,20 +44,20 @@ class Decided:
         if self.value == math.inf:
             return "it did not end"
         value, unit = self._format(self.value, round)
-        if self.threshold.is_counted or self.high == math.inf or (self.low, self.high) == (0, 1):
+        if self.threshold.is_exact or self.high == math.inf or (self.low, self.high) == (0, 1):
             return value + unit
         return f"{value}{unit} ({self._format(self.low, math.floor)[0]} … {self._format(self.high, math.ceil)[0]})"
 
-    def _format(self, number: float, rounding: digits.Rounding) -> tuple[str, str]:
+    def _format(self, number: float, rounding: formatting.Rounding) -> tuple[str, str]:
         of, metric = self.threshold.of, self.threshold.metric
         if of != "value":
             plain = 0.0 if abs(number) < 1e-7 else 100 * number
-            return "+" * (of == "change" and plain > 0) + digits.figure(plain, 3, rounding), " %"
+            return "+" * (of == "change" and plain > 0) + formatting.number(plain, 3, rounding), " %"
         if metric in ("errors", "lost", "losing"):
             return f"{number:,.0f}", ""
         if metric != "requests/s" and self.value >= 1000:
-            return digits.figure(number / 1000, 3, rounding), " s"
-        return digits.figure(float(number), 3, rounding), "" if metric == "requests/s" else " ms"
+            return formatting.number(number / 1000, 3, rounding), " s"
+        return formatting.number(float(number), 3, rounding), "" if metric == "requests/s" else " ms"
 
     def __str__(self) -> str:
         return f"{self.verdict}: {self.threshold.text}; {self.subject}: {self.measured}" + (
@@ -66,12 +66,12 @@ class Decided:
 
 
 @dataclass(frozen=True, repr=False)
-class Decisions:
+class ThresholdReport:
     """The verdicts of all thresholds on a run. It is truthy if they `passed`, and prints as on the command line."""
 
     experiment: str
     name: str
-    rows: tuple[Decided, ...]
+    rows: tuple[ThresholdResult, ...]
     problems: tuple[str, ...]  # why a run is not valid, excluding `allowed`
     notes: tuple[str, ...]
     strict: bool
@@ -79,7 +79,7 @@ class Decisions:
 
     def applied_to(self, answer: Answer) -> Answer:
         """Return the run's summary with the error-rate problems that a threshold allows downgraded to warnings."""
-        allowed = [Doubt(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
+        allowed = [Caveat(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
         problems = tuple(why for why in answer.problems if why not in self.allowed)
         return answer.changed(problems=problems, doubts=(*allowed, *answer.doubts))
 
@@ -91,7 +91,7 @@ class Decisions:
     def __bool__(self) -> bool:
         return self.passed
 
-    def _is_failure(self, row: Decided) -> bool:
+    def _is_failure(self, row: ThresholdResult) -> bool:
         return row.verdict == "broken" or (self.strict and row.verdict != "held")
 
     @property
@@ -105,7 +105,7 @@ class Decisions:
         return f"{outcome}: {', '.join(parts)}."
 
     @property
-    def worst_first(self) -> list[Decided]:
+    def worst_first(self) -> list[ThresholdResult]:
         return sorted(self.rows, key=lambda row: _VERDICT_ORDER.index(row.verdict))
 
     def table(self) -> pd.DataFrame:
@@ -123,7 +123,10 @@ class Decisions:
     def as_json(self) -> dict[str, object]:
         """Return the results as JSON-ready data, with None for unknown or infinite values."""
         rows = [
-            {name: digits.known(value) if isinstance(value, float) else value for name, value in row.items()}
+            {
+                name: formatting.finite_or_none(value) if isinstance(value, float) else value
+                for name, value in row.items()
+            }
             for row in self.table().to_dict("records")
         ]
         return {"passed": self.passed, "rows": rows, "problems": list(self.problems), "notes": list(self.notes)}
@@ -138,7 +141,7 @@ class Decisions:
             lines.append(f"    {'  '.join(cells)}".rstrip())
             last = row.threshold
         lines += [*(f"  Not valid: {why}." for why in self.problems), *(f"  {note}" for note in self.notes)]
-        return printable("\n".join(lines))
+        return escape_controls("\n".join(lines))
 
     def junit(self, path: str | Path) -> Path:
         """Write a JUnit test case per verdict, and one for validity. `cannot tell` is skipped, or fails if `strict`."""
@@ -163,10 +166,10 @@ class Decisions:
                 element.text = _xml_safe("\n".join([message, *self.notes]))
         ElementTree.indent(root)
         (file := Path(path)).parent.mkdir(parents=True, exist_ok=True)
-        files.replace(file, ElementTree.tostring(root, "utf-8", xml_declaration=True) + b"\n", durable=False)
+        files.write_atomically(file, ElementTree.tostring(root, "utf-8", xml_declaration=True) + b"\n", durable=False)
         return file
 
 
 def _xml_safe(text: str) -> str:
     """Replace characters that XML does not allow."""
-    return _INVALID_IN_XML.sub("\ufffd", printable(text))
+    return _INVALID_IN_XML.sub("\ufffd", escape_controls(text))

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.units import count
-from labkit.analysis.thresholds.written import OF_TRIALS, Threshold, about
-from labkit.analysis.words import arm_words
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_problem
 from labkit.results.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
 
 _MAX_NAMES_SHOWN = 12
 _NO_BASELINE_MESSAGE = "it has no baseline in this run; for a change between runs use `labkit compare`"
-ON_ONE_SIDE = "only one side has measured that, so there is no change to judge"
+ONE_SIDE_ONLY_MESSAGE = "only one side has measured that, so there is no change to judge"
 
 
 @dataclass(frozen=True)
@@ -23,22 +23,22 @@ class Subject:
     names: tuple[str, ...]
 
     @classmethod
-    def of_load(cls, workload: str, arm: str, vus: float | None = None) -> Subject:
+    def for_load(cls, workload: str, arm: str, vus: float | None = None) -> Subject:
         return cls((workload, arm, *([] if vus is None else [count(round(vus), "user").replace(",", "")])))
 
-    def on(self, arm: str) -> Subject:
+    def with_arm(self, arm: str) -> Subject:
         """Return the subject for the same load on another arm."""
         return Subject((self.names[0], arm, *self.names[2:]))
 
-    def is_meant(self, threshold: Threshold) -> bool:
+    def is_selected_by(self, threshold: Threshold) -> bool:
         """Return whether this subject has all the threshold's names, either as recorded or as shown in tables."""
-        aliases = [*self.names, *map(arm_words, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
+        aliases = [*self.names, *map(arm_label, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
         return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
 
     def title(self, among: Sequence[Subject]) -> str:
         """Join the names that distinguish this subject from the others, or all its names if it is the only one."""
         own = [name for name in self.names if not all(name in other.names for other in among)]
-        return ", ".join(map(arm_words, own or self.names))
+        return ", ".join(map(arm_label, own or self.names))
 
 
 def has_trials(experiment: str) -> bool:
@@ -51,7 +51,7 @@ def has_loads(experiment: str) -> bool:
     return issubclass(kind, LoadBlock) and not issubclass(kind, RouteBlock) and experiment != "max-throughput"
 
 
-def misfits(
+def find_inapplicable(
     thresholds: Sequence[Threshold],
     experiment: str,
     subjects: Sequence[Subject] | None,
@@ -68,25 +68,27 @@ def misfits(
         return (
             threshold.of == "change"
             and compared is not None
-            and not any(other.is_meant(threshold) for other in compared)
+            and not any(other.is_selected_by(threshold) for other in compared)
         )
 
     problems = (
         (threshold, _explain_mismatch(threshold, experiment, subjects) or uncompared * lacks_change(threshold))
         for threshold in thresholds
     )
-    return [about(threshold.text, problem) for threshold, problem in problems if problem]
+    return [format_problem(threshold.text, problem) for threshold, problem in problems if problem]
 
 
 def _explain_mismatch(threshold: Threshold, experiment: str, subjects: Sequence[Subject] | None) -> str:
     if not has_trials(experiment) and not has_loads(experiment):
         supported = ", ".join(name for name in BLOCKS if has_trials(name) or has_loads(name))
         return f"{experiment} takes no thresholds; these do: {supported}"
-    if (threshold.metric in OF_TRIALS) != has_trials(experiment):
-        metrics = ", ".join(OF_TRIALS) if has_trials(experiment) else "requests/s, mean, percentiles, max and errors"
+    if (threshold.metric in TRIAL_METRICS) != has_trials(experiment):
+        metrics = (
+            ", ".join(TRIAL_METRICS) if has_trials(experiment) else "requests/s, mean, percentiles, max and errors"
+        )
         return f"{experiment} has no such metric; it has {metrics}"
-    if subjects is not None and not any(subject.is_meant(threshold) for subject in subjects):
-        names = [*dict.fromkeys(arm_words(name) for subject in subjects for name in subject.names)]
+    if subjects is not None and not any(subject.is_selected_by(threshold) for subject in subjects):
+        names = [*dict.fromkeys(arm_label(name) for subject in subjects for name in subject.names)]
         available = ", ".join(names[:_MAX_NAMES_SHOWN]) + " and more" * (len(names) > _MAX_NAMES_SHOWN)
         return f"no measurement is named {' and '.join(threshold.names)}; there are: {available}"
     return ""

@@ -13,7 +13,7 @@ import lazy_loader
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
-    from labkit.clusters.providers.provisioning import Provider
+    from labkit.clusters.providers.interface import Provider
 else:  # lazy: code that only reads runs imports the declarations from this package, and may have no psycopg
     _OFFERED = {
         "attach.provider": ["AttachProvider"],
@@ -48,7 +48,7 @@ PROVIDERS: dict[str, Callable[[], Provider]] = {
 }
 
 
-def provider(name: str) -> Provider:
+def get_provider(name: str) -> Provider:
     """Return the provider called `name`. Raises BadInput, which lists the valid names."""
     try:
         return PROVIDERS[name]()

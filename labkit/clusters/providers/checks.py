@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING
 import psutil
 
 from labkit._internal import files
-from labkit._internal.remedies import Remedy, advice, setting
+from labkit._internal.remedies import Remedy, advice, set_variable
 from labkit._internal.units import MIB, count
 from labkit.clusters import sql
-from labkit.clusters.node import Node, named_by
-from labkit.clusters.providers import declared
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.node import Node, find_upstream
+from labkit.clusters.providers import declarations
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
 NODE_BYTES = 200 * MIB
 """Disk space for a new node: 40 MB of catalogs, and up to ten WAL segments before a checkpoint recycles them."""
-NODE_FACTS = (
+PER_NODE_SETTINGS = (
     "port",
     "listen_addresses",
     "unix_socket_directories",
@@ -35,27 +35,27 @@ NODE_FACTS = (
 
 CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
 """Local traffic needs no encryption, and negotiating it costs two round trips per connection."""
-FREE_DISK = (advice("free some"), setting("LABKIT_DATA", "a folder on a larger disk"))
+DISK_FULL_REMEDIES = (advice("free some"), set_variable("LABKIT_DATA", "a folder on a larger disk"))
 
 
 def check_spec(spec: ClusterSpec) -> None:
     """Raise BadInput that lists everything invalid in a cluster specification."""
-    problems = [f"name: {problem}" for problem in declared.problems(spec.name)]
+    problems = [f"name: {problem}" for problem in declarations.cluster_name_problems(spec.name)]
     if not 0 <= spec.replicas <= 8:
         problems.append(f"replicas: {spec.replicas} is out of range, it must be between 0 and 8")
     if spec.base_port and not 1024 <= spec.base_port <= 65535 - 8:
         problems.append(f"base_port: {spec.base_port} is out of range, it must be 0 (any) or between 1024 and 65527")
-    if all_problems := problems + check_settings(spec.settings):
+    if all_problems := problems + settings_problems(spec.settings):
         raise BadInput(all_problems, subject="cluster specification")
 
 
-def check_settings(settings: Mapping[str, str]) -> list[str]:
+def settings_problems(settings: Mapping[str, str]) -> list[str]:
     """Return the problems of an experiment's settings that can be found without a server, one sentence each."""
     problems = []
     for name, value in settings.items():
         if not name.replace("_", "").replace(".", "").isalnum() or not name.isascii():
             problems.append(f"settings: {name!r} is not the name of a PostgreSQL setting")
-        elif name.lower() in NODE_FACTS:
+        elif name.lower() in PER_NODE_SETTINGS:
             problems.append(f"settings: {name} is given by labkit to each node and cannot be set")
         if any(character in str(value) for character in "\n\r\0"):
             problems.append(f"settings: the value of {name} must be one line")
@@ -72,20 +72,20 @@ FIXED_SETTINGS = (
 )
 
 
-class MoreReplicas(ClusterError):
+class TooManyReplicas(ClusterError):
     """An existing cluster has more replicas than were requested."""
 
 
 def check_replicas(spec: ClusterSpec, nodes: int, shrink: Remedy) -> None:
     """Raise TooManyReplicas if the cluster has more nodes than requested; `shrink` is the remedy that removes some."""
     if nodes > len(spec.node_names):
-        raise MoreReplicas(
+        raise TooManyReplicas(
             f"cluster {spec.name} has {count(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
             remedy=[advice(f"ask for {nodes - 1}"), advice("take another name"), shrink],
         )
 
 
-def other_ports(spec: ClusterSpec, ports: Iterable[int], recreate: Remedy, effect: str = "") -> ClusterError:
+def port_mismatch_error(spec: ClusterSpec, ports: Iterable[int], recreate: Remedy, effect: str = "") -> ClusterError:
     """Return (not raise) the error for an existing cluster whose ports do not match the requested base port."""
     actual = f"cluster {spec.name} listens on {', '.join(map(str, ports))}"
     reason = f"{actual}, but the request is for base port {spec.base_port}{effect}"
@@ -143,13 +143,13 @@ def _repoint_to_sockets(cluster: Cluster) -> None:
         if node.upstream != node.peer:
             with node.session() as connection:
                 conninfo = sql.settings(connection, ["primary_conninfo"])["primary_conninfo"]
-                source = named_by(conninfo, cluster.nodes)
+                source = find_upstream(conninfo, cluster.nodes)
                 # Without labkit's passfile, the setting belongs to an HA manager.
                 if source and source.upstream[0] not in conninfo and str(node.passfile) in conninfo:
                     sql.configure(connection, {"primary_conninfo": node.source(source)})
 
 
-def check_fixed(cluster: Cluster, differing: Collection[str]) -> None:
+def check_fixed_settings(cluster: Cluster, differing: Collection[str]) -> None:
     """Raise ClusterError if any of the `differing` settings cannot be changed in an existing cluster."""
     if fixed := sorted(set(differing) & set(FIXED_SETTINGS)):
         raise ClusterError(
@@ -158,7 +158,7 @@ def check_fixed(cluster: Cluster, differing: Collection[str]) -> None:
         )
 
 
-def need_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node]:
+def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node]:
     """Reload running servers, and return those that need a restart to apply the `differing` settings."""
     pending = []
     for node in nodes:
@@ -168,12 +168,12 @@ def need_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node
     return pending
 
 
-def alone_on(folder: Path, cluster: str, deadline_s: float) -> contextlib.AbstractContextManager[None]:
+def lock_cluster(folder: Path, cluster: str, deadline_s: float) -> contextlib.AbstractContextManager[None]:
     """Return the lock that serializes `up` and `down` of a cluster. Its file is in `folder`, next to the cluster.
 
     Raises WaitTimeout, which names the process that still holds the lock at the deadline.
     """
-    return files.locked(
+    return files.hold_lock(
         folder / f".{cluster}.lock",
         lambda holder: WaitTimeout(
             f"timed out after {deadline_s:g} s waiting for another labkit (process {holder}) that is working on "
@@ -193,5 +193,5 @@ def check_disk(folder: Path, needed_bytes: int, what: str) -> None:
         raise ClusterError(
             f"not enough disk for {what}: about {needed_bytes / MIB:,.0f} MB needed, {free / MIB:,.0f} MB free at "
             f"{folder}",
-            remedy=FREE_DISK,
+            remedy=DISK_FULL_REMEDIES,
         )

@@ -1,4 +1,4 @@
-"""TCP relays between the nodes of an embedded cluster, which can delay or drop traffic.
+"""TCP relays that simulate the network between embedded servers.
 
-The embedded provider uses them for network faults, and the HA managers also put them in front of their DCS.
+Nodes and an HA manager's DCS connect to each other through a relay process, which can delay or drop their traffic.
 """

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 
-def quoted(settings: Mapping[str, object]) -> dict[str, str]:
+def escape_values(settings: Mapping[str, object]) -> dict[str, str]:
     """Escape each value for use between single quotes in a configuration file."""
     return {name: str(value).replace("\\", "\\\\").replace("'", "''") for name, value in settings.items()}
 
 
-def text(settings: Mapping[str, object]) -> str:
+def render(settings: Mapping[str, object]) -> str:
     """Return the text of a configuration file with these settings."""
-    return "".join(f"{name} = '{value}'\n" for name, value in quoted(settings).items())
+    return "".join(f"{name} = '{value}'\n" for name, value in escape_values(settings).items())

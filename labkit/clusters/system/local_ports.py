@@ -18,10 +18,10 @@ from labkit.errors import BadInput, ClusterError
 HOST = "127.0.0.1"
 # Below the ephemeral port range (from 32768 on Linux, 49152 on macOS). An outgoing connection could take an ephemeral
 # port while its server is stopped.
-PORTS = range(20_000, 32_000)
+DEFAULT_PORT_RANGE = range(20_000, 32_000)
 
 
-def check_port(node: str, port: int) -> None:
+def check_port_free(node: str, port: int) -> None:
     """Raise ClusterError if `port` is in use, naming the listening process if the system reports it."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         # As PostgreSQL does: connections of an earlier server that linger in TIME_WAIT do not count.
@@ -48,7 +48,7 @@ def _describe_listener(port: int) -> str:
     return ""
 
 
-def ports() -> range:
+def port_range() -> range:
     """Return the range to search for free ports: $LABKIT_PORTS (FIRST-LAST), or the default. Raises BadInput.
 
     A port is chosen before its server listens on it, so two labkit processes that start together may choose the same
@@ -56,7 +56,7 @@ def ports() -> range:
     """
     value = os.environ.get("LABKIT_PORTS")
     if not value:
-        return PORTS
+        return DEFAULT_PORT_RANGE
     match = re.fullmatch(r"(\d+)-(\d+)", value)
     first, last = (int(text) for text in match.groups()) if match else (0, 0)
     if not 1024 <= first <= last <= 65535:
@@ -64,7 +64,7 @@ def ports() -> range:
     return range(first, last + 1)
 
 
-def free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Sequence[int] = ()) -> list[int]:
+def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Sequence[int] = ()) -> list[int]:
     """Return `count` free ports on 127.0.0.1: consecutive from `base_port`, or from `port_range()` if it is 0.
 
     Raises ClusterError, BadInput.
@@ -72,10 +72,10 @@ def free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Sequence
     if base_port:
         wanted = list(range(base_port, base_port + count))
         for node, port in zip(nodes, wanted, strict=True):
-            check_port(node, port)
+            check_port_free(node, port)
         return wanted
     chosen: list[int] = []
-    allowed = ports()
+    allowed = port_range()
     candidates = [port for port in random.sample(allowed, len(allowed)) if port not in taken]
     # Fall back to ports with connections in TIME_WAIT, or a minute of trials would exhaust a small range.
     for reuse in (False, True):

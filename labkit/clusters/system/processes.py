@@ -20,10 +20,10 @@ from pathlib import Path
 
 import psutil
 
-from labkit.clusters.powers import Signalled
+from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
 from labkit.clusters.system.account import Account
-from labkit.clusters.system.programs import FIXED
+from labkit.clusters.system.external_commands import FIXED_LOCALE
 from labkit.errors import WaitTimeout
 
 _PROGRAMS = {"postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_ctl", "patroni", "etcd", "pg_autoctl", "repmgrd"}
@@ -35,7 +35,7 @@ _PROGRAMS |= {
     "pgpool",
     # end of generated
 }
-COPY = ("cp", "-R", "-p", "-P", "--")
+COPY_COMMAND = ("cp", "-R", "-p", "-P", "--")
 """The command that copies a new cluster's data. `find_in_folder` recognizes it by these exact arguments."""
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
 """Servers that are children of this Python process, to be reaped when they exit."""
@@ -52,9 +52,9 @@ def launch(
     """
     with log.open("ab") as output:
         process = subprocess.Popen(
-            **account.starting(argv),
+            **account.subprocess_arguments(argv),
             cwd=folder,
-            env=environment(extra),
+            env=server_environment(extra),
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -73,9 +73,9 @@ def run(
 ) -> subprocess.CompletedProcess[str]:
     """Run a program like `launch`, but wait for it and accept any exit status. Raises OSError, TimeoutExpired."""
     return subprocess.run(
-        **account.starting(argv),
+        **account.subprocess_arguments(argv),
         cwd=folder,
-        env=environment(extra),
+        env=server_environment(extra),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
@@ -84,28 +84,28 @@ def run(
     )
 
 
-def environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
+def server_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return a minimal environment for PostgreSQL's programs.
 
     labkit's own environment may contain secrets, or PG* variables that would change the programs' behaviour.
     """
     kept = ("PATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "DYLD_FALLBACK_LIBRARY_PATH", "TMPDIR")
     # Without LC_ALL, a macOS postmaster becomes multithreaded while it reads the locale, and refuses to start.
-    variables = {name: os.environ[name] for name in kept if name in os.environ} | FIXED
+    variables = {name: os.environ[name] for name in kept if name in os.environ} | FIXED_LOCALE
     # Replicas and tools must not send a password to a process that has taken a dead server's port. libpq before version
     # 16 ignores PGREQUIREAUTH.
     return variables | {"PGREQUIREAUTH": "scram-sha-256"} | dict(extra or {})
 
 
-def is_unguarded(data: Path) -> bool:
+def lacks_require_auth(data: Path) -> bool:
     """Return whether a running server was started without PGREQUIREAUTH; False if that cannot be determined."""
     with contextlib.suppress(psutil.Error, OSError):
-        process = postmaster(data)
+        process = find_postmaster(data)
         return process is not None and "PGREQUIREAUTH" not in process.environ()
     return False
 
 
-def postmaster(data: Path) -> psutil.Process | None:
+def find_postmaster(data: Path) -> psutil.Process | None:
     """Return the live postmaster of a data directory; None if there is none, even if postmaster.pid exists."""
     pid = recorded_pid(data)
     if pid is None:
@@ -125,7 +125,7 @@ def recorded_pid(data: Path) -> int | None:
         return None
 
 
-def tree(process: psutil.Process) -> list[psutil.Process]:
+def process_tree(process: psutil.Process) -> list[psutil.Process]:
     """Return a process followed by all its current descendants."""
     with contextlib.suppress(psutil.NoSuchProcess):
         return [process, *process.children(recursive=True)]
@@ -139,7 +139,7 @@ def signal_all(processes: Sequence[psutil.Process], number: signal.Signals) -> N
             process.send_signal(number)
 
 
-def signal_tree(process: psutil.Process, number: signal.Signals) -> tuple[list[psutil.Process], Signalled]:
+def signal_tree(process: psutil.Process, number: signal.Signals) -> tuple[list[psutil.Process], SignalTiming]:
     """Signal a postmaster and all its children simultaneously; return the processes and the signals' timing.
 
     The postmaster gets SIGSTOP first, so that it forks no more children. The children keep working until the signal.
@@ -148,8 +148,8 @@ def signal_tree(process: psutil.Process, number: signal.Signals) -> tuple[list[p
     deadline = time.monotonic() + 1.0
     while not _is_stopped(process) and time.monotonic() < deadline:  # it may be in the middle of a fork
         time.sleep(0.0005)
-    members = tree(process)
-    return members, signal_together(members, number)
+    members = process_tree(process)
+    return members, signal_simultaneously(members, number)
 
 
 def _is_stopped(process: psutil.Process) -> bool:
@@ -158,7 +158,7 @@ def _is_stopped(process: psutil.Process) -> bool:
     return True
 
 
-def within(folder: Path) -> list[psutil.Process]:
+def find_in_folder(folder: Path) -> list[psutil.Process]:
     """Return the PostgreSQL-related processes whose working directory is inside `folder`.
 
     These are servers, backends of a dead postmaster, and programs that a killed labkit process had started there.
@@ -166,7 +166,9 @@ def within(folder: Path) -> list[psutil.Process]:
     matches = []
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error, OSError):
-            if procfs.HERE and not procfs.cwd(pid).startswith(str(folder)):  # cheap filter: psutil costs ten times more
+            if procfs.AVAILABLE and not procfs.cwd(pid).startswith(
+                str(folder)
+            ):  # cheap filter: psutil costs ten times more
                 continue
             process = psutil.Process(pid)
             if not _is_labkit_program(process) or process.status() == psutil.STATUS_ZOMBIE:
@@ -178,12 +180,12 @@ def within(folder: Path) -> list[psutil.Process]:
 
 def _is_labkit_program(process: psutil.Process) -> bool:
     """Return whether labkit starts this program. `cp` counts only with labkit's arguments: a user may run it too."""
-    if (name := process.name()) == COPY[0]:
-        return process.cmdline()[: len(COPY)] == list(COPY)
+    if (name := process.name()) == COPY_COMMAND[0]:
+        return process.cmdline()[: len(COPY_COMMAND)] == list(COPY_COMMAND)
     return name in _PROGRAMS
 
 
-def end_within(folder: Path, deadline_s: float = 10.0) -> bool:
+def kill_in_folder(folder: Path, deadline_s: float = 10.0) -> bool:
     """Send SIGKILL to all PostgreSQL-related processes in `folder` until none is left; return whether there were any.
 
     Also free the shared memory of the dead servers there. `folder` is a data directory, a node's folder or a cluster's.
@@ -191,12 +193,12 @@ def end_within(folder: Path, deadline_s: float = 10.0) -> bool:
     """
     deadline, killed_any = time.monotonic() + deadline_s, False
     # Repeat: a process may have forked between being listed and being killed.
-    while remaining := within(folder):
+    while remaining := find_in_folder(folder):
         killed_any = True
         remaining += _freeze_children_of_initdb(remaining)
-        with shared_memory.released_after({process.pid for process in remaining}):
+        with shared_memory.release_after_kill({process.pid for process in remaining}):
             signal_all(remaining, signal.SIGKILL)
-            wait_gone(remaining, deadline - time.monotonic(), f"the processes in {folder}")
+            wait_for_exit(remaining, deadline - time.monotonic(), f"the processes in {folder}")
     for data in (folder, folder / "data", *folder.glob("*/data")):
         shared_memory.release(data)
     return killed_any
@@ -212,7 +214,7 @@ def _freeze_children_of_initdb(processes: Sequence[psutil.Process]) -> list[psut
     return children
 
 
-def wait_gone(processes: Sequence[psutil.Process], deadline_s: float, what: str) -> None:
+def wait_for_exit(processes: Sequence[psutil.Process], deadline_s: float, what: str) -> None:
     """Wait until all `processes` have exited. Raises WaitTimeout."""
     began = time.monotonic()
     for awaited in processes:
@@ -225,7 +227,7 @@ def wait_gone(processes: Sequence[psutil.Process], deadline_s: float, what: str)
 
 
 def _has_exited(process: psutil.Process) -> bool:
-    collect()
+    reap_children()
     with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
         if not process.is_running():
             return True
@@ -236,7 +238,7 @@ def _has_exited(process: psutil.Process) -> bool:
     return True
 
 
-def collect() -> None:
+def reap_children() -> None:
     """Reap the servers that this process launched and that have exited."""
     for pid, process in list(_LAUNCHED.items()):
         if process.poll() is not None:
@@ -244,7 +246,7 @@ def collect() -> None:
 
 
 def _live_process(pid: int) -> psutil.Process | None:
-    collect()
+    reap_children()
     with contextlib.suppress(psutil.Error, ValueError):
         process = psutil.Process(pid)
         if process.status() != psutil.STATUS_ZOMBIE:
@@ -252,7 +254,7 @@ def _live_process(pid: int) -> psutil.Process | None:
     return None
 
 
-def signal_together(processes: Sequence[psutil.Process], number: signal.Signals) -> Signalled:
+def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Signals) -> SignalTiming:
     """Send SIGKILL or SIGSTOP to all `processes` as simultaneously as privileges allow, and return when it happened.
 
     A real crash is instantaneous. Between the first signal and the last, some processes keep working, which would
@@ -260,13 +262,13 @@ def signal_together(processes: Sequence[psutil.Process], number: signal.Signals)
     processes one by one loses its core to each one that it wakes. So Linux is made to send all signals in one system
     call, which needs no privileges. PostgreSQL's processes share no process group, and a cgroup would need privileges.
     """
-    pids = [process.pid for process in balanced(processes)]
+    pids = [process.pid for process in balanced_signal_order(processes)]
     with _signal_trigger(pids, number) as send, _realtime_priority():
         time.sleep(_SETTLING_S)
         first_ns = time.monotonic_ns()
         send()
-        _in_turn(pids, number)  # the trigger reports no failures, and works only on Linux
-        return Signalled(first_ns, time.monotonic_ns())
+        _signal_sequentially(pids, number)  # the trigger reports no failures, and works only on Linux
+        return SignalTiming(first_ns, time.monotonic_ns())
 
 
 @contextlib.contextmanager
@@ -295,7 +297,7 @@ def _signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iterator[Cal
             yield partial(os.write, writing, b"!")
 
 
-def _in_turn(pids: Sequence[int], number: signal.Signals) -> None:
+def _signal_sequentially(pids: Sequence[int], number: signal.Signals) -> None:
     remaining = iter(pids)
     while True:
         # Loop in C: Python switches threads and collects garbage only between its own bytecode instructions.
@@ -304,19 +306,19 @@ def _in_turn(pids: Sequence[int], number: signal.Signals) -> None:
             return
 
 
-def balanced(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
+def balanced_signal_order(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
     """Order processes so that signalling them does not bias data loss: WAL senders go in the middle.
 
     Commits that a backend acknowledges after the WAL senders have died are lost, whereas those of a backend that dies
     earlier have extra time to be sent. So half of the backends come before the WAL senders, and half after. Synchronous
     commits are acknowledged only once a replica has them, whatever the order.
     """
-    senders = [process for process in processes if sends_wal(process)]
+    senders = [process for process in processes if is_wal_sender(process)]
     others = [process for process in processes if process not in senders]
     return [*others[1::2], *senders, *others[::2]]
 
 
-def sends_wal(process: psutil.Process) -> bool:
+def is_wal_sender(process: psutil.Process) -> bool:
     with contextlib.suppress(psutil.Error):
         return "walsender" in " ".join(process.cmdline())
     return False

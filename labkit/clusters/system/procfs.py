@@ -7,7 +7,7 @@ import sys
 
 import psutil
 
-HERE = sys.platform == "linux"
+AVAILABLE = sys.platform == "linux"
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
@@ -62,9 +62,9 @@ def children_ticks(fields: list[bytes]) -> int:
     return int(fields[13]) + int(fields[14])
 
 
-def lists_children() -> bool:
+def can_list_children() -> bool:
     """Return whether /proc lists the children of a process, as Linux does with CONFIG_PROC_CHILDREN."""
-    return HERE and os.access(f"/proc/self/task/{os.getpid()}/children", os.R_OK)
+    return AVAILABLE and os.access(f"/proc/self/task/{os.getpid()}/children", os.R_OK)
 
 
 def children(pid: int) -> list[int]:

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from labkit.clusters.system import procfs, programs
+from labkit.clusters.system import external_commands, procfs
 
 _SHMEM_KEY_LINE = 6  # zero-based line of postmaster.pid with the key and id (LOCK_FILE_LINE_SHMEM_KEY)
 _IPC_RMID, _IPC_STAT, _IPC_PRIVATE = 0, 2, 0
@@ -61,7 +61,7 @@ def in_use(data: Path) -> bool:
 
 
 @contextlib.contextmanager
-def released_after(pids: Collection[int]) -> Iterator[None]:
+def release_after_kill(pids: Collection[int]) -> Iterator[None]:
     """Free the segments that these live processes created and use, once the with-block has killed all their users.
 
     This needs no postmaster.pid, which is missing if the data directory was deleted under a running server.
@@ -104,7 +104,11 @@ def _stat(segment_id: int) -> _Segment | None:
 def _segments() -> list[_Segment]:
     """List the segments that this user may read. Without /proc, ipcs(1) provides their ids."""
     try:
-        listing = Path("/proc/sysvipc/shm").read_text("utf-8") if procfs.HERE else programs.ask("ipcs", "-m").stdout
+        listing = (
+            Path("/proc/sysvipc/shm").read_text("utf-8")
+            if procfs.AVAILABLE
+            else external_commands.run_and_capture("ipcs", "-m").stdout
+        )
     except (OSError, subprocess.SubprocessError):
         return []
     # The id is the second column. The first is the key on Linux, and the letter m on macOS.

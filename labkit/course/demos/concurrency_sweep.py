@@ -3,37 +3,37 @@
 from __future__ import annotations
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits
-from labkit.course.demos.pool import QUERY_MS, PoolScene, PoolStep
-from labkit.course.demos.scene import Sight
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.analysis.answers import formatting
+from labkit.course.demos.base import DemoView
+from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolStep
+from labkit.loadgen.generator.arrivals import ClosedLoop
 
 _MAX_USERS, _MAX_CONNECTIONS = 128, 32
 
 
-class FillThePool(PoolScene):
+class FillThePool(PoolDemo):
     """A closed-loop load on a small pool: each user sends the next request as soon as the response arrives."""
 
     title = "Fill the pool"
     invitation = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. You send in the users."
     first_load = 2
 
-    def arrivals(self) -> Closed:
-        return Closed(self.load)
+    def arrivals(self) -> ClosedLoop:
+        return ClosedLoop(self.load)
 
-    def words(self, load: int) -> str:
+    def format_load(self, load: int) -> str:
         return count(load, "user")
 
-    def look(self) -> Sight:
-        users, connections, step = self.load, self.connections, self.now()
+    def current_view(self) -> DemoView:
+        users, connections, step = self.load, self.connections, self.measure_step()
         buttons = [self.button("Double the users", load=2 * users)] * (users < _MAX_USERS)
         buttons += [self.button("Halve the users", load=users // 2)] * (users > 1)
         buttons += [self.button("Double the pool", connections=2 * connections)] * (connections < _MAX_CONNECTIONS)
-        setup = f"{self.words(users)} on {connections} connections"
+        setup = f"{self.format_load(users)} on {connections} connections"
         if step is None:
-            return Sight(f"{setup}: counting responses …", "", self.chart(), buttons)
-        status = f"{setup}: {step.per_s:,.0f} responses a second, each after {digits.duration(step.latency_ms)}."
-        return Sight(status, _hint(step), self.chart(), buttons)
+            return DemoView(f"{setup}: counting responses …", "", self.chart(), buttons)
+        status = f"{setup}: {step.per_s:,.0f} responses a second, each after {formatting.duration(step.latency_ms)}."
+        return DemoView(status, _hint(step), self.chart(), buttons)
 
 
 def _hint(step: PoolStep) -> str:
@@ -41,7 +41,7 @@ def _hint(step: PoolStep) -> str:
         return "There is a connection for everybody. Double the users: does the throughput double too?"
     if step.load == step.connections:
         return "The pool is full: each user has a connection. What will twice as many users get?"
-    share = digits.percent(step.wait_ms / step.latency_ms)
+    share = formatting.percent(step.wait_ms / step.latency_ms)
     return (
         f"The extra users only queue: {share} of a request's time is waiting. A larger pool helps here because this "
         "query only sleeps. Where queries use up the CPU, it moves the queue into the database."

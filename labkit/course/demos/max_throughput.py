@@ -2,46 +2,46 @@
 
 from __future__ import annotations
 
-from labkit.analysis.answers import digits
-from labkit.course.demos.pool import QUERY_MS, PoolScene, PoolStep
-from labkit.course.demos.scene import Sight
-from labkit.loadgen.generator.arrivals import Open
+from labkit.analysis.answers import formatting
+from labkit.course.demos.base import DemoView
+from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolStep
+from labkit.loadgen.generator.arrivals import OpenLoop
 
 _RATE_STEP, _MAX_RATE = 40, 300
 _HIGH_UTILIZATION = 0.75
 
 
-class RaiseTheRate(PoolScene):
+class RaiseTheRate(PoolDemo):
     """An open-loop load on a small pool: requests arrive at random, whether or not earlier ones have finished."""
 
     title = "Raise the rate until it breaks"
     invitation = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. How many requests/s can it serve?"
     first_load = 60
 
-    def arrivals(self) -> Open:
-        return Open(self.load)
+    def arrivals(self) -> OpenLoop:
+        return OpenLoop(self.load)
 
-    def words(self, load: int) -> str:
+    def format_load(self, load: int) -> str:
         return f"{load} requests/s"
 
-    def look(self) -> Sight:
-        rate, step = self.load, self.now()
+    def current_view(self) -> DemoView:
+        rate, step = self.load, self.measure_step()
         buttons = [self.button(f"{_RATE_STEP} more a second", load=rate + _RATE_STEP)] * (rate < _MAX_RATE)
         buttons += [self.button(f"{_RATE_STEP} fewer", load=rate - _RATE_STEP)] * (rate > _RATE_STEP)
         if step is None:
-            return Sight(f"{rate} requests a second: counting responses …", "", self.chart(), buttons)
-        status = f"{rate} requests a second: each takes {digits.duration(step.latency_ms)}."
-        return Sight(status, _hint(step), self.chart(), buttons)
+            return DemoView(f"{rate} requests a second: counting responses …", "", self.chart(), buttons)
+        status = f"{rate} requests a second: each takes {formatting.duration(step.latency_ms)}."
+        return DemoView(status, _hint(step), self.chart(), buttons)
 
 
 def _hint(step: PoolStep) -> str:
-    utilization = step.load / step.most_per_s
+    utilization = step.load / step.capacity_per_s
     if utilization > 1:
         return (
-            f"The pool can serve {step.most_per_s:,.0f} a second, and more arrive. Watch the bar: the queue grows for "
+            f"The pool can serve {step.capacity_per_s:,.0f} a second, and more arrive. Watch the bar: the queue grows for "
             "as long as you wait, while the query takes no longer than before."
         )
-    busy = f"The connections are busy {digits.percent(utilization)} of the time."
+    busy = f"The connections are busy {formatting.percent(utilization)} of the time."
     if utilization > _HIGH_UTILIZATION:
         return f"{busy} Requests arrive in bursts, so they queue before the pool is saturated. One step more?"
     return f"{busy} Raise the rate: when does the red part appear?"

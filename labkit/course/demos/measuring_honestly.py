@@ -6,21 +6,21 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from labkit.analysis.answers import digits
-from labkit.analysis.charts import Bar, Bars, Beside
-from labkit.course.demos.readers import readers_of
-from labkit.course.demos.scene import Button, Scene, Sight
-from labkit.ha.temporary.making import cluster
-from labkit.loadgen.generator.arrivals import Closed, Open
-from labkit.loadgen.generator.live import Second
-from labkit.loadgen.routing import Serving
+from labkit.analysis.answers import formatting
+from labkit.analysis.charts import Bar, BarChart, SideBySide
+from labkit.course.demos.base import Button, Demo, DemoView
+from labkit.course.demos.read_load import open_readers
+from labkit.ha.temporary.factory import cluster
+from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
+from labkit.loadgen.generator.live_stats import SecondStats
+from labkit.loadgen.routing import ServingNodes
 
 _USERS, _RATE = 4, 200
 _CLOSED_LOOP, _OPEN_LOOP = f"{_USERS} users who wait", f"{_RATE} requests/s that keep coming"
 _SLOW_MS, _WINDOW_S, _TIMEOUT_S = 200, 10, 10.0
 
 
-class FreezeTheServer(Scene):
+class FreezeTheServer(Demo):
     """Two load tests at about the same rate. Only the open-loop test keeps sending while the server is frozen."""
 
     title = "Freeze the server yourself"
@@ -29,11 +29,14 @@ class FreezeTheServer(Scene):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        with cluster(replicas=0) as servers, readers_of(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
+        with cluster(replicas=0) as servers, open_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
-            route = Serving([self._server], _USERS)
-            self._readers.ask(
-                {_CLOSED_LOOP: (route, Closed(_USERS, _USERS / _RATE)), _OPEN_LOOP: (route, Open(_RATE, "constant"))}
+            route = ServingNodes([self._server], _USERS)
+            self._readers.start_loads(
+                {
+                    _CLOSED_LOOP: (route, ClosedLoop(_USERS, _USERS / _RATE)),
+                    _OPEN_LOOP: (route, OpenLoop(_RATE, "constant")),
+                }
             )
             yield
 
@@ -44,41 +47,43 @@ class FreezeTheServer(Scene):
         finally:
             self._server.resume()
 
-    def lately(self) -> dict[str, Second]:
+    def recent_totals(self) -> dict[str, SecondStats]:
         """Return each test's responses, summed over the last `_WINDOW_S` seconds."""
-        totals = {name: Second() for name in (_CLOSED_LOOP, _OPEN_LOOP)}
+        totals = {name: SecondStats() for name in (_CLOSED_LOOP, _OPEN_LOOP)}
         for name, total in totals.items():
-            for second in list(self._readers.seconds(name).values())[-_WINDOW_S:]:
+            for second in list(self._readers.stats_by_second(name).values())[-_WINDOW_S:]:
                 total.ok += second.ok
                 total.classes.update(second.classes)
         return totals
 
-    def look(self) -> Sight:
+    def current_view(self) -> DemoView:
         buttons = [
             Button("Freeze it for 1 s", lambda: self._freeze(1), "the server is frozen"),
             Button("Freeze it for 3 s", lambda: self._freeze(3), "the server is frozen"),
         ]
-        tests = self.lately()
+        tests = self.recent_totals()
         if not all(test.ok for test in tests.values()):
-            return Sight("Both tests have begun.", "Counting responses …", None, buttons)
-        slow = {name: test.slower_than(_SLOW_MS) for name, test in tests.items()}
+            return DemoView("Both tests have begun.", "Counting responses …", None, buttons)
+        slow = {name: test.count_slower_than(_SLOW_MS) for name, test in tests.items()}
         p99 = {name: test.percentile_ms(0.99) for name, test in tests.items()}
         slow_bars = [
             Bar(name, slow[name], small=f"of {tests[name].ok:,}", tone="blue" if name == _CLOSED_LOOP else "red")
             for name in tests
         ]
-        p99_bars = [Bar(bar.label, p99[bar.label], digits.duration(p99[bar.label]), tone=bar.tone) for bar in slow_bars]
+        p99_bars = [
+            Bar(bar.label, p99[bar.label], formatting.duration(p99[bar.label]), tone=bar.tone) for bar in slow_bars
+        ]
         window = f"last {_WINDOW_S} s"
-        chart = Beside(
+        chart = SideBySide(
             [
-                Bars(f"Requests slower than {_SLOW_MS} ms", slow_bars, window, max(_RATE, *slow.values())),
-                Bars("The p99 that the test reports", p99_bars, window, max(1e3, *p99.values())),
+                BarChart(f"Requests slower than {_SLOW_MS} ms", slow_bars, window, max(_RATE, *slow.values())),
+                BarChart("The p99 that the test reports", p99_bars, window, max(1e3, *p99.values())),
             ]
         )
         if not any(slow.values()):
-            return Sight("Both tests agree: the server is fast.", "Now freeze it.", chart, buttons)
+            return DemoView("Both tests agree: the server is fast.", "Now freeze it.", chart, buttons)
         status = (
             f"One test saw {slow[_CLOSED_LOOP]:,} slow requests, the other {slow[_OPEN_LOOP]:,}. It is the same server."
         )
         hint = f"A user who waits sends nothing, so a freeze of any length costs {_USERS} users {_USERS} slow requests."
-        return Sight(status, hint, chart, buttons)
+        return DemoView(status, hint, chart, buttons)

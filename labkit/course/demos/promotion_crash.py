@@ -10,14 +10,18 @@ from markupsafe import Markup
 
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
-from labkit.course.demos.scene import Button, Scene, Sight
-from labkit.experiments.promotion_crash.attempt import SeenPromotion, attempt
-from labkit.experiments.promotion_crash.drive import damage, start_as_replica
-from labkit.ha.temporary.making import cluster
+from labkit.course.demos.base import Button, Demo, DemoView
+from labkit.experiments.promotion_crash.drive import (
+    PromotionResult,
+    attempt_promotion,
+    damage_standby_signal,
+    start_as_replica,
+)
+from labkit.ha.temporary.factory import cluster
 
 
 @dataclass(frozen=True)
-class Terminal(Chart):
+class TerminalTranscript(Chart):
     """A transcript of commands and their output."""
 
     lines: tuple[str, ...]
@@ -26,7 +30,7 @@ class Terminal(Chart):
         return tag("pre", "\n".join(self.lines), style="white-space:pre-wrap;margin:0")
 
 
-class CrashScene(Scene):
+class CrashScene(Demo):
     """A replica with buttons that make its promotion crash and then repair it."""
 
     title = "Crash a promotion"
@@ -38,13 +42,13 @@ class CrashScene(Scene):
         with cluster(replicas=1) as servers:
             self._replica = servers.replicas()[0]
             self._has_file, self._log_read = True, False
-            self._promotion: SeenPromotion | None = None
+            self._promotion: PromotionResult | None = None
             self._lines: list[str] = []
             yield
 
-    def look(self) -> Sight:
+    def current_view(self) -> DemoView:
         status, hint, buttons = self._status_hint_and_buttons()
-        return Sight(status, hint, Terminal(tuple(self._lines)) if self._lines else None, buttons)
+        return DemoView(status, hint, TerminalTranscript(tuple(self._lines)) if self._lines else None, buttons)
 
     def _status_hint_and_buttons(self) -> tuple[str, str, list[Button]]:
         name = self._replica.name
@@ -65,12 +69,12 @@ class CrashScene(Scene):
         return f"{name} is a replica.", "Delete the file. Will the server notice?", [delete]
 
     def _delete(self) -> None:
-        damage(self._replica, "deleted")
+        damage_standby_signal(self._replica, "deleted")
         self._has_file = False
         self._lines.append("$ rm standby.signal")
 
     def _promote(self) -> None:
-        self._promotion = attempt(self._replica)
+        self._promotion = attempt_promotion(self._replica)
         self._lines += ["=# SELECT pg_promote();", self._promotion.client]
 
     def _read_log(self) -> None:

@@ -8,15 +8,15 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.explained import Explanation, scans
-from labkit.analysis.charts import Below, Chart
-from labkit.analysis.charts.markup import tag, titled
-from labkit.course.demos.scene import Button, Scene, Sight
-from labkit.experiments import own_queries
-from labkit.experiments.explaining import explain
-from labkit.ha.temporary.making import cluster
-from labkit.loadgen.explain import SentStatement, plan_text
-from labkit.loadgen.workloads.script import examples
+from labkit.analysis.answers.explain_diagnosis import Explanation, scan_types
+from labkit.analysis.charts import Chart, Stacked
+from labkit.analysis.charts.markup import tag, titled_figure
+from labkit.course.demos.base import Button, Demo, DemoView
+from labkit.experiments import user_scripts
+from labkit.experiments.explain_statements import explain
+from labkit.ha.temporary.factory import cluster
+from labkit.loadgen.explain import BoundStatement, fetch_plan_text
+from labkit.loadgen.workloads.script import builtin_scripts
 
 _TIMEOUT_S = 5.0
 _PLAN_STYLE = (
@@ -31,19 +31,19 @@ class _Plans(Chart):
     def html(self) -> Markup:
         caveat = "one extra execution: a single timing is unreliable"
         plans = [
-            titled("plan", server, tag("pre", text, style=_PLAN_STYLE), hint=caveat)
+            titled_figure("plan", server, tag("pre", text, style=_PLAN_STYLE), hint=caveat)
             for server, text in self.texts.items()
         ]
         return tag("div.beside", plans)
 
 
-class ExplainOnBoth(Scene):
+class ExplainOnBoth(Demo):
     """Runs EXPLAIN for the student's query (`typed`) on both servers. `found` holds the latest result."""
 
     title = "Ask the servers why"
     invitation = "A primary, a replica, and 300,000 orders. Run EXPLAIN on both, and compare the plans."
     starting = "creating two servers and the orders (6 s)"
-    typed = examples.COUNT_ORDERS.strip()
+    typed = builtin_scripts.COUNT_ORDERS_SQL.strip()
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -51,14 +51,14 @@ class ExplainOnBoth(Scene):
         self._plans: _Plans | None = None
         self._has_index = False
         with cluster(replicas=1, settings={"shared_buffers": "128MB"}) as self._servers:
-            own_queries.set_up(examples.TABLE, self._servers)
+            user_scripts.create_tables(builtin_scripts.EXAMPLE_TABLE, self._servers)
             yield
 
     def _explain(self) -> None:
         self.found = self._plans = None
         explanation = explain(self._servers, self.typed or "", seconds=3, timeout_s=_TIMEOUT_S)
-        sent, nodes = SentStatement(self.typed or ""), (self._servers.primary(), self._servers.replicas()[0])
-        self._plans = _Plans({f"{node.name}, {node.role()}": plan_text(node, sent, _TIMEOUT_S) for node in nodes})
+        sent, nodes = BoundStatement(self.typed or ""), (self._servers.primary(), self._servers.replicas()[0])
+        self._plans = _Plans({f"{node.name}, {node.role()}": fetch_plan_text(node, sent, _TIMEOUT_S) for node in nodes})
         self.found = explanation
 
     def _toggle_index(self) -> None:
@@ -68,21 +68,21 @@ class ExplainOnBoth(Scene):
         self._servers.wait_for_catchup()
         self._explain()
 
-    def look(self) -> Sight:
+    def current_view(self) -> DemoView:
         progress = "running it up to 60 times on each server, interleaved (3 s)"
         buttons = [
             Button("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain, progress),
             Button("Drop the index" if self._has_index else "Add an index on region", self._toggle_index, progress),
         ]
         if self.found is None or self._plans is None:
-            return Sight("Both servers have the same orders.", "Will they choose the same plan?", None, buttons)
-        return Sight(self.found.says, self._hint(self.found), Below([self.found.bars(), self._plans]), buttons)
+            return DemoView("Both servers have the same orders.", "Will they choose the same plan?", None, buttons)
+        return DemoView(self.found.says, self._hint(self.found), Stacked([self.found.bars(), self._plans]), buttons)
 
     def _hint(self, explanation: Explanation) -> str:
         if explanation.cause == "visibility check":
             test = "" if self._has_index else " If that is the reason, a plan that reads only an index shows no gap."
             return f"Compare the plans, and the lines with Buffers. {explanation.because}{test}"
-        if explanation.cause == "no difference" and scans(explanation.measured.replica) == "Index Only Scan":
+        if explanation.cause == "no difference" and scan_types(explanation.measured.replica) == "Index Only Scan":
             return (
                 "An index-only scan checks the table's visibility map instead of its rows, and a replica trusts "
                 "that map. Now change the query: replace count(*) with sum(total), or try your own."

@@ -8,19 +8,23 @@ from collections.abc import Iterator
 from typing import Literal
 
 from labkit._internal import names
-from labkit.analysis.charts import Axis, Beside, Mark, Plot, Series
-from labkit.course.demos.readers import readers_of
-from labkit.course.demos.scene import Button, Scene, Sight
-from labkit.ha.temporary.making import cluster
-from labkit.loadgen.generator.arrivals import Open
-from labkit.loadgen.generator.blocks import Serves
-from labkit.loadgen.generator.live import Second
-from labkit.loadgen.routing import Serving
-from labkit.loadgen.routing.watch import watching
-from labkit.loadgen.routing.ways import WatchedNodes, by_libpq
+from labkit.analysis.charts import Annotation, Axis, Plot, Series, SideBySide
+from labkit.course.demos.base import Button, Demo, DemoView
+from labkit.course.demos.read_load import open_readers
+from labkit.ha.temporary.factory import cluster
+from labkit.loadgen.generator.arrivals import OpenLoop
+from labkit.loadgen.generator.blocks import TargetProvider
+from labkit.loadgen.generator.live_stats import SecondStats
+from labkit.loadgen.routing import ServingNodes
+from labkit.loadgen.routing.load_targets import WatchedNodes, replicas_via_libpq
+from labkit.loadgen.routing.replica_watcher import watch_replicas
 
-IN_TURN, WATCHED, LIBPQ = "round-robin", names.watched("least-in-flight"), names.LIBPQ
-_ROUTE_CAPTIONS = {IN_TURN: "no health check", WATCHED: "with a health check", LIBPQ: "chosen per connection"}
+ROUND_ROBIN, HEALTH_CHECKED, LIBPQ = "round-robin", names.health_checked_route("least-in-flight"), names.LIBPQ
+_ROUTE_CAPTIONS = {
+    ROUND_ROBIN: "no health check",
+    HEALTH_CHECKED: "with a health check",
+    LIBPQ: "chosen per connection",
+}
 _RATE, _CONNECTIONS, _TIMEOUT_S, _SHOWN_S = 50, 8, 1.0, 30
 _State = Literal["up", "killed", "frozen", "back"]
 _HINTS: dict[_State, str] = {
@@ -31,7 +35,7 @@ _HINTS: dict[_State, str] = {
 }
 
 
-class StopAReplica(Scene):
+class StopAReplica(Demo):
     """The same read load on each of three routes to the replicas pg2 and pg3."""
 
     title = "Stop a replica under its readers"
@@ -39,19 +43,21 @@ class StopAReplica(Scene):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        with cluster(replicas=2) as servers, readers_of(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
+        with cluster(replicas=2) as servers, open_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             replicas, health_file = servers.replicas(), self._readers.folder / "fit"
             self._replica = replicas[-1]
             self._state: _State = "up"
             self._began_s = self._changed_s = time.monotonic()
-            routes: dict[str, Serves] = {
-                IN_TURN: Serving(replicas, _CONNECTIONS),
-                WATCHED: WatchedNodes(replicas, _CONNECTIONS, "least-in-flight", health_file),
-                LIBPQ: by_libpq(replicas, _CONNECTIONS),
+            routes: dict[str, TargetProvider] = {
+                ROUND_ROBIN: ServingNodes(replicas, _CONNECTIONS),
+                HEALTH_CHECKED: WatchedNodes(replicas, _CONNECTIONS, "least-in-flight", health_file),
+                LIBPQ: replicas_via_libpq(replicas, _CONNECTIONS),
             }
-            with watching(servers.nodes, replicas, health_file, None):
+            with watch_replicas(servers.nodes, replicas, health_file, None):
                 try:
-                    self._readers.ask({name: (route, Open(_RATE, "constant")) for name, route in routes.items()})
+                    self._readers.start_loads(
+                        {name: (route, OpenLoop(_RATE, "constant")) for name, route in routes.items()}
+                    )
                     yield
                 finally:
                     if self._replica.is_frozen():
@@ -60,42 +66,44 @@ class StopAReplica(Scene):
 
     def _set_replica_state(self, state: _State) -> None:
         node, changed_s = self._replica, time.monotonic()
-        last = list(self._readers.seconds(LIBPQ).values())[-1:]
+        last = list(self._readers.stats_by_second(LIBPQ).values())[-1:]
         self._libpq_unaffected = self._state == "back" and not any(second.nodes[1] for second in last)
         back = node.resume if self._state == "frozen" else node.start
         {"killed": node.kill, "frozen": node.freeze, "back": back}[state]()
         self._state, self._changed_s = state, changed_s
 
-    def failed(self) -> dict[str, int]:
+    def failed_reads(self) -> dict[str, int]:
         """Return the number of failed reads on each route since the last button press."""
         return {
-            route: sum(second.errors for at, second in self._readers.seconds(route).items() if at > self._changed_s)
+            route: sum(
+                second.errors for at, second in self._readers.stats_by_second(route).items() if at > self._changed_s
+            )
             for route in _ROUTE_CAPTIONS
         }
 
-    def look(self) -> Sight:
-        state, chart = self._state, Beside([self._plot(route) for route in _ROUTE_CAPTIONS])
+    def current_view(self) -> DemoView:
+        state, chart = self._state, SideBySide([self._plot(route) for route in _ROUTE_CAPTIONS])
         if state in ("killed", "frozen"):
-            failed = ", ".join(f"{route} {reads:,}" for route, reads in self.failed().items())
+            failed = ", ".join(f"{route} {reads:,}" for route, reads in self.failed_reads().items())
             status = f"pg3 is {'dead' if state == 'killed' else 'frozen'}. Failed reads: {failed}."
             label = "Start pg3 again" if state == "killed" else "Resume pg3"
             hint = (
                 _HINTS[state]
                 + " libpq has no connection to pg3 any more, so it is unaffected." * self._libpq_unaffected
             )
-            return Sight(
+            return DemoView(
                 status, hint, chart, [Button(label, lambda: self._set_replica_state("back"), "waiting for pg3")]
             )
         buttons = [
             Button("Kill pg3", lambda: self._set_replica_state("killed")),
             Button("Freeze pg3", lambda: self._set_replica_state("frozen")),
         ]
-        return Sight("pg3 is back." if state == "back" else "Both replicas are up.", _HINTS[state], chart, buttons)
+        return DemoView("pg3 is back." if state == "back" else "Both replicas are up.", _HINTS[state], chart, buttons)
 
     def _plot(self, route: str) -> Plot:
         end = max(time.monotonic() - self._began_s, _SHOWN_S)
-        seconds = {at - self._began_s - 0.5: second for at, second in self._readers.seconds(route).items()}
-        shown: dict[float, Second] = {at: second for at, second in seconds.items() if at > end - _SHOWN_S + 0.5}
+        seconds = {at - self._began_s - 0.5: second for at, second in self._readers.stats_by_second(route).items()}
+        shown: dict[float, SecondStats] = {at: second for at, second in seconds.items() if at > end - _SHOWN_S + 0.5}
         x = list(shown)
         # Later series are drawn over earlier ones, so use cumulative heights to stack the columns.
         series = [
@@ -104,7 +112,7 @@ class StopAReplica(Scene):
             Series("from pg2", x, [second.nodes[0] for second in shown.values()], "sky", "columns"),
         ]
         changed = self._changed_s - self._began_s
-        marks = [Mark(self._state, x=changed)] if self._state != "up" and changed > end - _SHOWN_S else []
+        marks = [Annotation(self._state, x=changed)] if self._state != "up" and changed > end - _SHOWN_S else []
         time_axis = Axis(unit="s", low=end - _SHOWN_S, high=end)
         return Plot(
             route, series, time_axis, Axis(unit="reads/s", high=1.5 * _RATE), marks, _ROUTE_CAPTIONS[route], height=8

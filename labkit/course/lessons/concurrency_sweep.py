@@ -8,13 +8,13 @@ import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.units import count
-from labkit.analysis.answers import digits
-from labkit.analysis.charts import Axis, Beside, Chart, Mark, Plot, Series
+from labkit.analysis.answers import formatting
+from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySide
 from labkit.analysis.charts.markup import arm_tones
-from labkit.analysis.words import arm_words
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.analysis.formatting import arm_label
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.concurrency_sweep import findings
-from labkit.experiments.concurrency_sweep.answer import NEARLY
+from labkit.experiments.concurrency_sweep.answer import PLATEAU_SHARE
 from labkit.results.store import Run
 
 
@@ -29,51 +29,51 @@ def _first_arm(run: Run) -> pd.DataFrame:
 
 def _users_at_plateau(levels: pd.DataFrame) -> int:
     rates = levels["requests_per_s"]
-    return int(rates.index[rates >= NEARLY * rates.max()].min())
+    return int(rates.index[rates >= PLATEAU_SHARE * rates.max()].min())
 
 
-def _plateau(run: Run) -> Told:
+def _plateau(run: Run) -> RunAnswer:
     levels = _first_arm(run)
     rates, enough, most = levels["requests_per_s"], _users_at_plateau(levels), int(levels.index.max())
     if enough == most:
-        return Told(None, f"Throughput was still rising at {count(most, 'user')}, the most that were tried.")
-    got = [f"{digits.figure(float(rates.loc[users]))} requests a second" for users in (enough, most)]
-    return Told(
+        return RunAnswer(None, f"Throughput was still rising at {count(most, 'user')}, the most that were tried.")
+    got = [f"{formatting.number(float(rates.loc[users]))} requests a second" for users in (enough, most)]
+    return RunAnswer(
         enough, f"Of the numbers tried, {enough:,} was the first to do so, with {got[0]}. {most:,} got {got[1]}."
     )
 
 
-def _latency_growth(run: Run) -> Told:
+def _latency_growth(run: Run) -> RunAnswer:
     levels = _first_arm(run)
     fewer, most = map(int, levels.index[-2:])
     if _users_at_plateau(levels) > fewer:
-        return Told(None, "Too few numbers of users were measured beyond that point.")
+        return RunAnswer(None, "Too few numbers of users were measured beyond that point.")
     before, after = map(float, levels["mean_ms"].iloc[-2:])
-    text = f"From {fewer:,} to {most:,} users the mean went from {digits.duration(before)} to {digits.duration(after)}."
+    text = f"From {fewer:,} to {most:,} users the mean went from {formatting.duration(before)} to {formatting.duration(after)}."
     law = "Little's law: users = throughput × latency. If throughput stays flat, latency grows with the users."
-    return Told((after / before) ** (1 / math.log2(most / fewer)), f"{text} {law}")
+    return RunAnswer((after / before) ** (1 / math.log2(most / fewer)), f"{text} {law}")
 
 
-def _throughput_at_most_users(run: Run) -> Told:
+def _throughput_at_most_users(run: Run) -> RunAnswer:
     rates = _first_arm(run)["requests_per_s"]
     most, connections = int(rates.index.max()), run.parameter("connections", int)
     best = int(rates.index[int(rates.argmax())])
-    text = f"The best was {digits.figure(float(rates.max()))} a second, with {count(best, 'user')}."
+    text = f"The best was {formatting.number(float(rates.max()))} a second, with {count(best, 'user')}."
     if most > connections:
         text += f" Of {most:,} users, no more than {connections} are in the database at once: the pool shields it."
-    return Told(100 * float(rates.iloc[-1] / rates.max()), text)
+    return RunAnswer(100 * float(rates.iloc[-1] / rates.max()), text)
 
 
 def _build_chart(run: Run) -> Chart:
-    levels, users = findings.ranges(run), Axis("users", log=True)
+    levels, users = findings.levels_with_intervals(run), Axis("users", log=True)
     tones, rates, times = arm_tones(levels["arm"]), [], []
     for arm, tone in tones.items():
-        rows, name = levels[levels["arm"] == arm], arm_words(arm)
+        rows, name = levels[levels["arm"] == arm], arm_label(arm)
         x, low, high = (rows[column].tolist() for column in ("vus", "low", "high"))
         rates.append(Series(name, x, rows["requests_per_s"].tolist(), tone, "line and dots", low, high))
         times.append(Series(name, x, rows["mean_ms"].tolist(), tone, "line and dots"))
-    marks = [Mark(f"{digits.percent(NEARLY)} of the best", x=_users_at_plateau(_first_arm(run)))]
-    return Beside(
+    marks = [Annotation(f"{formatting.percent(PLATEAU_SHARE)} of the best", x=_users_at_plateau(_first_arm(run)))]
+    return SideBySide(
         [
             Plot("Requests per second", rates, users, Axis(unit="requests/s"), marks, "with 95 % CI"),
             Plot("Latency, ms", times, users, Axis(unit="ms", log=True), marks, "mean; logarithmic"),

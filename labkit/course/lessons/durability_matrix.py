@@ -5,62 +5,62 @@ from __future__ import annotations
 import itertools
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits
-from labkit.analysis.frames.cells import waiting
-from labkit.analysis.statistics.intervals import share_at_most
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.analysis.answers import formatting
+from labkit.analysis.frames.failover_trials import is_synchronous
+from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.durability_matrix import findings
-from labkit.experiments.durability_matrix.findings import KINDS
+from labkit.experiments.durability_matrix.findings import WAITING_LABELS
 from labkit.results.store import Run
 
 _NONE, _ONLY_ASYNC, _ALSO_SYNC = "none", "only those that wait for no replica", "also those that wait for one"
 
 
-def _commits_that_lose_rows(run: Run) -> Told:
+def _commits_that_lose_rows(run: Run) -> RunAnswer:
     results = findings.cells(run)
     if not results["judged"].any():
-        return Told(None, "No trial could be checked.")
-    waits = waiting(results)
+        return RunAnswer(None, "No trial could be checked.")
+    waits = is_synchronous(results)
     kinds = {True: results[waits], False: results[~waits]}
     text = " ".join(
-        f"Commits that {KINDS[waited]} lost rows in {group['losing'].sum()} of "
+        f"Commits that {WAITING_LABELS[waited]} lost rows in {group['losing'].sum()} of "
         f"{count(int(group['judged'].sum()), 'trial')}."
         for waited, group in kinds.items()
         if group["judged"].any()
     )
     if kinds[True]["losing"].any():
-        return Told(_ALSO_SYNC, text)
+        return RunAnswer(_ALSO_SYNC, text)
     if not all(group["judged"].any() for group in kinds.values()):
-        return Told(None, f"{text} It takes trials of commits that wait, and of commits that do not.")
+        return RunAnswer(None, f"{text} It takes trials of commits that wait, and of commits that do not.")
     if not results["losing"].any():
-        return Told(None, f"{text} Commits that do not wait have no such guarantee: try `kill-all-behind`.")
-    return Told(_ONLY_ASYNC, text)
+        return RunAnswer(None, f"{text} Commits that do not wait have no such guarantee: try `kill-all-behind`.")
+    return RunAnswer(_ONLY_ASYNC, text)
 
 
-def _sync_commit_cost(run: Run) -> Told:
-    undisturbed = findings.undisturbed(run).dropna(subset="commit_p50_ms")
-    waits = waiting(undisturbed)
+def _sync_commit_cost(run: Run) -> RunAnswer:
+    undisturbed = findings.undisturbed_trials(run).dropna(subset="commit_p50_ms")
+    waits = is_synchronous(undisturbed)
     if waits.all() or not waits.any():
-        return Told(None, "It takes undisturbed trials of commits that wait, and of commits that do not.")
+        return RunAnswer(None, "It takes undisturbed trials of commits that wait, and of commits that do not.")
     with_ms, without_ms = (
         float(group["commit_p50_ms"].median()) for group in (undisturbed[waits], undisturbed[~waits])
     )
-    return Told(
+    return RunAnswer(
         with_ms / without_ms,
-        f"{digits.duration(with_ms)} instead of {digits.duration(without_ms)}, the medians of the trials. "
+        f"{formatting.duration(with_ms)} instead of {formatting.duration(without_ms)}, the medians of the trials. "
         "Lesson 10 measures it with a confidence interval.",
     )
 
 
-def _loss_upper_bound(run: Run) -> Told:
+def _loss_upper_bound(run: Run) -> RunAnswer:
     results = findings.cells(run)
     clean = results[(results["judged"] > 0) & (results["losing"] == 0)]
     if clean.empty:
-        return Told(None, "No setting came through without a loss.")
+        return RunAnswer(None, "No setting came through without a loss.")
     fewest = int(clean["judged"].min())
-    enough = next(trials for trials in itertools.count(1) if share_at_most(0, trials) < 0.01)
-    return Told(
-        100 * share_at_most(0, fewest),
+    enough = next(trials for trials in itertools.count(1) if proportion_upper_bound(0, trials) < 0.01)
+    return RunAnswer(
+        100 * proportion_upper_bound(0, fewest),
         f"That is all that {count(fewest, 'clean trial')} of one setting and fault can show, with 95 % confidence. To "
         f"get below 1 % takes {enough:,}. So rely on a setting because of how it works, and test it on a bad day.",
     )

@@ -3,41 +3,41 @@
 from __future__ import annotations
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.analysis.answers import formatting
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.failover import findings
 from labkit.results.store import Run
 
 
-def outage(run: Run) -> Told:
+def measure_outage(run: Run) -> RunAnswer:
     """Return the outage in milliseconds. For a manual failover, the time between the steps is excluded."""
     rto_ms = findings.facts(run).rto_ms
     if rto_ms is None:
-        return Told(None, "No row was acknowledged before the fault or after it, so there is no gap to measure.")
+        return RunAnswer(None, "No row was acknowledged before the fault or after it, so there is no gap to measure.")
     if run.parameters.get("by_hand"):
         took_ms = float(findings.steps(run)["took_ms"].sum())
-        return Told(
+        return RunAnswer(
             took_ms,
             "That is the steps alone, without noticing the fault and the writers' return. With you at the keyboard, "
-            f"nobody could write for {digits.duration(rto_ms)}.",
+            f"nobody could write for {formatting.duration(rto_ms)}.",
         )
-    return Told(
+    return RunAnswer(
         rto_ms,
         "That is from the old primary's last row to the new one's first. In real life it takes longer: whoever "
         "watches the primary must first be sure that it is dead (lesson 14).",
     )
 
 
-def lost(run: Run) -> Told:
+def count_lost_rows(run: Run) -> RunAnswer:
     """Return the number of acknowledged rows that the new primary lacks."""
     trial, audit = findings.facts(run), findings.audits(run)["promoted"]
     if audit.verdict == "unknown":
-        return Told(None, f"It is unknown, because {audit.reason}.")
-    waited, lost_rows = trial.replication.promises, len(audit.lost)
+        return RunAnswer(None, f"It is unknown, because {audit.reason}.")
+    waited, lost_rows = trial.replication.guaranteed_replicas, len(audit.lost)
     text = (
         f"{count(audit.acknowledged or 0, 'acknowledged row was', 'acknowledged rows were')} looked up on {trial.new}. "
     )
-    if lost_rows and (better := findings.passed_over(trial)):
+    if lost_rows and (better := findings.skipped_better_replica(trial)):
         text += f"You chose it although {better} had received more, and {lost_rows:,} had never reached it."
     elif lost_rows:
         text += "Commits were to wait for a replica, yet " if waited else "No commit waited for a replica, and "
@@ -52,31 +52,35 @@ def lost(run: Run) -> Told:
         survived = f"{len(audit.recovered):,}" if len(audit.recovered) else "none"
         text += f" For {count(indeterminate, 'row')} the writer got no response, and {survived} of them survived."
         text += " Without a response, a writer has to check: the row may be there or not."
-    return Told(lost_rows, text)
+    return RunAnswer(lost_rows, text)
 
 
-def _lost_on_best_replica(run: Run) -> Told:
+def _lost_on_best_replica(run: Run) -> RunAnswer:
     """Return the number of acknowledged rows missing on the replica with the most WAL, promoted or not."""
     trial, other = findings.facts(run), findings.audits(run).get("other")
-    if not (better := findings.passed_over(trial)):
-        return lost(run)
+    if not (better := findings.skipped_better_replica(trial)):
+        return count_lost_rows(run)
     if other is None or other.verdict == "unknown":
-        return Told(None, f"You chose {trial.new}, and {better} could not be read.")
+        return RunAnswer(None, f"You chose {trial.new}, and {better} could not be read.")
     text = f"That would have been {better}, but you chose {trial.new}."
-    return Told(len(other.lost), f"{text} The rows that {trial.old} had acknowledged were looked up on {better} too.")
+    return RunAnswer(
+        len(other.lost), f"{text} The rows that {trial.old} had acknowledged were looked up on {better} too."
+    )
 
 
-def _lost_on_other_replica(run: Run) -> Told:
+def _lost_on_other_replica(run: Run) -> RunAnswer:
     """Return the number of acknowledged rows missing on the replica with less WAL, promoted or not."""
     trial, other = findings.facts(run), findings.audits(run).get("other")
-    if findings.passed_over(trial):
-        return lost(run)
+    if findings.skipped_better_replica(trial):
+        return count_lost_rows(run)
     if other is None or other.verdict == "unknown":
-        return Told(None, "No other replica could be read.")
+        return RunAnswer(None, "No other replica could be read.")
     more = len(other.lost) - len(findings.audits(run)["promoted"].lost)
     if more > 0:
-        return Told(len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So ask every replica first.")
-    return Told(len(other.lost), f"This time it was as good as {trial.new}. You know that only after asking both.")
+        return RunAnswer(
+            len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So ask every replica first."
+        )
+    return RunAnswer(len(other.lost), f"This time it was as good as {trial.new}. You know that only after asking both.")
 
 
 LESSON = Lesson(
@@ -89,7 +93,7 @@ LESSON = Lesson(
     questions=(
         Question(
             "How many milliseconds does a failover take, without the time that you need to read?",
-            outage,
+            measure_outage,
             unit="ms",
             parameter="expect_outage_ms",
         ),

@@ -3,58 +3,60 @@
 from __future__ import annotations
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits
-from labkit.analysis.frames.rows import each
-from labkit.analysis.frames.single_blocks import blocks
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.analysis.answers import formatting
+from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.results.store import Run
 
 _QUERY, _WAIT = "the time of a query", "the wait before it is sent"
 _ALWAYS, _NOT_ALWAYS = "every time", "not every time"
 
 
-def _sustainable_rate(run: Run) -> Told:
+def _sustainable_rate(run: Run) -> RunAnswer:
     rate, trials = run.record.found_per_s, blocks(run)
     if rate is None:
-        return Told(None, run.answer.heading)
+        return RunAnswer(None, run.answer.heading)
     above = trials.loc[~trials["holds"] & (trials["offered_per_s"] > 1.001 * rate), "offered_per_s"]
     if above.empty:
-        return Told(rate, "No higher rate failed, so the limit may lie further up.")
-    failed = f"At {digits.figure(float(above.min()))} a second a trial failed."
-    return Told(rate, f"{failed} That holds for this query, this machine and its load test: measure yours.")
+        return RunAnswer(rate, "No higher rate failed, so the limit may lie further up.")
+    failed = f"At {formatting.number(float(above.min()))} a second a trial failed."
+    return RunAnswer(rate, f"{failed} That holds for this query, this machine and its load test: measure yours.")
 
 
-def _latency_growth_source(run: Run) -> Told:
+def _latency_growth_source(run: Run) -> RunAnswer:
     """Compare the best passing rate with the slowest trial, since a failure just above the limit may be noise."""
     trials = blocks(run).dropna(subset=["p99_ms"])
-    passed = next(each(trials[trials["holds"]].sort_values("offered_per_s", ascending=False)))
-    worst = next(each(trials.sort_values("p99_ms", ascending=False)))
+    passed = next(iter_rows(trials[trials["holds"]].sort_values("offered_per_s", ascending=False)))
+    worst = next(iter_rows(trials.sort_values("p99_ms", ascending=False)))
     if worst.holds:
-        return Told(None, "No trial was too slow.")
+        return RunAnswer(None, "No trial was too slow.")
     query_ms = worst.service_p99_ms - passed.service_p99_ms
     total_change, query_change = (
-        " to ".join(digits.duration(getattr(trial, figure)) for trial in (passed, worst))
+        " to ".join(formatting.duration(getattr(trial, figure)) for trial in (passed, worst))
         for figure in ("p99_ms", "service_p99_ms")
     )
-    text = f"In the slowest trial, at {digits.figure(worst.offered_per_s)} a second, the p99 went from {total_change}."
+    text = (
+        f"In the slowest trial, at {formatting.number(worst.offered_per_s)} a second, the p99 went from {total_change}."
+    )
     text += f" Without the wait it went from {query_change}."
     if query_ms > (worst.p99_ms - passed.p99_ms) / 2:
-        return Told(_QUERY, f"{text} The queries themselves were held up.")
-    return Told(_WAIT, f"{text} The rest was spent in the queue.")
+        return RunAnswer(_QUERY, f"{text} The queries themselves were held up.")
+    return RunAnswer(_WAIT, f"{text} The rest was spent in the queue.")
 
 
-def _repeatability(run: Run) -> Told:
+def _repeatability(run: Run) -> RunAnswer:
     trials = blocks(run)
     rates = trials["offered_per_s"].round(3)
     repeats = trials.loc[trials["holds"].groupby(rates).cumsum() - trials["holds"] > 0, "holds"]
     if repeats.empty:
-        return Told(None, "No rate that passed was tried again.")
+        return RunAnswer(None, "No rate that passed was tried again.")
     text = (
         f"A rate that had passed was tried again in {count(len(repeats), 'trial')}, and passed in {int(repeats.sum())}."
     )
     if repeats.all():
-        return Told(_ALWAYS, f"{text} Leave a margin all the same: a longer trial meets more rare delays.")
-    return Told(_NOT_ALWAYS, f"{text} Near the limit one hiccup is enough, so promise less than you measured.")
+        return RunAnswer(_ALWAYS, f"{text} Leave a margin all the same: a longer trial meets more rare delays.")
+    return RunAnswer(_NOT_ALWAYS, f"{text} Near the limit one hiccup is enough, so promise less than you measured.")
 
 
 LESSON = Lesson(

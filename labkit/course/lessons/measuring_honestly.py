@@ -3,39 +3,39 @@
 from __future__ import annotations
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits
-from labkit.analysis.statistics.intervals import most_by_chance
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.analysis.answers import formatting
+from labkit.analysis.statistics.intervals import max_count_by_chance
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.measuring_honestly import answer, findings
 from labkit.results.checkers.comparisons import CLOSED, OPEN
 from labkit.results.store import Run
 
 
-def _p99(run: Run, arm: str) -> Told:
+def _p99(run: Run, arm: str) -> RunAnswer:
     if (stall := findings.stall(run, arm)) is None:
-        return Told(None, "The stall did not fall into the measured part.")
+        return RunAnswer(None, "The stall did not fall into the measured part.")
     load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (stall[1] - stall[0])
-    slow, total = findings.slower(run, arm, answer.SLOW * stall_ms), int(load["requests"])
-    text = f"The server stalled for {digits.duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
-    text += f": {digits.percent(slow / total)}."
+    slow, total = findings.count_slower_than(run, arm, answer.SLOW_SHARE_OF_STALL * stall_ms), int(load["requests"])
+    text = f"The server stalled for {formatting.duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
+    text += f": {formatting.percent(slow / total)}."
     if slow < total / 100:
         why = " A user who waits sends nothing." * (arm == CLOSED)
-        return Told(load["p99_ms"], f"{text}{why} The p99 ignores the slowest 1 %, and with them the stall.")
+        return RunAnswer(load["p99_ms"], f"{text}{why} The p99 ignores the slowest 1 %, and with them the stall.")
     why = " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
-    return Told(load["p99_ms"], f"{text}{why} That is at least 1 %, so the p99 shows it.")
+    return RunAnswer(load["p99_ms"], f"{text}{why} That is at least 1 %, so the p99 shows it.")
 
 
-def _false_alarms(run: Run) -> Told:
+def _false_alarms(run: Run) -> RunAnswer:
     comparisons = findings.self_comparisons(run)
     if comparisons.empty:
-        return Told(None, "No comparison of the server with itself was finished.")
+        return RunAnswer(None, "No comparison of the server with itself was finished.")
     wrong = int(comparisons["differs"].sum())
     text = f"It was {wrong} of {count(len(comparisons), 'comparison')}."
-    if wrong > most_by_chance(len(comparisons)):
-        return Told(
+    if wrong > max_count_by_chance(len(comparisons)):
+        return RunAnswer(
             100 * wrong / len(comparisons), f"{text} That is more than chance explains. Was the machine steady?"
         )
-    return Told(
+    return RunAnswer(
         100 * wrong / len(comparisons),
         f"{text} A 95 % confidence interval misses once in 20: compare often, and you find something.",
     )

@@ -7,78 +7,82 @@ import math
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, digits
-from labkit.analysis.charts import Bar, Bars, Below, Chart
-from labkit.analysis.frames.host_cpu import account_of
-from labkit.analysis.frames.recorded import counted
-from labkit.course.runtime.declared import Lesson, Question, Told
-from labkit.results.schema.answer import Row
+from labkit.analysis.answers import formatting, paired_changes
+from labkit.analysis.charts import Bar, BarChart, Chart, Stacked
+from labkit.analysis.frames.host_cpu import pooled_cpu_usage
+from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
 
 _WAITING, _WORKING = "waiting for a connection", "being answered"
 
 
-def _throughput_changes(run: Run) -> list[Row]:
+def _throughput_changes(run: Run) -> list[KeyFigure]:
     """Return the throughput comparisons. Raises LookupError if there are none, as at a fixed request rate."""
-    rows = [] if frames.is_open(run) else changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    rows = [] if frames.is_open(run) else paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
     if not rows:
         raise LookupError(REPLICAS)
     return rows
 
 
-def _speedup(run: Run) -> Told:
+def _speedup(run: Run) -> RunAnswer:
     row = _throughput_changes(run)[0]
     if row.change is None or row.low is None or row.high is None:
-        return Told(None, changes.no_range(len(row.rounds)))
-    between = f"between {digits.figure(1 + row.low, 3, math.floor)} and {digits.figure(1 + row.high, 3, math.ceil)}"
-    if changes.gain([row]).shown == "nothing":
-        return Told(None, f"The measurements vary too much: the replicas served anywhere {between} times as much.")
-    rates = f"The primary alone served {digits.figure(row.before)} reads a second"
-    rates += "" if row.interleaved else f", the replicas {digits.figure(row.value)}"
-    return Told(1 + row.change, f"{rates}. The true factor is probably {between}.")
+        return RunAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
+    between = (
+        f"between {formatting.number(1 + row.low, 3, math.floor)} and {formatting.number(1 + row.high, 3, math.ceil)}"
+    )
+    if paired_changes.assess_gain([row]).shown == "nothing":
+        return RunAnswer(None, f"The measurements vary too much: the replicas served anywhere {between} times as much.")
+    rates = f"The primary alone served {formatting.number(row.before)} reads a second"
+    rates += "" if row.interleaved else f", the replicas {formatting.number(row.value)}"
+    return RunAnswer(1 + row.change, f"{rates}. The true factor is probably {between}.")
 
 
-def _largest_latency_part(run: Run) -> Told:
+def _largest_latency_part(run: Run) -> RunAnswer:
     share = float(frames.utilisation(run).set_index("arm").loc[[PRIMARY_ONLY], "wait_share"].iloc[0])
     if math.isnan(share):
-        return Told(None, "The wait for a connection was not recorded.")
+        return RunAnswer(None, "The wait for a connection was not recorded.")
     users, connections = (int(run.parameters[name] or 0) for name in ("vus", "connections"))
-    spent = f"With the primary alone, {digits.percent(share)} of a read's time was spent in the queue."
+    spent = f"With the primary alone, {formatting.percent(share)} of a read's time was spent in the queue."
     sharing = f" {count(users, 'user')} share {count(connections, 'connection')}, and each carries one read at a time."
-    return Told(_WORKING if share < 0.5 else _WAITING, spent + sharing * (users > connections))
+    return RunAnswer(_WORKING if share < 0.5 else _WAITING, spent + sharing * (users > connections))
 
 
-def _idle_cpu(run: Run) -> Told:
-    account = account_of(run, [block for block in counted(run) if block.arm == PRIMARY_ONLY])
+def _idle_cpu(run: Run) -> RunAnswer:
+    account = pooled_cpu_usage(run, [block for block in counted_blocks(run) if block.arm == PRIMARY_ONLY])
     if account is None or not account.servers:
-        return Told(None, "The run did not record the servers' CPU use.")
+        return RunAnswer(None, "The run did not record the servers' CPU use.")
     idle, cores = account.idle / account.cores, count(account.cores, "core")
-    used = f"Of {cores}, the servers used {digits.rough(sum(account.servers.values()))}"
-    used += f" and the load generator {digits.rough(account.generator)}."
+    used = f"Of {cores}, the servers used {formatting.two_digits(sum(account.servers.values()))}"
+    used += f" and the load generator {formatting.two_digits(account.generator)}."
     if account.disturbed:
-        used += f" Other programs took {digits.rough(account.taken)}."
-    if account.used_up:
-        return Told(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
-    return Told(100 * idle, f"{used} The primary was free to take what was left, so a replica here has no CPU to add.")
+        used += f" Other programs took {formatting.two_digits(account.taken)}."
+    if account.is_saturated:
+        return RunAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
+    return RunAnswer(
+        100 * idle, f"{used} The primary was free to take what was left, so a replica here has no CPU to add."
+    )
 
 
-def picture(run: Run, *, promise: bool = True) -> Chart:
+def speedup_chart(run: Run, *, promise: bool = True) -> Chart:
     """Chart the replicas' throughput against the primary's. With `promise`, add a bar for linear scaling."""
     rows, replicas = _throughput_changes(run), sum(node.role != "primary" for node in run.record.nodes)
     most = max(replicas if promise else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
-    return Below([_build_bars(row, replicas, most, promise) for row in rows])
+    return Stacked([_build_bars(row, replicas, most, promise) for row in rows])
 
 
-def _build_bars(row: Row, replicas: int, most: float, promise: bool) -> Bars:
+def _build_bars(row: KeyFigure, replicas: int, most: float, promise: bool) -> BarChart:
     times, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
-    text = "no CI" if times is None else f"{digits.figure(times)} ×"
+    text = "no CI" if times is None else f"{formatting.number(times)} ×"
     bars = [
-        Bar("the primary alone", 1.0, "1 ×", f"{digits.figure(row.before)}/s", tone="blue"),
-        Bar(count(replicas, "replica"), times, text, changes.rate_beside_ratio(row), low, high, "red"),
+        Bar("the primary alone", 1.0, "1 ×", f"{formatting.number(row.before)}/s", tone="blue"),
+        Bar(count(replicas, "replica"), times, text, paired_changes.format_rate(row), low, high, "red"),
     ]
     if promise:
         bars.append(Bar("what was promised", float(replicas), f"{replicas} ×", tone="grey"))
-    return Bars("Reads per second", bars, hint=row.label, most=most)
+    return BarChart("Reads per second", bars, hint=row.label, most=most)
 
 
 LESSON = Lesson(
@@ -109,6 +113,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=picture,
+    picture=speedup_chart,
     sample="bda1f1",
 )

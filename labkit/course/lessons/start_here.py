@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from labkit._internal.units import count
-from labkit.course.lessons.failover import lost, outage
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.course.lessons.failover import count_lost_rows, measure_outage
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.failover import findings
 from labkit.results.store import Run
 
 _BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first by name", "the one that has received most", "the least busy one"
 
 
-def _promoted_replica(run: Run) -> Told:
+def _promoted_replica(run: Run) -> RunAnswer:
     """Explain which replica was promoted, by comparing the WAL that each had received."""
     trial = findings.facts(run)
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
     others = [f"{name} had {count(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()]
     how = f"; {', '.join(others)}" if others else ", the only one that responded"
-    return Told(_MOST_WAL, f"Whatever had not reached the new primary is lost. {trial.new} took over{how}.")
+    return RunAnswer(_MOST_WAL, f"Whatever had not reached the new primary is lost. {trial.new} took over{how}.")
 
 
 LESSON = Lesson(
@@ -29,11 +29,11 @@ LESSON = Lesson(
     questions=(
         Question(
             "The primary is killed. For how many milliseconds can nobody write?",
-            outage,
+            measure_outage,
             unit="ms",
             parameter="expect_outage_ms",
         ),
-        Question("How many acknowledged rows are lost?", lost, unit="rows"),
+        Question("How many acknowledged rows are lost?", count_lost_rows, unit="rows"),
         Question(
             "Which replica should take over?",
             _promoted_replica,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit._internal.units import count
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.promotion_crash import findings
 from labkit.results.schema import AttemptBlock
 from labkit.results.store import Run
@@ -15,37 +15,39 @@ _NEITHER, _YES, _NO = "neither", "yes", "no"
 
 
 def _crashes(run: Run) -> list[AttemptBlock]:
-    return [block for block in findings.tried(run) if block.crashed]
+    return [block for block in findings.tried_setups(run) if block.crashed]
 
 
-def _promotion_outcome(run: Run) -> Told:
-    tried = _crashes(run) or findings.tried(run)
+def _promotion_outcome(run: Run) -> RunAnswer:
+    tried = _crashes(run) or findings.tried_setups(run)
     if not tried:
-        return Told(None, "This machine or this user allows none of these set-ups.")
+        return RunAnswer(None, "This machine or this user allows none of these set-ups.")
     block = tried[0]
-    where = f"Here {findings.MEANING[block.cause]}."
+    where = f"Here {findings.CAUSE_DESCRIPTIONS[block.cause]}."
     if block.crashed:
-        return Told(_CRASHES, f"{where} A promotion ends by deleting that file, and stops the server if it cannot.")
-    return Told(_PROMOTES if block.promoted else _REFUSES, f"{where} The server kept running.")
+        return RunAnswer(
+            _CRASHES, f"{where} A promotion ends by deleting that file, and stops the server if it cannot."
+        )
+    return RunAnswer(_PROMOTES if block.promoted else _REFUSES, f"{where} The server kept running.")
 
 
-def _where_file_is_named(run: Run) -> Told:
+def _where_file_is_named(run: Run) -> RunAnswer:
     if not (crashes := _crashes(run)):
-        return Told(None, "Nothing crashed in this run.")
+        return RunAnswer(None, "Nothing crashed in this run.")
     block = crashes[0]
     line = next((line.split("  ")[-1] for line in block.log if _FILE in line), "")
     quote = f"The log says: `{line}`. " if line else ""
-    return Told(
+    return RunAnswer(
         _SOURCES.get((_FILE in block.client, bool(line)), _NEITHER),
         f"{quote}A session is only told that some other process has died.",
     )
 
 
-def _preflight_outcome(run: Run) -> Told:
+def _preflight_outcome(run: Run) -> RunAnswer:
     if not (crashes := _crashes(run)):
-        return Told(None, "Nothing crashed in this run.")
+        return RunAnswer(None, "Nothing crashed in this run.")
     warned = sum(bool(block.preflight) for block in crashes)
-    return Told(
+    return RunAnswer(
         _YES if warned == len(crashes) else _NO,
         f"The preflight warned of {warned} of {count(len(crashes), 'crash', 'crashes')}. It looks for the file and "
         "tries to replace it, which needs the same permission as deleting it.",

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
-from labkit.analysis.answers import changes, digits
+from labkit.analysis.answers import formatting, paired_changes
 from labkit.analysis.charts import Chart
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.service import answer, attribution, mutex
 from labkit.experiments.service.findings import PRIMARY, REPLICAS
 from labkit.results.store import Run
@@ -14,41 +14,45 @@ from labkit.results.store import Run
 _POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and on the way"
 
 
-def _largest_latency_part(run: Run) -> Told:
-    if answer.time_bars(run) is None:
-        return Told(None, "The parts of the requests that were timed are missing, or do not add up to the latency.")
-    parts = attribution.shares(run)
+def _largest_latency_part(run: Run) -> RunAnswer:
+    if answer.latency_bars(run) is None:
+        return RunAnswer(
+            None, "The parts of the requests that were timed are missing, or do not add up to the latency."
+        )
+    parts = attribution.latency_breakdown(run)
     part_ms = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)].set_index("part")[
         "ms"
     ]
     total, pool, query = float(part_ms.sum()), float(part_ms["pool"]), float(part_ms["query"])
     took = {_POOL: pool, _QUERY: query, _HTTP: total - pool - query}
-    text = ", ".join(f"{digits.duration(ms)} {where}" for where, ms in took.items())
+    text = ", ".join(f"{formatting.duration(ms)} {where}" for where, ms in took.items())
     longest = max(took, key=took.__getitem__)
     caveat = " That does not clear the database: a request waits for those that hold the connections."
-    return Told(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
+    return RunAnswer(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
 
 
-def _replica_gain(run: Run) -> Told:
-    row = changes.of_arms(run, REPLICAS, PRIMARY, "requests_per_s")[0]
-    if row.change is None or changes.gain([row]).shown == "nothing":
-        return Told(None, "The rounds vary too much.")
-    text = f"The primary alone gave {digits.figure(row.before)} a second, the replicas {digits.figure(row.value)}"
+def _replica_gain(run: Run) -> RunAnswer:
+    row = paired_changes.arm_rows(run, REPLICAS, PRIMARY, "requests_per_s")[0]
+    if row.change is None or paired_changes.assess_gain([row]).shown == "nothing":
+        return RunAnswer(None, "The rounds vary too much.")
+    text = (
+        f"The primary alone gave {formatting.number(row.before)} a second, the replicas {formatting.number(row.value)}"
+    )
     same = " Every request still passes through the same one process of the service." * (row.shows != "better")
-    return Told(100 * row.change, f"{text} (95 % CI: {digits.range_of(row)} %).{same}")
+    return RunAnswer(100 * row.change, f"{text} (95 % CI: {formatting.row_interval(row)} %).{same}")
 
 
-def _loss_explained_by_lock(run: Run) -> Told:
+def _loss_explained_by_lock(run: Run) -> RunAnswer:
     if (pick_ns := mutex.slowest_pick_ns(run)) is None:
-        return Told(None, "No pick with a lock was timed.")
-    needed_ns = mutex.claim().needed_ns
-    pick, needed = digits.figure(pick_ns / 1e3, 2, math.ceil), digits.rough(needed_ns / 1e3)
+        return RunAnswer(None, "No pick with a lock was timed.")
+    needed_ns = mutex.original_rates().needed_ns
+    pick, needed = formatting.number(pick_ns / 1e3, 2, math.ceil), formatting.two_digits(needed_ns / 1e3)
     text = f"At most: a pick with a lock takes up to {pick} µs here, and that loss needs {needed} µs a request."
-    return Told(100 * min(pick_ns / needed_ns, 1), f"{text} Time a suspect before you blame it.")
+    return RunAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Time a suspect before you blame it.")
 
 
 def _build_chart(run: Run) -> Chart | None:
-    return answer.time_bars(run) or answer.picture(run)
+    return answer.latency_bars(run) or answer.picture(run)
 
 
 LESSON = Lesson(

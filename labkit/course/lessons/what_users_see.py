@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from labkit._internal.names import Anomaly
-from labkit.analysis.answers import digits
-from labkit.analysis.charts import Bar, Bars, Beside, Chart
-from labkit.analysis.frames.rows import each
-from labkit.course.runtime.declared import Lesson, Question, Told
-from labkit.experiments.read_consistency.rates import anomalies, costs, first_scenario
-from labkit.results.checkers.comparisons import IN_TURN
+from labkit.analysis.answers import formatting
+from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.experiments.read_consistency.policy_frames import anomalies, costs, first_scenario
+from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 _STALE_OWN_WRITE: Anomaly = "stale-own-write"
@@ -19,48 +19,48 @@ _YES, _NO = "yes", "no"
 
 
 def _by_policy(run: Run, anomaly: Anomaly) -> dict[str, Any]:
-    return {row.policy: row for row in each(first_scenario(anomalies(run))) if row.anomaly == anomaly}
+    return {row.policy: row for row in iter_rows(first_scenario(anomalies(run))) if row.anomaly == anomaly}
 
 
 def _primary_share_by_policy(run: Run) -> dict[str, float]:
-    return {row.policy: row.on_primary for row in each(first_scenario(costs(run)))}
+    return {row.policy: row.on_primary for row in iter_rows(first_scenario(costs(run)))}
 
 
-def _no_reads_counted(policy: str) -> Told:
-    return Told(None, f"This run counted no reads with `{policy}`.")
+def _no_reads_counted(policy: str) -> RunAnswer:
+    return RunAnswer(None, f"This run counted no reads with `{policy}`.")
 
 
-def _missed_own_writes(run: Run) -> Told:
-    row = _by_policy(run, _STALE_OWN_WRITE).get(IN_TURN)
+def _missed_own_writes(run: Run) -> RunAnswer:
+    row = _by_policy(run, _STALE_OWN_WRITE).get(ROUND_ROBIN)
     if row is None or not row.chances:
-        return _no_reads_counted(IN_TURN)
-    text = f"With `{IN_TURN}`, {row.count:,} of {row.chances:,} reads missed the user's own write"
+        return _no_reads_counted(ROUND_ROBIN)
+    text = f"With `{ROUND_ROBIN}`, {row.count:,} of {row.chances:,} reads missed the user's own write"
     if not row.count:
-        return Told(0, f"{text}. That is no guarantee: a replica that falls behind brings it back.")
-    return Told(100 * row.share, f"{text}, on healthy servers without a network between them.")
+        return RunAnswer(0, f"{text}. That is no guarantee: a replica that falls behind brings it back.")
+    return RunAnswer(100 * row.share, f"{text}, on healthy servers without a network between them.")
 
 
-def _missed_with_token_wait(run: Run) -> Told:
+def _missed_with_token_wait(run: Run) -> RunAnswer:
     row = _by_policy(run, _STALE_OWN_WRITE).get(_TOKEN_WAIT)
     if row is None or not row.chances:
         return _no_reads_counted(_TOKEN_WAIT)
-    return Told(
+    return RunAnswer(
         _YES if row.count else _NO,
         f"With `{_TOKEN_WAIT}`, {row.count:,} of {row.chances:,} reads missed it. The primary served "
-        f"{digits.percent(_primary_share_by_policy(run)[_TOKEN_WAIT])} of the reads. The price is that some reads "
+        f"{formatting.percent(_primary_share_by_policy(run)[_TOKEN_WAIT])} of the reads. The price is that some reads "
         "wait.",
     )
 
 
-def _long_forks(run: Run) -> Told:
+def _long_forks(run: Run) -> RunAnswer:
     rows = _by_policy(run, "long-fork").values()
     forks, looks = sum(row.count for row in rows), sum(row.chances for row in rows)
     if not forks:
-        return Told(
+        return RunAnswer(
             None,
             f"None of {looks:,} reads contradicted another one. A long fork is rare, so that does not rule it out.",
         )
-    return Told(
+    return RunAnswer(
         _NO,
         f"Readers looked {looks:,} times at two rows that were being written. In {forks:,} of these reads, one reader "
         "saw only the first change, and another only the second. A replica shows commits in the order in which the "
@@ -70,14 +70,17 @@ def _long_forks(run: Run) -> Told:
 
 def _build_chart(run: Run) -> Chart:
     missed = [
-        Bar(policy, row.share, digits.percent(row.share), f"{row.count:,} of {row.chances:,}", tone="red")
+        Bar(policy, row.share, formatting.percent(row.share), f"{row.count:,} of {row.chances:,}", tone="red")
         if row.chances
         else Bar(policy, None, "not counted")
         for policy, row in _by_policy(run, _STALE_OWN_WRITE).items()
     ]
-    left = [Bar(policy, share, digits.percent(share)) for policy, share in _primary_share_by_policy(run).items()]
-    return Beside(
-        [Bars("Reads that missed the user's own write", missed), Bars("Reads that the primary served", left, most=1)]
+    left = [Bar(policy, share, formatting.percent(share)) for policy, share in _primary_share_by_policy(run).items()]
+    return SideBySide(
+        [
+            BarChart("Reads that missed the user's own write", missed),
+            BarChart("Reads that the primary served", left, most=1),
+        ]
     )
 
 

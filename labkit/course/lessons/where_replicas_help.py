@@ -6,12 +6,12 @@ import math
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.units import count
-from labkit.analysis.answers import changes, digits
-from labkit.analysis.frames.host_cpu import account_of
-from labkit.analysis.frames.recorded import counted
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.analysis.answers import formatting, paired_changes
+from labkit.analysis.frames.host_cpu import pooled_cpu_usage
+from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.results.schema import LoadBlock
-from labkit.results.schema.answer import Row
+from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
 
 _SHARED, _LIMITED = "when they share it", "when each has a budget"
@@ -19,31 +19,33 @@ _SHARED, _LIMITED = "when they share it", "when each has a budget"
 
 def _blocks(run: Run, budget: str, arm: str) -> list[LoadBlock]:
     """Return the first workload's blocks for this budget and arm. Raises IndexError if there are none."""
-    blocks = [block for block in counted(run) if (block.budget, block.arm) == (budget, arm)]
+    blocks = [block for block in counted_blocks(run) if (block.budget, block.arm) == (budget, arm)]
     first = blocks[0].workload
     return [block for block in blocks if block.workload == first]
 
 
-def _throughput_change(run: Run, budget: str) -> Row:
+def _throughput_change(run: Run, budget: str) -> KeyFigure:
     workload = _blocks(run, budget, REPLICAS)[0].workload
-    rows = changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    rows = paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
     return next(row for row in rows if row.label.startswith(workload))
 
 
-def _speedup(row: Row, if_gain: str, if_no_gain: str) -> Told:
+def _speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> RunAnswer:
     if row.change is None or row.low is None or row.high is None:
-        return Told(None, changes.no_range(len(row.rounds)))
-    between = f"between {digits.figure(1 + row.low, 2, math.floor)} and {digits.figure(1 + row.high, 2, math.ceil)}"
-    if changes.gain([row]).shown == "nothing":
-        return Told(None, f"The measurements vary too much: the replicas served anywhere {between} times as much.")
-    rates = f"From {digits.figure(row.before)} to {digits.figure(row.value)} reads a second"
+        return RunAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
+    between = (
+        f"between {formatting.number(1 + row.low, 2, math.floor)} and {formatting.number(1 + row.high, 2, math.ceil)}"
+    )
+    if paired_changes.assess_gain([row]).shown == "nothing":
+        return RunAnswer(None, f"The measurements vary too much: the replicas served anywhere {between} times as much.")
+    rates = f"From {formatting.number(row.before)} to {formatting.number(row.value)} reads a second"
     if row.interleaved:
-        rates = f"The primary alone served {digits.figure(row.before)} reads a second"
+        rates = f"The primary alone served {formatting.number(row.before)} reads a second"
     why = if_gain if row.shows == "better" else if_no_gain
-    return Told(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
+    return RunAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
 
 
-def _speedup_with_budgets(run: Run) -> Told:
+def _speedup_with_budgets(run: Run) -> RunAnswer:
     block = _blocks(run, "limited", REPLICAS)[0]
     cpus = block.node_cpus or 0.0
     budgets = f"In cores, the budget was {cpus:g} for the primary alone, and {cpus * len(block.nodes):g} for"
@@ -51,22 +53,22 @@ def _speedup_with_budgets(run: Run) -> Told:
     return _speedup(_throughput_change(run, "limited"), budgets, f"{budgets} A budget helps only if it is the limit.")
 
 
-def _speedup_with_shared_cpu(run: Run) -> Told:
+def _speedup_with_shared_cpu(run: Run) -> RunAnswer:
     gain = "The primary alone could have used every core too, so it was not the amount of CPU that helped here."
     return _speedup(_throughput_change(run, "shared"), gain, "More servers, but the same cores.")
 
 
-def _budget_with_more_idle_cpu(run: Run) -> Told:
-    shared, limited = (account_of(run, _blocks(run, budget, PRIMARY_ONLY)) for budget in ("shared", "limited"))
+def _budget_with_more_idle_cpu(run: Run) -> RunAnswer:
+    shared, limited = (pooled_cpu_usage(run, _blocks(run, budget, PRIMARY_ONLY)) for budget in ("shared", "limited"))
     if shared is None or limited is None:
-        return Told(None, "The run did not record the machine's CPU use.")
-    idle = [digits.percent(account.idle / account.cores) for account in (shared, limited)]
+        return RunAnswer(None, "The run did not record the machine's CPU use.")
+    idle = [formatting.percent(account.idle / account.cores) for account in (shared, limited)]
     text = f"With the primary alone, {idle[0]} of the CPU was idle when it was shared, and {idle[1]} under a budget."
     if abs(limited.idle - shared.idle) < 0.05 * shared.cores:
-        return Told(None, f"{text} That is too close to call.")
+        return RunAnswer(None, f"{text} That is too close to call.")
     if limited.idle < shared.idle:
-        return Told(_SHARED, text)
-    return Told(_LIMITED, f"{text} CPU that the primary may not use is what a replica can add.")
+        return RunAnswer(_SHARED, text)
+    return RunAnswer(_LIMITED, f"{text} CPU that the primary may not use is what a replica can add.")
 
 
 LESSON = Lesson(

@@ -6,72 +6,75 @@ import math
 from typing import Any
 
 from labkit._internal import names
-from labkit.analysis.answers import changes, digits
-from labkit.analysis.charts import Bar, Bars, Beside, Chart
-from labkit.analysis.frames.rows import each
-from labkit.analysis.words import capital
-from labkit.course.runtime.declared import Lesson, Question, Told
-from labkit.experiments.routing.costs import costs, is_balancer
-from labkit.experiments.routing.troubles import troubles, words
-from labkit.results.checkers.comparisons import IN_TURN
+from labkit.analysis.answers import formatting, paired_changes
+from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide
+from labkit.analysis.formatting import capitalize_first
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.experiments.routing.failure_stats import describe_failure, failure_summary
+from labkit.experiments.routing.route_costs import cost_per_route, is_balancer
+from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 _YES, _NO = "yes, soon", "no"
 
 
 def _kill_results_by_route(run: Run) -> dict[str, Any]:
-    failures = troubles(run)
-    return {row.route: row for row in each(failures[failures["trouble"] == "killed"])}
+    failures = failure_summary(run)
+    return {row.route: row for row in iter_rows(failures[failures["trouble"] == "killed"])}
 
 
-def _round_robin_outage(run: Run) -> Told:
+def _round_robin_outage(run: Run) -> RunAnswer:
     routes = _kill_results_by_route(run)
-    round_robin, best = routes[IN_TURN], min(routes.values(), key=lambda row: row.bad_s)
+    round_robin, best = routes[ROUND_ROBIN], min(routes.values(), key=lambda row: row.bad_s)
     text = f"Round-robin kept giving the dead replica its turn, and {round_robin.errors:,.0f} reads failed."
     if best.bad_s < round_robin.bad_s:
         text += f" On the best route, {best.route}, it was {best.errors:,.0f}."
-    return Told(round_robin.bad_s, text)
+    return RunAnswer(round_robin.bad_s, text)
 
 
-def _libpq_rebalancing(run: Run) -> Told:
+def _libpq_rebalancing(run: Run) -> RunAnswer:
     row = _kill_results_by_route(run)[names.LIBPQ]
     if math.isnan(row.even_s):
-        return Told(None, "The replica was not back for long enough.")
+        return RunAnswer(None, "The replica was not back for long enough.")
     if math.isinf(row.even_s):
         why = "libpq chooses when it opens a connection. Those that moved to the other replica stay there"
-        return Told(_NO, f"{why}: give pooled connections a limited lifetime.")
-    return Told(
-        _YES, f"After {digits.rough(row.even_s)} s it had half of its share: new connections were opened to it."
+        return RunAnswer(_NO, f"{why}: give pooled connections a limited lifetime.")
+    return RunAnswer(
+        _YES,
+        f"After {formatting.two_digits(row.even_s)} s it had half of its share: new connections were opened to it.",
     )
 
 
-def _balancer_throughput(run: Run) -> Told:
-    route_costs = costs(run)
+def _balancer_throughput(run: Run) -> RunAnswer:
+    route_costs = cost_per_route(run)
     alike = route_costs[route_costs["condition"] == "alike"]
-    if (row := next((row for row in each(alike) if is_balancer(row.route)), None)) is None:
-        return Told(None, "The run tested no balancer. `labkit doctor` says how to install one.")
+    if (row := next((row for row in iter_rows(alike) if is_balancer(row.route)), None)) is None:
+        return RunAnswer(None, "The run tested no balancer. `labkit doctor` says how to install one.")
     low, high = row.relative_low, row.relative_high
-    if math.isnan(low) or (low < 0 < high and max(-low, high) > changes.TOO_WIDE):
-        return Told(None, "The rounds vary too much.")
-    interval = digits.change_range(low, high)
-    text = f"{row.route} changed the reads per second by {digits.change(row.relative)} (95 % CI: {interval} %)."
+    if math.isnan(low) or (low < 0 < high and max(-low, high) > paired_changes.INCONCLUSIVE_GAIN):
+        return RunAnswer(None, "The rounds vary too much.")
+    interval = formatting.change_interval(low, high)
+    text = f"{row.route} changed the reads per second by {formatting.change(row.relative)} (95 % CI: {interval} %)."
     why = " Each request passes through one more program, which needs CPU too." * (high < 0)
-    return Told(100 * (1 + row.relative), text + why)
+    return RunAnswer(100 * (1 + row.relative), text + why)
 
 
 def _build_chart(run: Run) -> Chart:
-    failures = troubles(run)
+    failures = failure_summary(run)
     failures = failures[failures["trouble"].isin(("killed", "paused"))]
     if failures.empty:
         raise LookupError("troubles")
     most, charts = max(float(failures["bad_s"].max()), 1.0), []
     for kind, rows in failures.groupby("trouble", sort=False):
         bars = [
-            Bar(row.route, row.bad_s, f"{digits.rough(row.bad_s)} s", f"{row.errors:,.0f} failed", tone="red")
-            for row in each(rows)
+            Bar(row.route, row.bad_s, f"{formatting.two_digits(row.bad_s)} s", f"{row.errors:,.0f} failed", tone="red")
+            for row in iter_rows(rows)
         ]
-        charts.append(Bars(capital(words(str(kind))), bars, "seconds in which reads failed or hung", most))
-    return Beside(charts)
+        charts.append(
+            BarChart(capitalize_first(describe_failure(str(kind))), bars, "seconds in which reads failed or hung", most)
+        )
+    return SideBySide(charts)
 
 
 LESSON = Lesson(

@@ -6,13 +6,13 @@ import math
 from typing import Any
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits
-from labkit.analysis.frames.cells import waiting
-from labkit.analysis.frames.managed import FLOOR
-from labkit.analysis.frames.rows import each
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.analysis.answers import formatting
+from labkit.analysis.frames.failover_trials import is_synchronous
+from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.managed_failover.findings import cells
-from labkit.ha.managers.declared import FASTEST
+from labkit.ha.managers.declarations import FASTEST_PRESET
 from labkit.results.store import Run
 
 _NOTICE, _CHOOSE, _PROMOTE = "being sure of the loss", "choosing a replica", "promoting it"
@@ -21,37 +21,37 @@ _YES, _NO = "yes", "no"
 
 def _timed_outages(run: Run) -> list[Any]:
     """Return the results with a measured outage, with the lesson's example (Patroni, node-killed, ANY 1) first."""
-    rows = [row for row in each(cells(run)) if row.timed and math.isfinite(row.net_p50_ms)]
+    rows = [row for row in iter_rows(cells(run)) if row.timed and math.isfinite(row.net_p50_ms)]
     return sorted(rows, key=lambda row: (row.manager != "patroni", row.fault != "node-killed", row.mode != "ANY 1"))
 
 
 def _manager_label(row: Any) -> str:
-    return str(row.arm).removesuffix(f" {FASTEST}")
+    return str(row.arm).removesuffix(f" {FASTEST_PRESET}")
 
 
-def _explain_missing_outage(run: Run) -> Told:
+def _explain_missing_outage(run: Run) -> RunAnswer:
     results = cells(run)
-    managers = results[results["manager"] != FLOOR]
+    managers = results[results["manager"] != BUILTIN_MANAGER]
     if managers.empty:
-        return Told(None, "No manager was tried. `labkit doctor` says how to install one.")
+        return RunAnswer(None, "No manager was tried. `labkit doctor` says how to install one.")
     if managers["timed"].any():
-        return Told(None, "Writes did not resume.")
-    return Told(None, "Other programs disturbed every trial of a manager, so none was timed.")
+        return RunAnswer(None, "Writes did not resume.")
+    return RunAnswer(None, "Other programs disturbed every trial of a manager, so none was timed.")
 
 
-def _outage(run: Run) -> Told:
+def _outage(run: Run) -> RunAnswer:
     rows = _timed_outages(run)
-    if (row := next((row for row in rows if row.manager != FLOOR), None)) is None:
+    if (row := next((row for row in rows if row.manager != BUILTIN_MANAGER), None)) is None:
         return _explain_missing_outage(run)
     text = f"That was {_manager_label(row)} after `{row.fault}`, in {count(row.timed, 'trial')}."
     for floor in rows:
-        if (floor.manager, floor.fault, floor.mode) == (FLOOR, row.fault, row.mode):
-            text += f" The built-in failover, which waits for no lease, took {digits.duration(floor.net_p50_ms)}."
-    return Told(row.net_p50_ms / 1e3, text)
+        if (floor.manager, floor.fault, floor.mode) == (BUILTIN_MANAGER, row.fault, row.mode):
+            text += f" The built-in failover, which waits for no lease, took {formatting.duration(floor.net_p50_ms)}."
+    return RunAnswer(row.net_p50_ms / 1e3, text)
 
 
-def _longest_phase(run: Run) -> Told:
-    if (row := next((row for row in _timed_outages(run) if row.manager != FLOOR), None)) is None:
+def _longest_phase(run: Run) -> RunAnswer:
+    if (row := next((row for row in _timed_outages(run) if row.manager != BUILTIN_MANAGER), None)) is None:
         return _explain_missing_outage(run)
     took = {
         _NOTICE: row.detected_ms,
@@ -59,26 +59,26 @@ def _longest_phase(run: Run) -> Told:
         _PROMOTE: row.promoted_ms - row.elected_ms,
     }
     if not all(map(math.isfinite, took.values())):
-        return Told(None, f"The log of {_manager_label(row)} does not show all three in this run.")
-    parts = ", ".join(f"{digits.duration(max(ms, 0.0))} on {name}" for name, ms in took.items())
-    return Told(max(took, key=took.__getitem__), f"{_manager_label(row)} spent {parts}.")
+        return RunAnswer(None, f"The log of {_manager_label(row)} does not show all three in this run.")
+    parts = ", ".join(f"{formatting.duration(max(ms, 0.0))} on {name}" for name, ms in took.items())
+    return RunAnswer(max(took, key=took.__getitem__), f"{_manager_label(row)} spent {parts}.")
 
 
-def _loss_with_sync_commits(run: Run) -> Told:
+def _loss_with_sync_commits(run: Run) -> RunAnswer:
     results = cells(run)
-    waited = results[waiting(results)]
-    unwaited, others = results[~waiting(results)], ""
+    waited = results[is_synchronous(results)]
+    unwaited, others = results[~is_synchronous(results)], ""
     if tried := int(unwaited["judged"].sum()):
         others = f" Where no commit waited, rows were lost in {unwaited['losing'].sum()} of {count(tried, 'trial')}."
     if not (judged := int(waited["judged"].sum())):
-        return Told(None, f"No trial was checked in which commits waited for a replica.{others}")
+        return RunAnswer(None, f"No trial was checked in which commits waited for a replica.{others}")
     losing = int(waited["losing"].sum())
     text = f"Every acknowledged row was looked up. Rows were lost in {losing} of {count(judged, 'such trial')}."
-    for row in list(each(waited[waited["losing"] > 0]))[:1]:
+    for row in list(iter_rows(waited[waited["losing"] > 0]))[:1]:
         text += f" It happened with {_manager_label(row)}, after `{row.fault}`."
     if not losing:
         text += " That lasts only as long as the manager promotes a replica that has them all."
-    return Told(_YES if losing else _NO, text + others)
+    return RunAnswer(_YES if losing else _NO, text + others)
 
 
 LESSON = Lesson(

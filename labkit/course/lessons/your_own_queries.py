@@ -6,48 +6,50 @@ import functools
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, digits
-from labkit.analysis.answers.explained import Explanation, scans
-from labkit.course.lessons.read_scaling import picture
-from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.analysis.answers import formatting, paired_changes
+from labkit.analysis.answers.explain_diagnosis import Explanation, scan_types
+from labkit.course.lessons.read_scaling import speedup_chart
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.read_scaling.findings import explanations
-from labkit.loadgen.workloads.script import examples
+from labkit.loadgen.workloads.script import builtin_scripts
 from labkit.results.store import Run
 
 _SAME, _OTHER = "the same plan", "another plan"
-_UNEXPLAINED = Told(None, "No statement was run with EXPLAIN on both servers.")
+_UNEXPLAINED = RunAnswer(None, "No statement was run with EXPLAIN on both servers.")
 
 
-def _relative_throughput(run: Run) -> Told:
+def _relative_throughput(run: Run) -> RunAnswer:
     if frames.is_open(run):
-        return Told(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
-    row = changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
-    if row.change is None or changes.gain([row]).shown == "nothing":
-        return Told(None, "The rounds vary too much.")
-    rates = f"The primary alone served {digits.figure(row.before)} a second, the replicas"
-    rates += "" if row.interleaved else f" {digits.figure(row.value)}"
-    return Told(100 * (1 + row.change), f"{rates}: {digits.change(row.change)} (95 % CI: {digits.range_of(row)} %).")
+        return RunAnswer(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
+    row = paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
+    if row.change is None or paired_changes.assess_gain([row]).shown == "nothing":
+        return RunAnswer(None, "The rounds vary too much.")
+    rates = f"The primary alone served {formatting.number(row.before)} a second, the replicas"
+    rates += "" if row.interleaved else f" {formatting.number(row.value)}"
+    return RunAnswer(
+        100 * (1 + row.change), f"{rates}: {formatting.change(row.change)} (95 % CI: {formatting.row_interval(row)} %)."
+    )
 
 
 def _slowest_statement(run: Run) -> Explanation | None:
     return max(explanations(run), key=lambda explanation: min(explanation.measured.primary.took_ms), default=None)
 
 
-def _compare_plans(run: Run) -> Told:
+def _compare_plans(run: Run) -> RunAnswer:
     if (explanation := _slowest_statement(run)) is None:
         return _UNEXPLAINED
     sides = explanation.measured.primary, explanation.measured.replica
     named = zip(("primary", "replica"), sides, strict=True)
-    text = " ".join(f"On the {role}: {scans(side)}, {side.hit + side.read:,} pages." for role, side in named)
+    text = " ".join(f"On the {role}: {scan_types(side)}, {side.hit + side.read:,} pages." for role, side in named)
     if sides[0].plan == sides[1].plan:
-        return Told(_SAME, f"{text} A replica has the primary's tables, indexes and statistics.")
-    return Told(_OTHER, f"{text} Compare the settings of the two.")
+        return RunAnswer(_SAME, f"{text} A replica has the primary's tables, indexes and statistics.")
+    return RunAnswer(_OTHER, f"{text} Compare the settings of the two.")
 
 
-def _execution_time_ratio(run: Run) -> Told:
+def _execution_time_ratio(run: Run) -> RunAnswer:
     if (explanation := _slowest_statement(run)) is None:
         return _UNEXPLAINED
-    return Told(explanation.ratio if explanation.is_ratio_known else None, str(explanation))
+    return RunAnswer(explanation.ratio if explanation.is_ratio_known else None, str(explanation))
 
 
 LESSON = Lesson(
@@ -82,7 +84,7 @@ LESSON = Lesson(
     },
     quick={
         "workload": "example:count-orders",
-        "setup": examples.TABLE,
+        "setup": builtin_scripts.EXAMPLE_TABLE,
         "vus": 8,
         "connections": 8,
         "duration_s": 6,
@@ -91,6 +93,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=functools.partial(picture, promise=False),
+    picture=functools.partial(speedup_chart, promise=False),
     sample="f6a087",
 )

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from labkit.clusters.cluster import Cluster
-from labkit.loadgen.generator import route, writing
-from labkit.loadgen.generator.arrivals import Closed
-from labkit.loadgen.generator.endless import ENDLESS_S, EndlessLoad
+from labkit.loadgen.generator import target_selection, write_load
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.generator.threaded_loads import ENDLESS_S, EndlessLoad
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.loadgen.workloads.base import Parameters, Rng
 from labkit.results.ledger import INTENT, OK, LedgerEntry, LedgerTail
@@ -47,7 +47,7 @@ _WINDOW_NS = 1_000_000_000
 _PAUSE_TARGET = "nobody"
 
 
-def told(key: int) -> str:
+def describe_order(key: int) -> str:
     """Return the order's text, such as "Nia bought a winter coat for €147"."""
     rest, name = divmod(zlib.crc32(key.to_bytes(8, "big")), len(_NAMES))
     rest, good = divmod(rest, len(_GOODS))
@@ -56,7 +56,7 @@ def told(key: int) -> str:
 
 
 @dataclass(frozen=True)
-class Orders(AppendRows):
+class OrderWorkload(AppendRows):
     """A workload that inserts one order per transaction."""
 
     table: str = TABLE
@@ -68,7 +68,7 @@ class Orders(AppendRows):
     def requests(self, rng: Rng) -> Iterator[Parameters]:
         del rng
         for key in itertools.count(self.first_key):
-            yield [key.to_bytes(8, "big"), told(key).encode()]
+            yield [key.to_bytes(8, "big"), describe_order(key).encode()]
 
 
 class Customers:
@@ -78,7 +78,7 @@ class Customers:
     """
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
-        writing.prepare(cluster, Orders())
+        write_load.create_table(cluster, OrderWorkload())
         self.to: tuple[str, ...] = ()
         self.confirmed = 0
         self._route, ledger = folder / "customers.route", folder / "customers.ledger"
@@ -86,12 +86,12 @@ class Customers:
         self._recent: deque[tuple[int, int]] = deque()
         """The acknowledgement time and the latency of each order of the last second, in nanoseconds."""
         self.send_to([cluster.primary().name])
-        options = {"options": writing.WARNINGS, "client_encoding": "UTF8"}
+        options = {"options": write_load.SHOW_WARNINGS_OPTION, "client_encoding": "UTF8"}
         targets = [Target(node.name, node.own_conninfo("app", **options), WRITERS) for node in cluster.nodes]
         spec = LoadSpec(
-            Orders(),
+            OrderWorkload(),
             (*targets, Target(_PAUSE_TARGET, "", 0)),
-            Closed(WRITERS, _THINK_S),
+            ClosedLoop(WRITERS, _THINK_S),
             duration_s=ENDLESS_S,
             warmup_s=0.0,
             timeout_s=ENDLESS_S,
@@ -107,14 +107,14 @@ class Customers:
     def send_to(self, servers: Sequence[str]) -> None:
         """Route the writers to `servers`, abandoning orders in flight elsewhere. An empty list pauses them."""
         if tuple(servers) != self.to:
-            route.point(self._route, *(servers or [_PAUSE_TARGET]))
+            target_selection.write_route_file(self._route, *(servers or [_PAUSE_TARGET]))
             self.to = tuple(servers)
 
-    def answered(self) -> list[LedgerEntry]:
+    def take_finished(self) -> list[LedgerEntry]:
         """Return the orders that have finished since the last call, with any outcome. Raises LoadError."""
         self._load.check()
         finished = []
-        for entry in self._tail.fresh():
+        for entry in self._tail.read_new():
             if entry.kind == INTENT:
                 self._sent_ns[entry.key] = entry.t_ns
                 continue
@@ -129,7 +129,7 @@ class Customers:
         return finished
 
     @property
-    def per_s(self) -> int:
+    def orders_per_s(self) -> int:
         """The number of orders acknowledged in the last second."""
         return len(self._recent)
 
@@ -139,7 +139,7 @@ class Customers:
         return statistics.median(latency_ns for _, latency_ns in self._recent) / 1e6 if self._recent else None
 
     @property
-    def waiting(self) -> int:
+    def blocked_writers(self) -> int:
         """The number of writers that have been waiting for a response for over a second."""
         since = time.monotonic_ns() - _WINDOW_NS
         return sum(sent_ns < since for sent_ns in self._sent_ns.values())

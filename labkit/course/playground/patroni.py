@@ -8,32 +8,32 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 from labkit._internal.replication import Replication
-from labkit.analysis.animation import Lease
-from labkit.clusters import synchronize
+from labkit.analysis.animation import LeaderLease
+from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
-from labkit.clusters.providers.declared import EMBEDDED
+from labkit.clusters.providers.declarations import EMBEDDED
 from labkit.clusters.waiting import wait_until
-from labkit.course.playground.machines import SERVER_SETTINGS, Machines
+from labkit.course.playground.cluster_control import SERVER_SETTINGS, ClusterControl
 from labkit.errors import ClusterError
 from labkit.ha import leases
-from labkit.ha.managers import record
-from labkit.ha.managers.declared import FASTEST
+from labkit.ha.managers import manager_record
+from labkit.ha.managers.declarations import FASTEST_PRESET
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.patroni import configuration
+from labkit.ha.managers.patroni.deployment import PatroniDeployment
 from labkit.ha.managers.patroni.manager import PatroniManager
-from labkit.ha.managers.patroni.parts import Parts
-from labkit.ha.temporary import making
+from labkit.ha.temporary import factory
 
 _LEASE_POLL_INTERVAL_S = 0.4
 _APPLY_TIMEOUT_S = 10.0
 
 
-class PatroniMachines(Machines):
+class PatroniControl(ClusterControl):
     """Controls a cluster under Patroni. Faults also hit the node's Patroni, except `kill`, which it survives."""
 
     manager = "Patroni"
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: PatroniDeployment) -> None:
         assert parts.cluster.links is not None
         super().__init__(parts.cluster, parts.cluster.links)
         self._parts, self._agents = parts, parts.cluster.agents
@@ -41,11 +41,11 @@ class PatroniMachines(Machines):
         self._lease: tuple[str | None, float] | None = None
         """The holder of the leader lease, and the earliest monotonic time at which the lease can expire."""
 
-    def lease(self) -> Lease | None:
+    def lease(self) -> LeaderLease | None:
         if (known := self._lease) is None:
             return None
         holder, expires_at = known
-        return Lease(
+        return LeaderLease(
             self.manager, holder, max(0.0, expires_at - time.monotonic()), self._parts.known.all_timings["ttl"]
         )
 
@@ -89,20 +89,22 @@ class PatroniMachines(Machines):
         self.reconnect(node)
         node.control.start()
 
-    def confirm(self, replication: Replication, primaries: Sequence[Node]) -> None:
+    def set_sync_replication(self, replication: Replication, primaries: Sequence[Node]) -> None:
         """Store the synchronous replication setting in etcd, where it also applies to future primaries."""
         if replication == self._configured:
             return
-        self._parts.configure(configuration.synchronous(replication))
+        self._parts.configure(configuration.build_sync_config(replication))
         self._configured = replication
 
         def has_applied(node: Node) -> bool:
             with node.session() as connection:
-                current = synchronize.current(connection)
+                current = sync_replication.read_setting(connection)
             return (current.mode, current.level) == (replication.mode, replication.level)
 
-        cut = self.links.are_cut()
-        reached = [node for node in self.cluster.nodes if node.name not in cut and self.process(node)[0] == "up"]
+        cut = self.links.partitioned()
+        reached = [
+            node for node in self.cluster.nodes if node.name not in cut and self.postmaster_status(node)[0] == "up"
+        ]
         leading = [node for node in reached if node in primaries]
         with contextlib.suppress(ClusterError):  # during a failover, Patroni applies the setting afterwards
             wait_until(
@@ -113,7 +115,7 @@ class PatroniMachines(Machines):
             if replication.mode != "off" and 0 < len(leading) < len(reached):
                 # Patroni records the synchronous replica one cycle later, and cannot fail over until then.
                 wait_until(
-                    self._parts.has_synchronous,
+                    self._parts.has_sync_standby,
                     _APPLY_TIMEOUT_S,
                     "Patroni to name a synchronous replica",
                     interval_s=0.1,
@@ -121,16 +123,16 @@ class PatroniMachines(Machines):
 
 
 @contextlib.contextmanager
-def managed(waiting: Callable[[str], object]) -> Iterator[Machines]:
+def patroni_cluster(waiting: Callable[[str], object]) -> Iterator[ClusterControl]:
     """Create a temporary Patroni cluster with the shortest allowed lease. Raises ClusterError, ProviderUnavailable."""
     name, manager = leases.unique_name(), PatroniManager()
     manager.check()
     waiting("creating three servers, each with its Patroni, and etcd (20 s)")
-    with leases.temporary(EMBEDDED.name, name):
-        spec = ManagedSpec(name, preset=FASTEST, links=True, settings=making.SETTINGS | SERVER_SETTINGS)
-        cluster, stored = manager.up(spec), record.read(name)
+    with leases.reserve_temporary(EMBEDDED.name, name):
+        spec = ManagedSpec(name, preset=FASTEST_PRESET, links=True, settings=factory.DEFAULT_SETTINGS | SERVER_SETTINGS)
+        cluster, stored = manager.up(spec), manager_record.read(name)
         assert stored is not None
-        control, stop = PatroniMachines(Parts(cluster, stored)), threading.Event()
+        control, stop = PatroniControl(PatroniDeployment(cluster, stored)), threading.Event()
         watcher = threading.Thread(target=control.watch_lease, args=(stop,), name="labkit-lease", daemon=True)
         watcher.start()
         try:

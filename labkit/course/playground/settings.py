@@ -12,7 +12,7 @@ MANAGERS = ("patroni",)
 
 
 @dataclass(frozen=True)
-class Selector:
+class SwitchSpec:
     """The definition of a switch. `label` begins a sentence, and `values` maps each value to the sentence's end."""
 
     name: str
@@ -22,25 +22,25 @@ class Selector:
 
 
 SWITCHES = (
-    Selector(
+    SwitchSpec(
         "confirm",
         "An order is acknowledged by",
         {"primary": "the primary", "any": "primary + any replica", "first": "primary + first replica"},
         "primary",
     ),
-    Selector("stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"),
-    Selector(
+    SwitchSpec("stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"),
+    SwitchSpec(
         "distance",
         "The replicas are in",
         {"room": "the same room", "country": "the same country", "continent": "another continent"},
         "continent",
     ),
-    Selector("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
+    SwitchSpec("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
 )
 DELAY_MS = {"room": 0.0, "country": 8.0, "continent": 100.0}
 """The network delay in each direction, for each value of the distance switch."""
-USUAL_QUESTS = ("lose", "keep", "wait", "split", "mend")
-QUESTS = (*USUAL_QUESTS, "behind", "past", "fresh")
+DEFAULT_QUESTS = ("lose", "keep", "wait", "split", "mend")
+QUESTS = (*DEFAULT_QUESTS, "behind", "past", "fresh")
 
 _MODES: Mapping[str, Mode] = {"primary": "off", "any": "ANY", "first": "FIRST"}
 _SYNC_COMMIT_LEVELS: Mapping[str, Level] = {"memory": "remote_write", "disk": "on", "visible": "remote_apply"}
@@ -51,10 +51,10 @@ class Settings:
     """The value of each switch, and the quests to show, in order."""
 
     switches: Mapping[str, str] = field(default_factory=lambda: {switch.name: switch.default for switch in SWITCHES})
-    quests: tuple[str, ...] = USUAL_QUESTS
+    quests: tuple[str, ...] = DEFAULT_QUESTS
 
     @classmethod
-    def of(cls, quests: str | Iterable[str] | None = None, **switches: object) -> Settings:
+    def from_options(cls, quests: str | Iterable[str] | None = None, **switches: object) -> Settings:
         """Validate and build the settings. Raises BadInput listing all problems.
 
         `quests` may be a comma-separated string. None selects the default, for `quests` as for a switch.
@@ -69,7 +69,7 @@ class Settings:
                 problems.append(f"{name}: {value!r} is not among {', '.join(known[name].values)}")
         if isinstance(quests, str):
             quests = quests.replace(",", " ").split()
-        named = list(quests) if isinstance(quests, Iterable) else list(USUAL_QUESTS) if quests is None else [quests]
+        named = list(quests) if isinstance(quests, Iterable) else list(DEFAULT_QUESTS) if quests is None else [quests]
         problems += [f"quests: {name!r} is not among {', '.join(QUESTS)}" for name in named if name not in QUESTS]
         if problems:
             raise BadInput(problems, subject="playground")
@@ -77,7 +77,7 @@ class Settings:
         return cls(chosen, tuple(dict.fromkeys(named)))
 
 
-def replication(switches: Mapping[str, str]) -> Replication:
+def selected_replication(switches: Mapping[str, str]) -> Replication:
     """Return the synchronous replication setting that the switches select.
 
     Without a synchronous replica, "visible" equals "disk": a commit flushed on the primary is visible there.
@@ -89,7 +89,7 @@ def replication(switches: Mapping[str, str]) -> Replication:
 
 
 @dataclass(frozen=True)
-class PlaygroundPlan:
+class PlaygroundOptions:
     """The user's options, validated before any server starts. Raises BadInput listing all problems."""
 
     switches: Mapping[str, str]
@@ -112,4 +112,4 @@ class PlaygroundPlan:
             raise BadInput(problems, subject="playground")
 
     def settings(self) -> Settings:
-        return Settings.of(quests=self.quests, **self.switches)
+        return Settings.from_options(quests=self.quests, **self.switches)

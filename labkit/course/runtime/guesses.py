@@ -9,20 +9,20 @@ from typing import Any
 
 from markupsafe import Markup
 
-from labkit.analysis.answers import digits
-from labkit.analysis.answers.html import with_code
+from labkit.analysis.answers import formatting
+from labkit.analysis.answers.html import render_inline_code
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook import Output
-from labkit.course.runtime.cards import card
-from labkit.course.runtime.declared import Question, Told
+from labkit.analysis.charts.notebook_output import CellOutput
+from labkit.course.runtime.lesson_spec import Question, RunAnswer
+from labkit.course.runtime.widget_card import build_card
 
 _CLOSE_GUESS_TOLERANCE = 0.25
 _MIN_CLEAR_DIFFERENCE = 0.1
 
 
 @dataclass(frozen=True)
-class Questions:
+class QuestionList:
     """A plain list of the questions, for notebooks that are not interactive."""
 
     questions: Sequence[Question]
@@ -32,7 +32,7 @@ class Questions:
         return {"text/plain": listed, "text/markdown": listed}
 
 
-def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Callable[[], None]) -> Any:
+def build_guess_widget(questions: Sequence[Question], guesses: dict[int, str], changed: Callable[[], None]) -> Any:
     """Build a widget with a field or buttons per question. Each edit updates `guesses` and calls `changed`."""
     import ipywidgets
 
@@ -49,21 +49,21 @@ def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Call
             field = ipywidgets.Text(before, placeholder="your guess", layout={"width": "8em"})
             line = [field, ipywidgets.Label(question.unit)]
         field.observe(store_guess, "value")
-        asks = ipywidgets.HTML(str(tag("span", tag("b", f"{number}. "), with_code(question.asks))))
+        asks = ipywidgets.HTML(str(tag("span", tag("b", f"{number}. "), render_inline_code(question.asks))))
         return [asks, ipywidgets.HBox(line, layout={"margin": "0 0 0 1em"})]
 
     rows = [part for number, question in enumerate(questions, start=1) for part in row(number, question)]
-    return card(rows, Questions(questions)._repr_mimebundle_()["text/plain"])
+    return build_card(rows, QuestionList(questions)._repr_mimebundle_()["text/plain"])
 
 
 @dataclass(frozen=True)
-class Reply:
+class GuessResult:
     """A question with the student's guess, the run's answer and, if that is inconclusive, the sample run's answer."""
 
     question: Question
     guess: str
-    seen: Told
-    recorded: Told | None = None
+    seen: RunAnswer
+    recorded: RunAnswer | None = None
 
     @property
     def heading(self) -> str:
@@ -77,10 +77,10 @@ class Reply:
             return f"The answer: {actual}."
         if self.question.choices:
             return f"{guessed}{'Right.' if guess == self.seen.value else f'The answer is {actual}.'}"
-        return f"{guessed}It was {actual}.{' Close!' * self.hit}"
+        return f"{guessed}It was {actual}.{' Close!' * self.is_good_guess}"
 
     @property
-    def hit(self) -> bool:
+    def is_good_guess(self) -> bool:
         """Whether the guess was the right choice, or near the number."""
         value = self.seen.value
         if value is None or isinstance(value, str):
@@ -100,9 +100,11 @@ class Reply:
         if isinstance(value, str):
             return f"“{value}”"
         if self.question.unit == "ms" and value >= 0:
-            return digits.duration(value)
+            return formatting.duration(value)
         figure = (
-            digits.figure(int(value)) if value == int(value) else digits.figure(value, 2 if abs(value) < 100 else 3)
+            formatting.number(int(value))
+            if value == int(value)
+            else formatting.number(value, 2 if abs(value) < 100 else 3)
         )
         return f"{figure} {self.question.unit}".strip()
 
@@ -113,27 +115,31 @@ class Reply:
 
     def plain_html(self) -> Markup:
         """Return a list item that needs no style sheet."""
-        lines = [with_code(self.question.asks), tag("strong", with_code(self.heading)), with_code(self.seen.says)]
-        lines += [tag("em", with_code(self._sample_text()))] if self._sample_text() else []
+        lines = [
+            render_inline_code(self.question.asks),
+            tag("strong", render_inline_code(self.heading)),
+            render_inline_code(self.seen.says),
+        ]
+        lines += [tag("em", render_inline_code(self._sample_text()))] if self._sample_text() else []
         return tag("li", [tag("div", line) for line in lines], style="margin-bottom:1em")
 
     def html(self) -> Markup:
-        tone = "grey" if self.seen.value is None else "green" if self.hit else "blue"
+        tone = "grey" if self.seen.value is None else "green" if self.is_good_guess else "blue"
         recorded = self._sample_text()
         return tag(
             f"li.{tone}",
-            tag("p.asks", with_code(self.question.asks)),
-            tag("p.was", with_code(self.heading)),
-            tag("p", with_code(self.seen.says)),
-            tag("p.recorded", with_code(recorded)) if recorded else "",
+            tag("p.asks", render_inline_code(self.question.asks)),
+            tag("p.was", render_inline_code(self.heading)),
+            tag("p", render_inline_code(self.seen.says)),
+            tag("p.recorded", render_inline_code(recorded)) if recorded else "",
         )
 
 
 @dataclass(frozen=True)
-class Replies(Chart):
+class GuessResults(Chart):
     """The numbered list of questions with their guesses and answers."""
 
-    replies: Sequence[Reply]
+    replies: Sequence[GuessResult]
 
     @property
     def title(self) -> str:
@@ -143,12 +149,12 @@ class Replies(Chart):
     def html(self) -> Markup:
         return tag("ol.replies", [each.html() for each in self.replies])
 
-    def output(self) -> Output:
-        return Output(
+    def output(self) -> CellOutput:
+        return CellOutput(
             {"text/html": str(tag("ol", [each.plain_html() for each in self.replies])), "text/plain": self.title}
         )
 
-    def outputs(self) -> list[Output]:
+    def outputs(self) -> list[CellOutput]:
         return [self.output()]
 
 

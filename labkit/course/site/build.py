@@ -15,12 +15,12 @@ from pydantic import BaseModel
 
 from labkit._internal import files, paths, progress
 from labkit._internal.remedies import Remedy
-from labkit.analysis.charts import style
+from labkit.analysis.charts import style_sheet
 from labkit.course.outline import labs, notebooks
-from labkit.course.site import api, drawing, gallery, lessons, sources
-from labkit.course.site.collect import HERE, SAMPLES, CollectedRun, Unreadable
-from labkit.course.site.drawing import Drawing
-from labkit.course.site.gallery import Card
+from labkit.course.site import api_reference, doc_pages, gallery, lessons, notebook_cache
+from labkit.course.site.collect import LOCAL_MACHINE, SAMPLES, CollectedRun, UnreadableRun
+from labkit.course.site.gallery import RunCard
+from labkit.course.site.notebook_cache import NotebookJob
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.store import Run
@@ -50,7 +50,9 @@ _SPHINX_SETTINGS: dict[str, Any] = {
 }
 
 
-def build(collected: Sequence[CollectedRun | Unreadable], output: Path, own: str = HERE) -> tuple[Path, list[str]]:
+def build(
+    collected: Sequence[CollectedRun | UnreadableRun], output: Path, own: str = LOCAL_MACHINE
+) -> tuple[Path, list[str]]:
     """Build a site of these runs in `output`, replacing any site there. `own` is the machine to highlight.
 
     Return the index page and a list of warnings: missing content, and Sphinx's own warnings. Raises BadInput if
@@ -66,24 +68,26 @@ def build(collected: Sequence[CollectedRun | Unreadable], output: Path, own: str
         raise BadInput(f"{output} holds something other than a site: name a new folder", subject="command")
     runs = [entry for entry in collected if isinstance(entry, CollectedRun)]
     samples = [entry.run for entry in runs if entry.machine == SAMPLES]
-    course = {each: lessons.samples_for(each, samples) for each in notebooks()} | {lab: {} for lab in labs()}
+    course = {each: lessons.choose_sample_runs(each, samples) for each in notebooks()} | {lab: {} for lab in labs()}
     output.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{output.name}-", dir=output.parent) as folder:
         source, extra, new_site, old = (Path(folder) / name for name in ("source", "extra", "site", "old"))
         source.mkdir()
         extra.mkdir()
-        outputs = drawing.draw([*map(_report_job, runs), *(drawing.of(*each) for each in course.items() if each[1])])
+        outputs = notebook_cache.execute_all(
+            [*map(_report_job, runs), *(notebook_cache.make_job(*each) for each in course.items() if each[1])]
+        )
         cards = _write_reports(runs, outputs, extra / "runs")
-        cards += [gallery.unreadable(entry) for entry in collected if isinstance(entry, Unreadable)]
+        cards += [gallery.unreadable_card(entry) for entry in collected if isinstance(entry, UnreadableRun)]
         problems = [f"{each.machine}, {each.id}: {each.heading}" for each in cards if not each.page]
-        pages = sources.lay_out(source)
-        sources.link_reports(source, {each.id: each.page for each in cards if each.machine == SAMPLES and each.page})
+        pages = doc_pages.copy_pages(source)
+        doc_pages.link_reports(source, {each.id: each.page for each in cards if each.machine == SAMPLES and each.page})
         problems += _write_lessons(source, course, outputs)
         _write_index(source, pages)
-        gallery.write(source / "runs.md", cards, own)
+        gallery.write_page(source / "runs.md", cards, own)
         warnings = io.StringIO()
         charts = Path(folder) / "charts.css"
-        charts.write_text(style(), encoding="utf-8")
+        charts.write_text(style_sheet(), encoding="utf-8")
         settings = _SPHINX_SETTINGS | {
             "html_extra_path": [str(extra)],
             "html_static_path": [str(_HERE / "static"), str(charts)],
@@ -113,7 +117,7 @@ def _preserve_pydantic_annotations() -> Iterator[None]:
 def _swap(new_site: Path, output: Path, old: Path) -> None:
     """Move the new site to `output` and the previous one to `old`. If interrupted, restore the previous site."""
     busy = LabkitError(f"{output} is being replaced by another process")
-    with files.locked(paths.data() / "site" / "swap.lock", lambda _: busy, _SWAP_LOCK_TIMEOUT_S):
+    with files.hold_lock(paths.data() / "site" / "swap.lock", lambda _: busy, _SWAP_LOCK_TIMEOUT_S):
         try:
             if output.exists():
                 output.rename(old)
@@ -123,21 +127,23 @@ def _swap(new_site: Path, output: Path, old: Path) -> None:
                 old.rename(output)
 
 
-def _report_job(entry: CollectedRun) -> Drawing:
-    return drawing.of(catalogue.kind_of(entry.run).report_template, {"run_id": entry.run})
+def _report_job(entry: CollectedRun) -> NotebookJob:
+    return notebook_cache.make_job(catalogue.kind_of_run(entry.run).report_template, {"run_id": entry.run})
 
 
-def _write_reports(runs: Sequence[CollectedRun], outputs: Mapping[Drawing, Path | str], folder: Path) -> list[Card]:
-    cards: list[Card] = []
+def _write_reports(
+    runs: Sequence[CollectedRun], outputs: Mapping[NotebookJob, Path | str], folder: Path
+) -> list[RunCard]:
+    cards: list[RunCard] = []
     with progress.Progress("writing reports", len(runs), "reports") as bar:
         for entry in runs:
-            cards.append(gallery.card(entry, outputs[_report_job(entry)], folder))
+            cards.append(gallery.build_card(entry, outputs[_report_job(entry)], folder))
             bar.update(len(cards))
     return cards
 
 
 def _write_lessons(
-    source: Path, course: Mapping[Path, Mapping[str, Run]], outputs: Mapping[Drawing, Path | str]
+    source: Path, course: Mapping[Path, Mapping[str, Run]], outputs: Mapping[NotebookJob, Path | str]
 ) -> list[str]:
     """Write each lesson's page, with the output of its sample runs if it has any and was executed successfully.
 
@@ -146,13 +152,13 @@ def _write_lessons(
     problems: list[str] = []
     for notebook, runs in course.items():
         page = source / notebook.relative_to(paths.home())
-        executed = outputs.get(drawing.of(notebook, runs))
+        executed = outputs.get(notebook_cache.make_job(notebook, runs))
         if isinstance(executed, Path):
-            reports = ((run.id, gallery.page_of(CollectedRun(run, SAMPLES))) for run in runs.values())
+            reports = ((run.id, gallery.report_path(CollectedRun(run, SAMPLES))) for run in runs.values())
             shown = [lessons.ShownRun(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]
-            lessons.write(executed, page, shown)
+            lessons.write_page(executed, page, shown)
         else:
-            lessons.write(notebook, page, [])
+            lessons.write_page(notebook, page, [])
             problems += [f"{notebook.name} is shown without results: {executed}"] if executed else []
     return problems
 
@@ -160,7 +166,7 @@ def _write_lessons(
 def _write_index(source: Path, pages: list[str]) -> None:
     """Write the API reference, and append the sidebar's tables of contents to index.md."""
     (source / "names").mkdir()
-    reference = {f"names/{name}": text for name, text in api.pages().items()}
+    reference = {f"names/{name}": text for name, text in api_reference.render_pages().items()}
     for name, text in reference.items():
         (source / name).write_text(text, encoding="utf-8")
     course = [name for name in pages if name.endswith(".ipynb")]

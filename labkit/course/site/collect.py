@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from labkit._internal import paths
-from labkit._internal.wording import printable
+from labkit._internal.error_text import escape_controls
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.layout import RECORD
 from labkit.results.store import Run, open_run, read_run
 
-HERE = "this machine"
+LOCAL_MACHINE = "this machine"
 SAMPLES = "samples"
 _STANDARD_FOLDERS = {"data", "runs", *catalogue.EXPERIMENTS}  # standard folder names, which identify no machine
 
@@ -32,7 +32,7 @@ class CollectedRun:
 
 
 @dataclass(frozen=True)
-class Unreadable:
+class UnreadableRun:
     """A run or folder that cannot be read, with the machine to list it under and the reason."""
 
     path: Path
@@ -40,7 +40,7 @@ class Unreadable:
     reason: str
 
 
-def collect(names: Sequence[str]) -> list[CollectedRun | Unreadable]:
+def collect(names: Sequence[str]) -> list[CollectedRun | UnreadableRun]:
     """Return the sample runs, followed by the runs in `names`: run names as for `open_run`, or folders of runs.
 
     Each subfolder of a named folder counts as one machine (`class/ann`, `class/ben`). An unreadable run inside a folder
@@ -70,14 +70,14 @@ def collect(names: Sequence[str]) -> list[CollectedRun | Unreadable]:
     return _deduplicate(entries)
 
 
-def _try_read_run(path: Path, machine: str) -> CollectedRun | Unreadable:
+def _try_read_run(path: Path, machine: str) -> CollectedRun | UnreadableRun:
     try:
         return CollectedRun(_require_known_experiment(read_run(path)), machine)
     except Exception as error:
-        return Unreadable(path, machine, reason_of(error))
+        return UnreadableRun(path, machine, describe_error(error))
 
 
-def reason_of(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Describe why a run cannot be shown. Accepts any exception, because an untrusted run may raise anything."""
     if isinstance(error, OSError) and error.strerror:
         return error.strerror  # omit the path, which may be one of the build's temporary files
@@ -86,32 +86,32 @@ def reason_of(error: Exception) -> str:
 
 def _require_known_experiment(run: Run) -> Run:
     """Return the run. Raises BadInput if this version of labkit does not have its experiment."""
-    catalogue.kind_of(run)
+    catalogue.kind_of_run(run)
     return run
 
 
-def _deduplicate(entries: Sequence[CollectedRun | Unreadable]) -> list[CollectedRun | Unreadable]:
+def _deduplicate(entries: Sequence[CollectedRun | UnreadableRun]) -> list[CollectedRun | UnreadableRun]:
     """Remove runs that were named twice or copied: `scp -r` turns the `latest` symlink into a second copy."""
     directories = {entry.path: entry for entry in entries}
-    runs: dict[object, CollectedRun | Unreadable] = {}
+    runs: dict[object, CollectedRun | UnreadableRun] = {}
     for path, entry in directories.items():
         identity = (entry.machine, entry.run.record.epoch) if isinstance(entry, CollectedRun) else path
         runs.setdefault(identity, entry)
     return list(runs.values())
 
 
-def _find_runs(folder: Path) -> list[CollectedRun | Unreadable]:
+def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
     """Return every run below a folder, oldest first, and every subfolder that cannot be read.
 
     Symlinks are not followed, because one in a student's folder may point to someone else's runs. They are reported as
     unreadable, unless they point inside the folder, as `latest` does.
     """
     folder = folder.resolve()
-    entries: list[CollectedRun | Unreadable] = []
+    entries: list[CollectedRun | UnreadableRun] = []
 
     def add_unreadable(path: Path, reason: str | None) -> None:
         runs_folder = path.parent if path.parent.name in catalogue.EXPERIMENTS else path
-        entries.append(Unreadable(path, _machine_name(folder, runs_folder), str(reason)))
+        entries.append(UnreadableRun(path, _machine_name(folder, runs_folder), str(reason)))
 
     for name, folders, names in os.walk(
         folder, onerror=lambda error: add_unreadable(Path(error.filename), error.strerror)
@@ -131,8 +131,10 @@ def _machine_name(named: Path, runs_folder: Path) -> str:
 
     The name is that of the first non-standard folder below `named`, or else of the nearest one at or above it.
     """
-    for ours, machine in ((paths.sample_runs(), SAMPLES), (paths.runs(), HERE)):
+    for ours, machine in ((paths.sample_runs(), SAMPLES), (paths.runs(), LOCAL_MACHINE)):
         if runs_folder.is_relative_to(ours.resolve()):
             return machine
     candidates = [*runs_folder.relative_to(named).parts, *(above.name for above in (named, *named.parents))]
-    return printable(next((name for name in candidates if name and name not in _STANDARD_FOLDERS), named.name), keep="")
+    return escape_controls(
+        next((name for name in candidates if name and name not in _STANDARD_FOLDERS), named.name), keep=""
+    )

@@ -11,11 +11,11 @@ from urllib.parse import quote
 import jinja2
 from pydantic_core import to_json
 
-from labkit._internal.wording import printable
-from labkit.analysis.answers.html import with_code
-from labkit.analysis.words import arm_words
-from labkit.course.site import sources
-from labkit.course.site.collect import CollectedRun, Unreadable, reason_of
+from labkit._internal.error_text import escape_controls
+from labkit.analysis.answers.html import render_inline_code
+from labkit.analysis.formatting import arm_label
+from labkit.course.site import doc_pages
+from labkit.course.site.collect import CollectedRun, UnreadableRun, describe_error
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 
@@ -31,7 +31,7 @@ _UNKNOWN_HOST, _UNKNOWN_EXPERIMENT = "unknown machine", "unknown experiment"
 
 
 @dataclass(frozen=True)
-class Card:
+class RunCard:
     """One run in the gallery. The texts come from the run's Answer; if it has none, `heading` gives the reason.
 
     `page` is the report's URL relative to the gallery, and `picture` is HTML. Both are empty if missing.
@@ -54,12 +54,12 @@ class Card:
     picture: str = ""
 
 
-def page_of(entry: CollectedRun) -> str:
+def report_path(entry: CollectedRun) -> str:
     """Return the path of a run's report, relative to the reports folder."""
     return f"{entry.machine}/{entry.run.experiment}-{entry.run.path.name}.html"
 
 
-def card(entry: CollectedRun, notebook: Path | str, folder: Path) -> Card:
+def build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunCard:
     """Write a run's report below `folder` and return its gallery card.
 
     `notebook` is the path of the executed report notebook, or the error message if execution failed.
@@ -67,10 +67,10 @@ def card(entry: CollectedRun, notebook: Path | str, folder: Path) -> Card:
     try:
         return _build_card(entry, notebook, folder)
     except Exception as error:
-        return unreadable(Unreadable(entry.path, entry.machine, reason_of(error)))
+        return unreadable_card(UnreadableRun(entry.path, entry.machine, describe_error(error)))
 
 
-def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> Card:
+def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunCard:
     run = entry.run
     host = run.record.host
     facts: dict[str, Any] = {
@@ -80,24 +80,24 @@ def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> Card
         "host": f"{host.cores} cores, {host.cpu}" if host else _UNKNOWN_HOST,
         "when": run.record.epoch.utc[:16].replace("T", " "),
         "parameters": {name: value for name, value in run.parameters.items() if name != "run_id"},
-        "command": catalogue.command(run),
+        "command": catalogue.rerun_command(run),
     }
     reason = str(notebook)
     if isinstance(notebook, Path):
         try:
-            return Card(**facts, **_write_report(entry, notebook, folder, facts["command"]))
+            return RunCard(**facts, **_write_report(entry, notebook, folder, facts["command"]))
         except LabkitError as error:  # a table was damaged after the notebook was executed
             reason = error.reason
-    return Card(state=run.state, heading=printable(f"No report: {reason}."), **facts)
+    return RunCard(state=run.state, heading=escape_controls(f"No report: {reason}."), **facts)
 
 
 def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
     """Write a run's report, and return the card fields that only a run with a report has."""
     from labkit.analysis.report import report
 
-    run, name = entry.run, page_of(entry)
-    summary = catalogue.summary(run)
-    answer, picture = summary.answer or run.answer, catalogue.picture(run)
+    run, name = entry.run, report_path(entry)
+    summary = catalogue.build_summary(run)
+    answer, picture = summary.answer or run.answer, catalogue.answer_chart(run)
     report.export_run(notebook, folder / name, run, summary, picture, command, home="../../runs.html")
     return {
         "state": "not valid" if run.state == "complete" and answer.problems else run.state,
@@ -111,36 +111,36 @@ def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: st
     }
 
 
-def unreadable(entry: Unreadable) -> Card:
+def unreadable_card(entry: UnreadableRun) -> RunCard:
     """Return the card for an unreadable run or folder, with its name and the reason."""
     where = entry.path
-    return Card(
-        id=printable(f"{where.parent.name}/{where.name}", keep=""),
+    return RunCard(
+        id=escape_controls(f"{where.parent.name}/{where.name}", keep=""),
         experiment=where.parent.name if where.parent.name in catalogue.EXPERIMENTS else _UNKNOWN_EXPERIMENT,
         machine=entry.machine,
         host=_UNKNOWN_HOST,
         when="",
         state="unreadable",
-        heading=printable(f"cannot be read: {entry.reason.replace(f'{where}/', '')}"),
+        heading=escape_controls(f"cannot be read: {entry.reason.replace(f'{where}/', '')}"),
     )
 
 
 def _headline_metrics(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Reduce each headline row to a label (workload and arm) and the metrics that the gallery compares."""
     return [
-        {"of": f"{row['workload']}, {arm_words(str(row['arm']))}"}
+        {"of": f"{row['workload']}, {arm_label(str(row['arm']))}"}
         | {name: row[name] for name in _METRIC_LABELS if row.get(name) is not None}
         for row in rows
     ]
 
 
-def write(page: Path, cards: list[Card], own: str) -> None:
+def write_page(page: Path, cards: list[RunCard], own: str) -> None:
     """Write the gallery as MyST Markdown. `own` is the machine whose runs are highlighted initially."""
     cards = sorted(cards, key=lambda each: each.when, reverse=True)
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent / "templates"), autoescape=True, trim_blocks=True
     )
-    environment.filters |= {"raw_html": sources.raw_html, "with_code": with_code}
+    environment.filters |= {"raw_html": doc_pages.raw_html, "with_code": render_inline_code}
     # Keep the JSON ASCII, because MyST treats several other characters as line breaks. Escape `<`, which could close
     # the script element.
     plain = [{name: value for name, value in vars(each).items() if name != "picture"} for each in cards]

@@ -15,13 +15,13 @@ import nbformat
 from nbconvert import MarkdownExporter
 from traitlets.config import Config
 
-from labkit.analysis.charts.markup import unstyled
-from labkit.analysis.report import figures, html_tables
-from labkit.analysis.report.sections import IN_PERSON
+from labkit.analysis.charts.markup import strip_style_sheet
+from labkit.analysis.report import html_embedding
+from labkit.analysis.report.sections import INTERACTIVE_TAGS
 from labkit.analysis.statistics import compare
 from labkit.course import outline
-from labkit.course.runtime.declared import declared
-from labkit.course.site import sources
+from labkit.course.runtime.lesson_spec import load_lesson
+from labkit.course.site import doc_pages
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 from labkit.results.store import Run
@@ -37,18 +37,18 @@ class ShownRun:
     page: str
 
 
-def samples_for(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]:
+def choose_sample_runs(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]:
     """Choose the sample runs for a lesson, keyed by notebook parameter. The result is empty if none fits.
 
     A lesson gets the run of its experiment whose parameters are closest to the notebook's. A notebook that compares
     runs gets two runs of the same load.
     """
-    parameters = outline.defaults(notebook)
+    parameters = outline.parameter_defaults(notebook)
     if "run_id" not in parameters:
         return dict(zip(("runs_a", "runs_b"), _most_similar_pair(samples), strict=False))
-    lesson = declared(notebook.name)
+    lesson = load_lesson(notebook.name)
     experiment, samples = lesson.experiment, [run for run in samples if lesson.sample in run.id] or samples
-    parameters = catalogue.defaults(experiment) | parameters
+    parameters = catalogue.default_parameters(experiment) | parameters
 
     def count_differences(run: Run) -> int:
         return sum(run.parameters.get(name, value) != value for name, value in parameters.items() if name != "run_id")
@@ -71,18 +71,20 @@ def _most_similar_pair(samples: Sequence[Run]) -> tuple[Run, ...]:
     return min(pairs, key=lambda pair: len(compare.parameters(pair[:1], pair[1:])), default=())
 
 
-def write(notebook: Path, page: Path, shown: Sequence[ShownRun]) -> None:
+def write_page(notebook: Path, page: Path, shown: Sequence[ShownRun]) -> None:
     """Write a notebook as MyST Markdown with HTML figures. `shown` lists the runs that the figures come from."""
     document = nbformat.read(notebook, as_version=4)  # type: ignore[no-untyped-call]
-    document.cells = [cell for cell in document.cells if not IN_PERSON.intersection(cell.metadata.get("tags", []))]
+    document.cells = [
+        cell for cell in document.cells if not INTERACTIVE_TAGS.intersection(cell.metadata.get("tags", []))
+    ]
     texts = "\n".join(cell.source for cell in document.cells if cell.cell_type == "markdown")
     headings = re.findall(r"(?m)^## +(.+)$", texts)
     for data in (output.get("data", {}) for cell in document.cells for output in cell.get("outputs", [])):
-        if "text/html" in data and (chart := unstyled(data["text/html"])) != data["text/html"]:
+        if "text/html" in data and (chart := strip_style_sheet(data["text/html"])) != data["text/html"]:
             data["text/html"] = _fix_heading_links(chart, headings)
     page.parent.mkdir(parents=True, exist_ok=True)
     # a new filter per page, because it numbers the figures
-    _exporter().register_filter("embedded", figures.embedding())
+    _exporter().register_filter("embedded", html_embedding.make_svg_embedder())
     text, _ = _exporter().from_notebook_node(document, resources={"runs": shown})
     page.write_text(text, encoding="utf-8")
 
@@ -102,10 +104,10 @@ def _fix_heading_links(chart: str, headings: Sequence[str]) -> str:
 def _exporter() -> Any:
     """Return the shared exporter. Creating one and compiling its template takes longer than exporting a page."""
     filters = {
-        "raw_html": sources.raw_html,
-        "least_width": figures.least_width,
-        "table_width": html_tables.width,
-        "with_sentences": html_tables.with_sentences,
+        "raw_html": doc_pages.raw_html,
+        "least_width": html_embedding.min_figure_width,
+        "table_width": html_embedding.min_table_width,
+        "with_sentences": html_embedding.mark_sentence_cells,
     }
     inline = Config({"ExtractOutputPreprocessor": {"enabled": False}})  # embed figures instead of writing files
     where = {"template_name": _TEMPLATE.name, "extra_template_basedirs": [str(_TEMPLATE.parent)]}

@@ -9,19 +9,19 @@ from dataclasses import dataclass
 import pandas as pd
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits, doubts, loads
+from labkit.analysis.answers import caveats, formatting, read_loads
 from labkit.analysis.charts import Axis, Chart, Plot, Series
 from labkit.analysis.charts.markup import TONES
-from labkit.analysis.frames import searches
-from labkit.analysis.frames.single_blocks import blocks
-from labkit.analysis.statistics import intervals, usl
-from labkit.analysis.words import arm_in_prose, arm_words
+from labkit.analysis.formatting import arm_label, arm_with_article
+from labkit.analysis.frames import search_hit_ratio
+from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.statistics import intervals, scalability_law
 from labkit.experiments.concurrency_sweep import findings
 from labkit.results.schema import LoadBlock
-from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
-NEARLY = 0.9
+PLATEAU_SHARE = 0.9
 """A curve counts as flat once it reaches this share of its peak throughput."""
 _MAX_HEADING_CHARS = 70  # a first sentence that would be longer gives a span instead of naming every arm
 
@@ -44,28 +44,28 @@ class _ThroughputCurve:
     @property
     def plateau_users(self) -> int:
         """The smallest number of users that reached `PLATEAU_SHARE` of the peak throughput."""
-        return int(self.levels.index[self.levels["requests_per_s"] >= NEARLY * self.peak_per_s].min())
+        return int(self.levels.index[self.levels["requests_per_s"] >= PLATEAU_SHARE * self.peak_per_s].min())
 
     @property
     def max_users(self) -> int:
         return int(self.levels.index.max())
 
     def value_at(self, users: int, column: str) -> float | None:
-        return digits.known(self.levels[column].loc[users])
+        return formatting.finite_or_none(self.levels[column].loc[users])
 
 
-@loads.if_answered
+@read_loads.inconclusive_on_failure
 def answer(run: Run) -> Answer:
     """Summarize the measured peaks. Report a knee only if the scalability law fits and throughput measurably fell."""
     curves = _throughput_curves(run)
     first = curves[0]
-    named = [f"{digits.figure(curve.peak_per_s)}/s ({arm_words(curve.arm)})" for curve in curves]
+    named = [f"{formatting.number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
     says = f"It reached {' and '.join(named)}."
     if len(curves) > 2 or len(says) > _MAX_HEADING_CHARS:
-        says = f"It reached {digits.span(curve.peak_per_s for curve in curves)} requests/s, depending on the arm."
+        says = f"It reached {formatting.min_to_max(curve.peak_per_s for curve in curves)} requests/s, depending on the arm."
     rounds = min(int(curve.levels["rounds"].loc[curve.peak_users]) for curve in curves)
-    few_rounds = [doubts.no_range(rounds)] if rounds < intervals.FEWEST else []
-    workload = searches.label(run, run.blocks_of(LoadBlock)[0].workload)
+    few_rounds = [caveats.too_few_rounds(rounds)] if rounds < intervals.MIN_ROUNDS else []
+    workload = search_hit_ratio.workload_label(run, run.blocks_of(LoadBlock)[0].workload)
     return Answer(
         question="How does throughput change as users are added?",
         says=says,
@@ -73,10 +73,17 @@ def answer(run: Run) -> Answer:
         short="at best " + ", ".join(named),
         setup=f"{workload}, {_format_users(first.levels.index.tolist())}",
         rows=tuple([*map(_peak_row, curves), *map(_p99_at_max_users_row, curves)][:6]),
-        doubts=(*doubts.confounded(run), *doubts.few_errors(run), *doubts.generator_busy(run), *few_rounds),
+        doubts=(
+            *caveats.confounded_arms(run),
+            *caveats.failed_requests(run),
+            *caveats.generator_busy(run),
+            *few_rounds,
+        ),
         next=(
             *_latency_questions(first),
-            loads.limit(run, first.arm, f"What limited {arm_in_prose(first.arm)} at {count(first.max_users, 'user')}?"),
+            read_loads.bottleneck_follow_up(
+                run, first.arm, f"What limited {arm_with_article(first.arm)} at {count(first.max_users, 'user')}?"
+            ),
             _more_nodes_question(run),
         ),
     )
@@ -87,7 +94,7 @@ def picture(run: Run) -> Chart | None:
     curves = _throughput_curves(run)
     series = [
         Series(
-            arm_words(curve.arm),
+            arm_label(curve.arm),
             curve.levels.index.tolist(),
             curve.levels["requests_per_s"].tolist(),
             tone,
@@ -104,12 +111,12 @@ def picture(run: Run) -> Chart | None:
 def _throughput_curves(run: Run) -> list[_ThroughputCurve]:
     return [
         _ThroughputCurve(str(arm), levels.set_index("vus"))
-        for arm, levels in findings.ranges(run).groupby("arm", sort=False)
+        for arm, levels in findings.levels_with_intervals(run).groupby("arm", sort=False)
     ]
 
 
 def _format_users(numbers: list[int]) -> str:
-    return f"{digits.span(numbers)} {'user' if max(numbers) == 1 else 'users'}"
+    return f"{formatting.min_to_max(numbers)} {'user' if max(numbers) == 1 else 'users'}"
 
 
 def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
@@ -119,33 +126,31 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
     if any(len(curve.levels) < 2 for curve in curves):
         return "Too few levels of concurrency were measured to show a trend."
     if dead := [curve for curve in curves if not curve.value_at(curve.max_users, "requests_per_s")]:
-        return f"With {count(dead[0].max_users, 'user')}, {arm_in_prose(dead[0].arm)} served no requests."
+        return f"With {count(dead[0].max_users, 'user')}, {arm_with_article(dead[0].arm)} served no requests."
     laws = findings.laws(run)
     fell = [curve for curve in curves if _throughput_fell(run, curve)]
     if fell:
-        it = "It" if len(fell) == len(curves) else f"On {arm_in_prose(fell[0].arm)} it"
+        it = "It" if len(fell) == len(curves) else f"On {arm_with_article(fell[0].arm)} it"
         fell = fell if len(fell) == len(curves) else fell[:1]
         if all(curve.arm in laws and laws[curve.arm].knee <= curve.max_users for curve in fell):
             return f"{it} falls beyond about {_format_users([max(1, round(laws[curve.arm].knee)) for curve in fell])}."
         return f"{it} was lower again with {_format_users([curve.max_users for curve in fell])}."
     if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:
-        where = "" if len(rising) == len(curves) else f" on {arm_in_prose(rising[0].arm)}"
+        where = "" if len(rising) == len(curves) else f" on {arm_with_article(rising[0].arm)}"
         return f"More than {count(rising[0].max_users, 'user')} may raise it further{where}."
-    return (
-        f"It took {_format_users([curve.plateau_users for curve in curves])} to get {digits.percent(NEARLY)} of that."
-    )
+    return f"It took {_format_users([curve.plateau_users for curve in curves])} to get {formatting.percent(PLATEAU_SHARE)} of that."
 
 
 def _throughput_fell(run: Run, curve: _ThroughputCurve) -> bool:
     """Return whether throughput fell significantly. This works even with too few levels to fit the scalability law."""
     all_blocks = blocks(run)
     arm_blocks = all_blocks[all_blocks["arm"] == curve.arm]
-    return usl.fell(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
+    return scalability_law.throughput_falls(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
 
 
-def _peak_row(curve: _ThroughputCurve) -> Row:
-    return Row(
-        label=f"{arm_words(curve.arm)}, at best",
+def _peak_row(curve: _ThroughputCurve) -> KeyFigure:
+    return KeyFigure(
+        label=f"{arm_label(curve.arm)}, at best",
         measure="requests/s",
         value=curve.peak_per_s,
         low=curve.value_at(curve.peak_users, "low"),
@@ -155,31 +160,31 @@ def _peak_row(curve: _ThroughputCurve) -> Row:
     )
 
 
-def _p99_at_max_users_row(curve: _ThroughputCurve) -> Row:
-    label = f"{arm_words(curve.arm)}, {count(curve.max_users, 'user')}"
-    return Row(label=label, measure="p99, ms", value=curve.value_at(curve.max_users, "p99_ms"), better="less")
+def _p99_at_max_users_row(curve: _ThroughputCurve) -> KeyFigure:
+    label = f"{arm_label(curve.arm)}, {count(curve.max_users, 'user')}"
+    return KeyFigure(label=label, measure="p99, ms", value=curve.value_at(curve.max_users, "p99_ms"), better="less")
 
 
-def _latency_questions(curve: _ThroughputCurve) -> list[Next]:
+def _latency_questions(curve: _ThroughputCurve) -> list[FollowUp]:
     fewer = curve.plateau_users if curve.plateau_users < curve.max_users else int(curve.levels.index.min())
     p99 = {users: curve.value_at(users, "p99_ms") for users in (fewer, curve.max_users)}
-    text = " and ".join(f"{digits.duration(ms)} with {count(users, 'user')}" for users, ms in p99.items() if ms)
-    text = f"On {arm_in_prose(curve.arm)} the p99 was {text}." if text else ""
-    question = Next(question="What happens to latency?", answer=text, section="Where does throughput stop growing?")
+    text = " and ".join(f"{formatting.duration(ms)} with {count(users, 'user')}" for users, ms in p99.items() if ms)
+    text = f"On {arm_with_article(curve.arm)} the p99 was {text}." if text else ""
+    question = FollowUp(question="What happens to latency?", answer=text, section="Where does throughput stop growing?")
     return [question] if text else []
 
 
-def _more_nodes_question(run: Run) -> Next:
+def _more_nodes_question(run: Run) -> FollowUp:
     estimate = findings.more_nodes(run, run.parameter("up_to_nodes", int))
     if isinstance(estimate, str):
         text = f"Not estimated: {estimate}."
     else:
         limits = (
-            digits.figure(float(estimate.low[-1]), 2, math.floor),
-            digits.figure(float(estimate.high[-1]), 2, math.ceil),
+            formatting.number(float(estimate.low[-1]), 2, math.floor),
+            formatting.number(float(estimate.high[-1]), 2, math.ceil),
         )
         text = (
             f"Not measured. Extrapolated, {estimate.nodes[-1]:.0f} nodes would give "
             f"{' to '.join(limits)} requests/s at best, if they share resources as these do."
         )
-    return Next(question="What would more nodes give?", answer=text, section="What would more replicas give?")
+    return FollowUp(question="What would more nodes give?", answer=text, section="What would more replicas give?")

@@ -7,12 +7,12 @@ import functools
 from concurrent.futures import Executor
 
 from labkit._internal.units import count
+from labkit.experiments.bottleneck_interventions import run_interventions
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
-from labkit.experiments.interventions import intervene
-from labkit.experiments.read_load import reading
-from labkit.experiments.rounds import measure, plan_rounds
-from labkit.experiments.run_setup import on_cluster, recorded
-from labkit.loadgen.generator.arrivals import Closed
+from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
+from labkit.experiments.read_load import prepare_read_load
+from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.results.store import Run
 
 
@@ -23,12 +23,15 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
+        return open_recorded_run(p)
     seconds = len(p.arms) * len(p.levels) * p.rounds * (p.warmup_s + p.step_s) + p.interventions_s
     doing = f"trying {count(len(p.levels), 'number')} of users, in {count(p.rounds, 'round')}"
-    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=doing) as reads:
-        levels = [functools.partial(dataclasses.replace, when=Closed(users)) for users in p.levels]
-        plan = plan_rounds(reads, p.rounds, Closed(1), p.step_s, levels)
-        measure(reads, plan, p.repeat_disturbed)
-        intervene(reads, plan, p)
+    with (
+        run_on_cluster(p) as (run, cluster),
+        prepare_read_load(p, run, cluster, seconds, executor, doing=doing) as reads,
+    ):
+        levels = [functools.partial(dataclasses.replace, when=ClosedLoop(users)) for users in p.levels]
+        plan = plan_rounds(reads, p.rounds, ClosedLoop(1), p.step_s, levels)
+        measure_rounds(reads, plan, p.repeat_disturbed)
+        run_interventions(reads, plan, p)
     return run

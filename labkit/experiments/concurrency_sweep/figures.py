@@ -7,12 +7,22 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit._internal.units import count
-from labkit.analysis.plots.style import BLACK, BLUE, GREY, PLAIN, Sheet, arm_colour, counts, logarithmic, new_sheet
-from labkit.analysis.statistics import usl
-from labkit.analysis.words import arm_words
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.plots.style import (
+    BLACK,
+    BLUE,
+    GREY,
+    PLAIN_FORMATTER,
+    Sheet,
+    arm_colour,
+    count_formatter,
+    new_sheet,
+    set_log_axis,
+)
+from labkit.analysis.statistics import scalability_law
 
 
-def sweep(levels: pd.DataFrame, laws: dict[str, usl.Fit] | None = None) -> Sheet:
+def sweep(levels: pd.DataFrame, laws: dict[str, scalability_law.UslFit] | None = None) -> Sheet:
     """Plot throughput and p99 latency of all arms against the number of users.
 
     `laws` holds each arm's fitted Universal Scalability Law. It is drawn as a line, dotted if the fit is poor, with a
@@ -25,24 +35,24 @@ def sweep(levels: pd.DataFrame, laws: dict[str, usl.Fit] | None = None) -> Sheet
             law = (laws or {}).get(str(arm))
             line = "" if law else "-"
             style = {"color": colour, "marker": marker, "markersize": 5}
-            label = arm_words(str(arm))
+            label = arm_label(str(arm))
             if law:
                 label += _draw_fit(above, law, float(arm_levels["vus"].max()), colour)
             above.plot(arm_levels["vus"], arm_levels["requests_per_s"], linestyle=line, label=label, **style)
             below.plot(arm_levels["vus"], arm_levels["p99_ms"], linestyle="-", **style)
         above.set_ylabel("requests/s")
-        above.yaxis.set_major_formatter(counts())
+        above.yaxis.set_major_formatter(count_formatter())
         above.set_ylim(0, None)
         below.set_ylabel("p99 latency, ms (logarithmic)")
-        logarithmic(below, "y", PLAIN, (1,))
+        set_log_axis(below, "y", PLAIN_FORMATTER, (1,))
         below.set_xlabel("users (logarithmic)")
-        logarithmic(below, "x", PLAIN)
+        set_log_axis(below, "x", PLAIN_FORMATTER)
         sheet.legend(*above.get_legend_handles_labels(), loc="outside upper center", ncols=1 if laws else 2)
-    sheet.alt = f"Throughput and p99 latency against users, for {', '.join(map(arm_words, levels['arm'].unique()))}"
+    sheet.alt = f"Throughput and p99 latency against users, for {', '.join(map(arm_label, levels['arm'].unique()))}"
     return sheet
 
 
-def _draw_fit(ax: Axes, law: usl.Fit, max_users: float, colour: str) -> str:
+def _draw_fit(ax: Axes, law: scalability_law.UslFit, max_users: float, colour: str) -> str:
     """Draw a fitted scalability law, and return the legend's text about its knee.
 
     The legend names the knee because the stars of two arms may overlap.
@@ -56,7 +66,7 @@ def _draw_fit(ax: Axes, law: usl.Fit, max_users: float, colour: str) -> str:
     return ""
 
 
-def nodes(found: usl.Nodes) -> Sheet:
+def nodes(found: scalability_law.NodeExtrapolation) -> Sheet:
     """Plot peak throughput against the number of nodes: measurements as points, the extrapolation as a dashed line."""
     few, many = found.measured
     with new_sheet(3.2) as sheet:
@@ -81,9 +91,9 @@ def nodes(found: usl.Nodes) -> Sheet:
         ax.text(0.99, 0.03, "not measured", transform=ax.transAxes, ha="right", color=GREY, style="italic")
         ax.set_xlabel("nodes that serve reads")
         ax.set_ylabel("highest requests/s")
-        ax.xaxis.set_major_formatter(PLAIN)
+        ax.xaxis.set_major_formatter(PLAIN_FORMATTER)
         ax.set_xticks(found.nodes)
-        ax.yaxis.set_major_formatter(counts())
+        ax.yaxis.set_major_formatter(count_formatter())
         sheet.legend(loc="outside upper center", ncols=4)
     sheet.alt = f"Highest throughput measured with {few} and {many} nodes, and extrapolated to {found.nodes[-1]:.0f}"
     return sheet

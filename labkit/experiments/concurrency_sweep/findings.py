@@ -7,13 +7,22 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.frames.recorded import groups
-from labkit.analysis.frames.requests import figures
-from labkit.analysis.frames.rows import each, grouped
-from labkit.analysis.frames.single_blocks import blocks
+from labkit.analysis.formatting import (
+    UNKNOWN,
+    TextTable,
+    arm_label,
+    arm_with_article,
+    count,
+    format_interval,
+    number,
+    percent,
+)
+from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.frames.measured_blocks import groups
+from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report import tables
-from labkit.analysis.statistics import compare, intervals, usl
-from labkit.analysis.words import UNKNOWN, Words, arm_in_prose, arm_words, count, number, percent, span
+from labkit.analysis.statistics import compare, intervals, scalability_law
 from labkit.results.checkers.comparisons import NODES
 from labkit.results.store import Run
 
@@ -26,7 +35,7 @@ def table(run: Run) -> pd.DataFrame:
     frame = levels(run)
     return pd.DataFrame(
         {
-            "arm": frame["arm"].map(arm_words),
+            "arm": frame["arm"].map(arm_label),
             "users": frame["vus"].map(number),
             **tables.figures(frame, "requests_per_s", "p50_ms", "p99_ms", "errors"),
         }
@@ -36,21 +45,21 @@ def table(run: Run) -> pd.DataFrame:
 def scalability_table(run: Run) -> pd.DataFrame:
     """Tabulate each arm's peak throughput and, if the Universal Scalability Law fits, its parameters with 95 % CIs."""
     rows = {}
-    for row in each(scalability(run)):
+    for row in iter_rows(scalability(run)):
         law = {
-            "λ, requests/s of one user": f"{number(row.lam)} ({span(row.lam_low, row.lam_high)})",
+            "λ, requests/s of one user": f"{number(row.lam)} ({format_interval(row.lam_low, row.lam_high)})",
             "σ, contention": _format_coefficient(row.sigma, row.sigma_low, row.sigma_high, ".4f"),
             "κ, coherency": _format_coefficient(row.kappa, row.kappa_low, row.kappa_high, ".1e"),
             "knee, users": "none" if row.knee > row.most_users else number(row.knee),
             "highest requests/s by the law": number(row.peak_per_s),
         }
-        rows[arm_words(row.arm)] = {
+        rows[arm_label(row.arm)] = {
             "highest requests/s measured": f"{number(row.highest_per_s)} at {count(row.highest_at, 'user')}",
             "the law misses most": f"by {percent(row.missed)} at {count(row.missed_at, 'user')}",
             "it may miss": f"by {percent(row.allowed, signed=False)}",
             "the law fits": "yes" if row.fits else "no" if row.determined else "no: its parameters are undetermined",
         } | (law if row.fits else dict.fromkeys(law, UNKNOWN))
-    return Words(rows)
+    return TextTable(rows)
 
 
 def _format_coefficient(value: float, low: float, high: float, digits: str) -> str:
@@ -62,13 +71,13 @@ def levels(run: Run) -> pd.DataFrame:
     """Return one row per arm and number of users, all rounds pooled: the columns of `headline`, and vus: int."""
     rows = []
     for workload, arm, measured in groups(run):
-        by_users = grouped(measured, lambda block: block.facts.vus)
+        by_users = group_by(measured, lambda block: block.facts.vus)
         for users in sorted(users for users in by_users if users is not None):
             rows.append({"workload": workload, "arm": arm, "vus": round(users), **figures(by_users[users])})
     return pd.DataFrame(rows)
 
 
-def ranges(run: Run) -> pd.DataFrame:
+def levels_with_intervals(run: Run) -> pd.DataFrame:
     """Return `levels` with a confidence interval for the throughput.
 
     rounds: int. low, high: float, the 95 % confidence interval of requests_per_s; NaN for too few rounds.
@@ -88,15 +97,15 @@ def ranges(run: Run) -> pd.DataFrame:
     return levels(run).merge(pd.DataFrame(rows, columns=["arm", "vus", "rounds", "low", "high"]), how="left")
 
 
-def laws(run: Run) -> dict[str, usl.Fit]:
-    """Fit the Universal Scalability Law to all blocks of each arm; see `labkit.analysis.statistics.usl`.
+def laws(run: Run) -> dict[str, scalability_law.UslFit]:
+    """Fit the Universal Scalability Law to all blocks of each arm; see `labkit.analysis.statistics.scalability_law`.
 
     An arm is left out if the run was interrupted before enough levels were measured on it.
     """
     return {
-        str(arm): usl.fit(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
+        str(arm): scalability_law.fit_usl(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
         for arm, arm_blocks in blocks(run).groupby("arm", sort=False)
-        if arm_blocks.loc[arm_blocks["requests_per_s"] > 0, "vus"].nunique() >= usl.FEWEST
+        if arm_blocks.loc[arm_blocks["requests_per_s"] > 0, "vus"].nunique() >= scalability_law.MIN_USER_LEVELS
     }
 
 
@@ -122,8 +131,8 @@ def scalability(run: Run) -> pd.DataFrame:
         }
         row |= {"most_users": int(users.max()), "determined": law.determined, "fits": law.fits}
         row |= {"allowed": law.allowed}
-        row |= {"missed": law.missed[law.worst], "missed_at": round(law.worst)}
-        for name in usl.PARAMETERS:
+        row |= {"missed": law.missed[law.worst_point], "missed_at": round(law.worst_point)}
+        for name in scalability_law.PARAMETERS:
             low, high = law.intervals[name]
             row |= {name: getattr(law, name), f"{name}_low": low, f"{name}_high": high}
         peak = float(law.throughput(np.arange(1, users.max() + 1)).max())
@@ -131,7 +140,7 @@ def scalability(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def more_nodes(run: Run, up_to: int) -> usl.Nodes | str:
+def more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | str:
     """Extrapolate throughput to `up_to` nodes, from the peaks of the first two arms that differ only in their nodes.
 
     Returns the reason as a string if that is impossible: there are no such arms, or the scalability law does not fit.
@@ -144,16 +153,16 @@ def more_nodes(run: Run, up_to: int) -> usl.Nodes | str:
     pair = next((each for each in pairs if node_counts.get(each.against) != node_counts.get(each.arm)), pairs[0])
     for arm in (pair.against, pair.arm):
         if arm not in fitted:
-            return f"fewer than {usl.FEWEST} numbers of users were measured on {arm_in_prose(arm)}"
+            return f"fewer than {scalability_law.MIN_USER_LEVELS} numbers of users were measured on {arm_with_article(arm)}"
         if not fitted[arm].fits:
-            return f"the scalability law does not fit {arm_in_prose(arm)}"
+            return f"the scalability law does not fit {arm_with_article(arm)}"
         nodes, rates = _peak_rates(run, arm)
         best[nodes] = rates
     if len(best) < 2:
         return "all arms have the same number of nodes"
     few, many = min(best), max(best)
     both = best[few].index.intersection(best[many].index)
-    return usl.more_nodes(few, best[few][both].tolist(), many, best[many][both].tolist(), up_to)
+    return scalability_law.extrapolate_nodes(few, best[few][both].tolist(), many, best[many][both].tolist(), up_to)
 
 
 def _peak_rates(run: Run, arm: str) -> tuple[int, pd.Series[float]]:

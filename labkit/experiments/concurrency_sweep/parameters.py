@@ -7,40 +7,40 @@ from collections.abc import Iterator
 
 from labkit._internal import deprecation
 from labkit._internal.units import count
-from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import (
-    InProcesses,
-    InRounds,
-    OneWorkload,
+    InterventionParameters,
+    MultiProcessParameters,
     ReadArm,
-    Users,
+    SingleWorkloadParameters,
+    UserCount,
 )
-from labkit.experiments.parameters import Fit, param
-from labkit.experiments.values import Several, Values, joined
+from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
+from labkit.experiments.parameters import Adjustment, param
+from labkit.experiments.spec import Experiment
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 
 
-class ConcurrencySweep(deprecation.Members, OneWorkload, InProcesses, InRounds):
+class ConcurrencySweep(deprecation.Members, SingleWorkloadParameters, MultiProcessParameters, InterventionParameters):
     """Throughput and latency from one user to a thousand, on each arm."""
 
     experiment = "concurrency-sweep"
 
-    arms: Several[ReadArm] = param(joined((PRIMARY_ONLY, REPLICAS)), "where reads go")
-    levels: Several[Users] = param("1,2,5,10,20,50,100,200,500,1000", "numbers of users, ascending")
+    arms: OneOrMore[ReadArm] = param(join_list((PRIMARY_ONLY, REPLICAS)), "where reads go")
+    levels: OneOrMore[UserCount] = param("1,2,5,10,20,50,100,200,500,1000", "numbers of users, ascending")
     rounds: int = param(3, "repetitions of every level on every arm", low=1, high=100)
     step_s: float = param(1.5, "measured seconds of one level in one round", low=0.5, high=3600)
     up_to_nodes: int = param(8, "nodes up to which the model is extrapolated", low=2, high=64)
 
-    def fitting(self) -> Iterator[Fit]:
+    def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
-        if len(shared := Values(level for level in self.levels if level >= self.processes)) >= 4:
+        if len(shared := CommaSeparatedTuple(level for level in self.levels if level >= self.processes)) >= 4:
             yield "levels", shared, "as every load generator needs a user"
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
         if len(self.levels) < 4 or any(a >= b for a, b in itertools.pairwise(self.levels)):
             problems.append(
-                f"levels: {joined(self.levels)!r} must be at least four numbers that ascend, for a model to fit"
+                f"levels: {join_list(self.levels)!r} must be at least four numbers that ascend, for a model to fit"
             )
         elif self.processes > min(self.levels):
             problems.append(

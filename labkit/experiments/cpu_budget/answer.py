@@ -7,16 +7,16 @@ from dataclasses import dataclass
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.units import count
-from labkit.analysis.answers import changes, digits, doubts, loads
-from labkit.analysis.answers.changes import MOST_ROWS
-from labkit.analysis.charts import Bar, Bars, Below, Beside, Chart, Tone
-from labkit.analysis.frames import searches
-from labkit.analysis.frames.rows import each, grouped
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.answers.paired_changes import MAX_ROWS
+from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide, Stacked, Tone
+from labkit.analysis.formatting import arm_label, capitalize_first
+from labkit.analysis.frames import search_hit_ratio
+from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report.tables import original_differences
-from labkit.analysis.statistics.bottleneck import UNKNOWN, WORDS, bottleneck
-from labkit.analysis.words import arm_words, capital
+from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, UNKNOWN, bottleneck
 from labkit.experiments.cpu_budget import findings
-from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 _QUESTION = "When do more nodes serve more reads than the primary alone?"
@@ -31,7 +31,7 @@ class _BudgetComparison:
     cpus: float | None
     arm: str
     nodes: int
-    row: Row
+    row: KeyFigure
 
     @property
     def workload(self) -> str:
@@ -42,7 +42,7 @@ class _BudgetComparison:
         return "shared CPU" if self.cpus is None else f"{self.cpus:g} CPU each"
 
 
-@loads.if_answered
+@read_loads.inconclusive_on_failure
 def answer(run: Run) -> Answer:
     """Summarize the first workload on the arm with the most nodes, starting with the per-node CPU quota."""
     cases = _budget_comparisons(run)
@@ -52,7 +52,7 @@ def answer(run: Run) -> Answer:
             says="Nothing was compared.",
             adds="No round measured both the primary alone and another arm.",
             short="nothing compared",
-            setup=loads.setup(run),
+            setup=read_loads.describe_load(run),
         )
     largest_arms = list({case.cell: case for case in cases}.values())
     first, *others = reported = sorted(
@@ -61,7 +61,7 @@ def answer(run: Run) -> Answer:
     several = len(reported) < len(largest_arms)
     reads = f"{first.workload} reads" if several else "reads"
     if all(case.row.low is None for case in reported):
-        says, adds, short = "Inconclusive.", changes.no_range(len(first.row.rounds)), "inconclusive"
+        says, adds, short = "Inconclusive.", paired_changes.explain_no_interval(len(first.row.rounds)), "inconclusive"
     else:
         says = _describe_result(first, count(first.nodes, "node"), reads)
         adds = " ".join(
@@ -73,18 +73,18 @@ def answer(run: Run) -> Answer:
         says=says,
         adds=adds,
         short=short,
-        setup=loads.setup(run),
+        setup=read_loads.describe_load(run),
         rows=tuple(
-            _labelled_row(case, several) for case in (cases if len(cases) <= MOST_ROWS else largest_arms)[:MOST_ROWS]
+            _labelled_row(case, several) for case in (cases if len(cases) <= MAX_ROWS else largest_arms)[:MAX_ROWS]
         ),
-        sides=(arm_words(PRIMARY_ONLY), "this arm"),
-        doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
+        sides=(arm_label(PRIMARY_ONLY), "this arm"),
+        doubts=(*caveats.confounded_arms(run), *caveats.load_warnings(run)),
         next=(
             _precision_question(reported),
             _bottleneck_question(run, reported),
             *_original_report_questions(run, cases),
         ),
-        notes=tuple(loads.turns_skipped(run)),
+        notes=tuple(read_loads.skipped_turns_notes(run)),
     )
 
 
@@ -94,9 +94,9 @@ def picture(run: Run) -> Chart | None:
     if not cases:
         return None
     most = 1 + max(max(0.0, case.row.change or 0.0, case.row.high or 0.0) for case in cases)
-    loads = grouped(cases, lambda case: case.workload)
-    rows = (grouped(group, lambda case: case.budget).values() for group in loads.values())
-    return Below([Beside([_budget_panel(group, most, named=len(loads) > 1) for group in row]) for row in rows])
+    loads = group_by(cases, lambda case: case.workload)
+    rows = (group_by(group, lambda case: case.budget).values() for group in loads.values())
+    return Stacked([SideBySide([_budget_panel(group, most, named=len(loads) > 1) for group in row]) for row in rows])
 
 
 def _budget_comparisons(run: Run) -> list[_BudgetComparison]:
@@ -105,17 +105,17 @@ def _budget_comparisons(run: Run) -> list[_BudgetComparison]:
     rows = {
         (arm, row.label): row
         for arm in set(speedups["arm"]) - {PRIMARY_ONLY}
-        for row in changes.of_arms(run, arm, PRIMARY_ONLY, "requests_per_s")
+        for row in paired_changes.arm_rows(run, arm, PRIMARY_ONLY, "requests_per_s")
     }
     return [
-        _BudgetComparison(cell.workload, digits.known(cell.node_cpus), cell.arm, cell.nodes, row)
-        for cell in each(speedups)
-        if (row := rows.get((cell.arm, searches.label(run, cell.workload))))
+        _BudgetComparison(cell.workload, formatting.finite_or_none(cell.node_cpus), cell.arm, cell.nodes, row)
+        for cell in iter_rows(speedups)
+        if (row := rows.get((cell.arm, search_hit_ratio.workload_label(run, cell.workload))))
     ]
 
 
-def _labelled_row(case: _BudgetComparison, several: bool) -> Row:
-    label = ", ".join([case.workload] * several + [case.budget, arm_words(case.arm)])
+def _labelled_row(case: _BudgetComparison, several: bool) -> KeyFigure:
+    label = ", ".join([case.workload] * several + [case.budget, arm_label(case.arm)])
     return case.row.model_copy(update={"label": label})
 
 
@@ -123,8 +123,8 @@ def _sentence_subject(case: _BudgetComparison, first: _BudgetComparison) -> str:
     return "they" if case.nodes == first.nodes > 1 else count(case.nodes, "node")
 
 
-def _format_ratio(row: Row) -> str:
-    return digits.figure(1 + (row.change or 0.0))
+def _format_ratio(row: KeyFigure) -> str:
+    return formatting.number(1 + (row.change or 0.0))
 
 
 def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
@@ -132,8 +132,8 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
     if case.row.shows == "better":
         predicate = f"served {_format_ratio(case.row)} times as many {reads}"
     elif case.row.shows == "worse":
-        predicate = f"served {digits.points(change)} % fewer {reads}"
-    elif changes.gain([case.row]).shown == "no gain":
+        predicate = f"served {formatting.abs_percent(change)} % fewer {reads}"
+    elif paired_changes.assess_gain([case.row]).shown == "no gain":
         predicate = f"showed no significant gain {f'in {reads}' if reads else ''}"
     else:
         return f"With {case.budget}, the result is inconclusive."
@@ -143,53 +143,55 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
 def _describe_bound(case: _BudgetComparison) -> str:
     """Describe the limit of the confidence interval that is closest to no change."""
     if case.row.shows == "better":
-        return f"The gain is at least {digits.points(case.row.low or 0.0, math.floor)} %."
-    return changes.gain([case.row]).adds
+        return f"The gain is at least {formatting.abs_percent(case.row.low or 0.0, math.floor)} %."
+    return paired_changes.assess_gain([case.row]).adds
 
 
 def _short_result(case: _BudgetComparison, first: _BudgetComparison) -> str:
-    result = changes.gain([case.row]).short.partition(" (")[0]
+    result = paired_changes.assess_gain([case.row]).short.partition(" (")[0]
     if case.row.shows != "nothing":
         result = f"{_format_ratio(case.row)} ×"
     return f"{result} with {case.budget}" + ("" if case.nodes == first.nodes else f" ({count(case.nodes, 'node')})")
 
 
-def _budget_panel(cases: list[_BudgetComparison], most: float, *, named: bool) -> Bars:
+def _budget_panel(cases: list[_BudgetComparison], most: float, *, named: bool) -> BarChart:
     first = cases[0]
-    bars = [Bar(arm_words(PRIMARY_ONLY), 1.0, "1 ×", f"{digits.figure(first.row.before)}/s", tone="grey")]
+    bars = [Bar(arm_label(PRIMARY_ONLY), 1.0, "1 ×", f"{formatting.number(first.row.before)}/s", tone="grey")]
     for case in cases:
         row = case.row
         ratio, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
         text = "no CI" if ratio is None else f"{_format_ratio(row)} ×"
-        label = f"{arm_words(case.arm)} ({case.nodes})" if case.nodes > 1 else arm_words(case.arm)
-        bars.append(Bar(label, ratio, text, changes.rate_beside_ratio(row), low, high, _TONES[row.shows]))
-    title = f"{first.workload}, {first.budget}" if named else capital(first.budget)
-    return Bars(title, bars, hint="reads per second, with 95 % CI", most=most)
+        label = f"{arm_label(case.arm)} ({case.nodes})" if case.nodes > 1 else arm_label(case.arm)
+        bars.append(Bar(label, ratio, text, paired_changes.format_rate(row), low, high, _TONES[row.shows]))
+    title = f"{first.workload}, {first.budget}" if named else capitalize_first(first.budget)
+    return BarChart(title, bars, hint="reads per second, with 95 % CI", most=most)
 
 
-def _precision_question(cases: list[_BudgetComparison]) -> Next:
+def _precision_question(cases: list[_BudgetComparison]) -> FollowUp:
     n = min(len(case.row.rounds) for case in cases)
-    intervals = [f"{digits.range_of(case.row)} % with {case.budget}" for case in cases if case.row.low is not None]
+    intervals = [
+        f"{formatting.row_interval(case.row)} % with {case.budget}" for case in cases if case.row.low is not None
+    ]
     in_turns = all(case.row.interleaved for case in cases)
     method = "The arms alternated in short turns" if in_turns else f"{count(n, 'round')} per arm, interleaved"
-    text = f"{method}. 95 % CI: {'; '.join(intervals)}." if intervals else changes.no_range(n)
-    return Next(question="How sure is this?", answer=text, section="How much more did more nodes answer?")
+    text = f"{method}. 95 % CI: {'; '.join(intervals)}." if intervals else paired_changes.explain_no_interval(n)
+    return FollowUp(question="How sure is this?", answer=text, section="How much more did more nodes answer?")
 
 
-def _bottleneck_question(run: Run, cases: list[_BudgetComparison]) -> Next:
+def _bottleneck_question(run: Run, cases: list[_BudgetComparison]) -> FollowUp:
     """Build the follow-up question about the primary's bottleneck, which is found separately for each budget."""
-    limits = {row.workload: row.limit for row in each(bottleneck(run)) if row.arm == PRIMARY_ONLY}
-    text = " ".join(f"With {case.budget}: {WORDS[limits[case.cell]]}." for case in cases)
+    limits = {row.workload: row.limit for row in iter_rows(bottleneck(run)) if row.arm == PRIMARY_ONLY}
+    text = " ".join(f"With {case.budget}: {LIMIT_DESCRIPTIONS[limits[case.cell]]}." for case in cases)
     if all(limits[case.cell] == UNKNOWN for case in cases):
         text = "This run does not show it. To find out, raise `interventions_s` on an idle machine."
-    return Next(question="What limited the primary alone?", answer=text, section="What was the limit?")
+    return FollowUp(question="What limited the primary alone?", answer=text, section="What was the limit?")
 
 
-def _original_report_questions(run: Run, cases: list[_BudgetComparison]) -> list[Next]:
+def _original_report_questions(run: Run, cases: list[_BudgetComparison]) -> list[FollowUp]:
     """Build the follow-up question about the original report, if the run has several nodes on shared CPU as it had."""
     differences = original_differences(run).query("metric == 'requests_per_s'")["relative"]
     if not len(differences) or not any(case.cpus is None and case.nodes > 1 for case in cases):
         return []
-    listed = " and ".join(map(digits.change, differences))
+    listed = " and ".join(map(formatting.change, differences))
     text = f"{listed} for two replicas with shared CPU, in one run each. Its replicas had more connections."
-    return [Next(question="What did the report of 2023 see?", answer=text, command="labkit run read-scaling")]
+    return [FollowUp(question="What did the report of 2023 see?", answer=text, command="labkit run read-scaling")]

@@ -7,17 +7,17 @@ import functools
 from collections.abc import Callable
 
 from labkit._internal.units import count
-from labkit.experiments import quota
+from labkit.experiments import cpu_quota
+from labkit.experiments.bottleneck_interventions import run_interventions
 from labkit.experiments.cpu_budget.parameters import CpuBudget
-from labkit.experiments.interventions import intervene
+from labkit.experiments.cpu_quota import workload_label as workload_label
+from labkit.experiments.interleaved_turns import compare_arms
+from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.offered_load import arrivals_of
-from labkit.experiments.quota import labelled as labelled
-from labkit.experiments.read_load import ReadLoad, reading
-from labkit.experiments.rounds import measure, plan_rounds
-from labkit.experiments.run_setup import on_cluster, recorded
-from labkit.experiments.turns import compare_arms
-from labkit.loadgen.generator.blocks import Planned
-from labkit.loadgen.routing import Serving
+from labkit.experiments.read_load import ReadLoad, prepare_read_load
+from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.loadgen.generator.blocks import PlannedBlock
+from labkit.loadgen.routing import ServingNodes
 from labkit.results.store import Run
 
 
@@ -31,28 +31,28 @@ def cpu_budget(parameters: CpuBudget) -> Run:
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
-    with on_cluster(p) as (run, cluster), quota.adjustable_limits(cluster) as limit:
+        return open_recorded_run(p)
+    with run_on_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as limit:
         limit(None)
-        with reading(p, run, cluster, p.load_s, doing=f"measuring {count(p.rounds, 'round')}") as reads:
+        with prepare_read_load(p, run, cluster, p.load_s, doing=f"measuring {count(p.rounds, 'round')}") as reads:
             quotas = [p.node_cpus if budget == "limited" else None for budget in p.budgets]
             budgets = [functools.partial(_with_budget, reads, cpus, limit) for cpus in quotas]
             plan = plan_rounds(reads, p.rounds, arrivals_of(p), p.block_s, budgets)
-            measure(reads, plan, p.repeat_disturbed)
+            measure_rounds(reads, plan, p.repeat_disturbed)
             compare_arms(reads, plan, p)
-            intervene(reads, plan, p)
+            run_interventions(reads, plan, p)
     return run
 
 
 def _with_budget(
-    reads: ReadLoad, cpus: float | None, limit: Callable[[float | None], None], planned: Planned[Serving]
-) -> Planned[Serving]:
+    reads: ReadLoad, cpus: float | None, limit: Callable[[float | None], None], planned: PlannedBlock[ServingNodes]
+) -> PlannedBlock[ServingNodes]:
     """Return a copy of the planned block that limits each node to `cpus`, or uses shared CPU if `cpus` is None."""
-    per_node = quota.connections_per_node(reads.serving, cpus, reads.generators.shards) if cpus else None
+    per_node = cpu_quota.connections_per_node(reads.serving, cpus, reads.generators.shards) if cpus else None
     budget = {"budget": "limited" if cpus else "shared", "node_cpus": cpus, "node_connections": per_node}
     return dataclasses.replace(
         planned,
-        cell=planned.cell.changed(workload=labelled(planned.cell.workload, cpus), **budget),
-        serving=quota.with_connections(planned.serving, per_node),
+        cell=planned.cell.changed(workload=workload_label(planned.cell.workload, cpus), **budget),
+        serving=cpu_quota.with_connections(planned.serving, per_node),
         before=functools.partial(limit, cpus),
     )

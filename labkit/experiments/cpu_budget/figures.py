@@ -7,10 +7,10 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit._internal import names
-from labkit.analysis.frames.rows import each
-from labkit.analysis.frames.searches import labelled
-from labkit.analysis.plots.style import BLACK, BLUE, GREY, Sheet, new_sheet, wrapped
-from labkit.analysis.words import SMALL_PT, arm_lines, number
+from labkit.analysis.formatting import SMALL_FONT_PT, number, wrap_arm_label
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.search_hit_ratio import with_workload_labels
+from labkit.analysis.plots.style import BLACK, BLUE, GREY, Sheet, new_sheet, wrap_text
 from labkit.experiments.cpu_budget.findings import speedup
 from labkit.results.store import Run
 
@@ -21,7 +21,7 @@ def ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
     `frame` holds the rows of `speedup` for one workload. With fewer than three rounds there is no confidence interval,
     and no bar is drawn.
     """
-    for position, row in enumerate(each(frame)):
+    for position, row in enumerate(iter_rows(frame)):
         ax.bar(position, row.ratio, width=0.62, color=GREY if row.arm == names.PRIMARY_ONLY else BLUE)
         top = row.ratio
         if not np.isnan(row.low):
@@ -30,8 +30,8 @@ def ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
         known = not np.isnan(row.ratio)
         label = f"{number(row.ratio)} ×\n" * known + number(row.requests_per_s)
         at = (position, max(top, 1.0) if known else 0.0)  # the line at 1 would cross the label
-        ax.annotate(label, at, (0, 3), textcoords="offset points", ha="center", va="bottom", fontsize=SMALL_PT)
-    ax.set_xticks(range(len(frame)), [arm_lines(arm, 8) for arm in frame["arm"]], fontsize=SMALL_PT)
+        ax.annotate(label, at, (0, 3), textcoords="offset points", ha="center", va="bottom", fontsize=SMALL_FONT_PT)
+    ax.set_xticks(range(len(frame)), [wrap_arm_label(arm, 8) for arm in frame["arm"]], fontsize=SMALL_FONT_PT)
     ax.axhline(1, color=BLACK, linewidth=0.8)
     ax.grid(visible=False, axis="x")
     ax.set_ylabel("× primary alone, and requests/s")
@@ -40,14 +40,14 @@ def ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
 
 def figure(run: Run) -> Sheet:
     """Draw the throughput ratios in one panel per CPU budget, on a common scale."""
-    frame = labelled(run, speedup(run))
+    frame = with_workload_labels(run, speedup(run))
     workloads = list(dict.fromkeys(frame["workload"]))
     max_ratio = float(np.nanmax([frame["ratio"].max(), frame["high"].max()]))
     with new_sheet(3.0 * ((len(workloads) + 1) // 2)) as sheet:
         axes = sheet.subplots((len(workloads) + 1) // 2, min(2, len(workloads)), squeeze=False, sharey=True).flat
         for ax, workload in zip(axes, workloads, strict=False):
             ratios(frame[frame["workload"] == workload], ax)
-            ax.set_title(wrapped(workload, 27))
+            ax.set_title(wrap_text(workload, 27))
             ax.set_ylim(0, max_ratio * 1.3)
     sheet.alt = f"Requests per second as a multiple of the primary alone, for {'; '.join(workloads)}"
     return sheet

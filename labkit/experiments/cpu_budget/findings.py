@@ -7,10 +7,10 @@ import pandas as pd
 
 from labkit._internal import deprecation, names
 from labkit.analysis import frames
-from labkit.analysis.frames.recorded import counted
-from labkit.analysis.frames.rows import each
+from labkit.analysis.formatting import arm_label, format_interval, number
+from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import arm_words, number, span
 from labkit.results.store import Run
 
 headline = frames.headline
@@ -28,10 +28,10 @@ def speedup(run: Run) -> pd.DataFrame:
     the same round or batch of turns: the mean and its 95 % confidence interval (see `compare.arms`). They are NaN for
     fewer than three rounds; the primary itself has ratio 1 and no interval. rounds: int.
     """
-    blocks = {(block.workload, block.arm): block for block in counted(run)}
-    compared = {(row.workload, row.arm): row for row in each(compare.arms(run, ["requests_per_s"]))}
+    blocks = {(block.workload, block.arm): block for block in counted_blocks(run)}
+    compared = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
     rows = []
-    for row in each(frames.headline(run)):
+    for row in iter_rows(frames.headline(run)):
         block, difference = blocks[row.workload, row.arm], compared.get((row.workload, row.arm))
         cpus = block.node_cpus
         rows.append(
@@ -60,13 +60,13 @@ def speedup(run: Run) -> pd.DataFrame:
 def table(run: Run) -> pd.DataFrame:
     """Format `speedup` for display, with a row for each budget and arm."""
     rows = {
-        (row.workload, arm_words(row.arm)): {
+        (row.workload, arm_label(row.arm)): {
             "nodes": str(row.nodes),
             "requests/s": number(row.requests_per_s),
             "× primary alone": number(row.ratio),
-            "95 % interval": span(row.low, row.high),
+            "95 % interval": format_interval(row.low, row.high),
         }
-        for row in each(speedup(run))
+        for row in iter_rows(speedup(run))
     }
     return pd.DataFrame.from_dict(rows, orient="index")
 

@@ -7,17 +7,17 @@ from collections.abc import Iterator, Mapping
 from typing import Annotated, ClassVar, Literal
 
 from labkit._internal.names import GET_USER
-from labkit.clusters.powers import Limitable
-from labkit.clusters.providers.declared import EMBEDDED
-from labkit.experiments.declared import Experiment
+from labkit.clusters.capabilities import CpuLimitable
+from labkit.clusters.providers.declarations import EMBEDDED
 from labkit.experiments.load_parameters import ReadWorkload
-from labkit.experiments.parameters import Fit, like, param
+from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
+from labkit.experiments.parameters import Adjustment, param, param_like
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.values import Several, joined, one_of
-from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, some_replicas
+from labkit.experiments.spec import Experiment
+from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, first_replicas_arm
 
-MOST_REPLICAS = 8
-BudgetArm = Annotated[Arm, one_of(PRIMARY_ONLY, *map(some_replicas, range(1, MOST_REPLICAS)), REPLICAS, ALL_NODES)]
+MAX_REPLICAS = 8
+BudgetArm = Annotated[Arm, one_of(PRIMARY_ONLY, *map(first_replicas_arm, range(1, MAX_REPLICAS)), REPLICAS, ALL_NODES)]
 Budget = Literal["shared", "limited"]
 
 
@@ -28,21 +28,21 @@ class CpuBudget(ReadScaling):
 
     longest_default_turns_s: ClassVar[float] = 8.0
 
-    users: int = like(ReadScaling, "users", 100_000)
-    workloads: Several[ReadWorkload] = like(ReadScaling, "workloads", GET_USER)
-    arms: Several[BudgetArm] = param(
-        joined((PRIMARY_ONLY, some_replicas(1), REPLICAS, ALL_NODES)),
-        f"where reads go; {some_replicas(1)} is one replica alone",
+    users: int = param_like(ReadScaling, "users", 100_000)
+    workloads: OneOrMore[ReadWorkload] = param_like(ReadScaling, "workloads", GET_USER)
+    arms: OneOrMore[BudgetArm] = param(
+        join_list((PRIMARY_ONLY, first_replicas_arm(1), REPLICAS, ALL_NODES)),
+        f"where reads go; {first_replicas_arm(1)} is one replica alone",
     )
-    connections: int = like(ReadScaling, "connections", 30)
-    budgets: Several[Budget] = param("shared,limited", "CPU shared by all nodes, or limited for each")
+    connections: int = param_like(ReadScaling, "connections", 30)
+    budgets: OneOrMore[Budget] = param("shared,limited", "CPU shared by all nodes, or limited for each")
     node_cpus: float = param(0.25, "CPUs that each node may use under the budget `limited`", low=0.01, high=64)
     # These parameters of read-scaling are disabled here: cpu-budget always measures all rounds.
     within_percent: ClassVar[float] = 0.0  # type: ignore[misc]
     time_limit_s: ClassVar[float] = 0.0  # type: ignore[misc]
     quota_cpus: ClassVar[float] = 0.0  # type: ignore[misc]
 
-    def fitting(self) -> Iterator[Fit]:
+    def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.provider == EMBEDDED.name and "limited" in self.budgets and sys.platform != "linux":
             yield "provider", "docker", "as embedded servers can be throttled only on Linux"
@@ -63,7 +63,7 @@ class CpuBudget(ReadScaling):
         return adjustments
 
     def needs(self) -> Mapping[type, str]:
-        return {Limitable: "budgets: limited"} if "limited" in self.budgets else {}
+        return {CpuLimitable: "budgets: limited"} if "limited" in self.budgets else {}
 
 
 EXPERIMENT = Experiment(

@@ -7,16 +7,15 @@ import math
 import pandas as pd
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits
-from labkit.analysis.answers.wal_flush import unflushed_commits
-from labkit.analysis.charts import Below, Beside, Chart, Grid, GridCell, Tone
-from labkit.analysis.charts.grid import Legend
-from labkit.analysis.frames.cells import waiting
-from labkit.analysis.frames.lost_primaries import trials
-from labkit.analysis.statistics.intervals import share_at_most
+from labkit.analysis.answers import formatting
+from labkit.analysis.answers.caveats import unflushed_commits
+from labkit.analysis.charts import Chart, GridCell, GridChart, SideBySide, Stacked, Tone
+from labkit.analysis.charts.grid_chart import Legend
+from labkit.analysis.frames.failover_trials import is_synchronous, trials
+from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.experiments.durability_matrix import findings
-from labkit.experiments.durability_matrix.findings import KINDS
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.experiments.durability_matrix.findings import WAITING_LABELS
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 QUESTION = "Which commits survive a failover?"
@@ -46,7 +45,7 @@ def answer(run: Run) -> Answer:
         adds = "That is no guarantee: another failover may lose some."
     return Answer(
         question=QUESTION,
-        says=f"Commits that {KINDS[first]} {_describe_losses(cells)}.",
+        says=f"Commits that {WAITING_LABELS[first]} {_describe_losses(cells)}.",
         adds=f"The others {_describe_losses(others[0][1])}." if others else adds,
         short="; ".join(
             f"{'waiting' if waited else 'not waiting'}: {_describe_losses_briefly(group)}"
@@ -62,12 +61,12 @@ def answer(run: Run) -> Answer:
 
 def _cells(run: Run) -> pd.DataFrame:
     all_cells = findings.cells(run)
-    return all_cells.assign(waited=waiting(all_cells))
+    return all_cells.assign(waited=is_synchronous(all_cells))
 
 
 def _split_by_waiting(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
     """Split the rows by whether commits waited for a replica, with those that waited first."""
-    return {waited: rows[rows["waited"] == waited] for waited in KINDS if (rows["waited"] == waited).any()}
+    return {waited: rows[rows["waited"] == waited] for waited in WAITING_LABELS if (rows["waited"] == waited).any()}
 
 
 def _count_trials(cells: pd.DataFrame) -> tuple[int, int, int]:
@@ -90,7 +89,7 @@ def _describe_losses_briefly(cells: pd.DataFrame) -> str:
     return f"{losing:,} of {judged:,} lost rows" if judged else "unknown"
 
 
-def _rows(all_cells: pd.DataFrame) -> list[Row]:
+def _rows(all_cells: pd.DataFrame) -> list[KeyFigure]:
     rows = []
     for waited, cells in _split_by_waiting(all_cells).items():
         by_fault = cells["fault"] if all_cells["fault"].nunique() <= _MAX_FAULTS else ["all faults"] * len(cells)
@@ -99,8 +98,8 @@ def _rows(all_cells: pd.DataFrame) -> list[Row]:
             lost = f"up to {count(int(group['lost_max'].max()), 'row')}"
             kept = f"{count(int(group['acknowledged'].sum()), 'row')} kept"
             rows.append(
-                Row(
-                    label=f"{KINDS[waited]}, {fault}",
+                KeyFigure(
+                    label=f"{WAITING_LABELS[waited]}, {fault}",
                     measure="trials with loss",
                     value=losing if judged else None,
                     remark=f"of {judged:,}, {lost if losing else kept}" if judged else "not checked",
@@ -109,53 +108,55 @@ def _rows(all_cells: pd.DataFrame) -> list[Row]:
     return rows
 
 
-def _slow_kill_warning(run: Run) -> list[Doubt]:
+def _slow_kill_warning(run: Run) -> list[Caveat]:
     """Warn about older runs, without `signalled_ms`: they killed WAL senders up to 15 ms before other processes."""
     if run.parameters.get("provider") != "embedded" or not _losing_kill_trials(run)["signalled_ms"].isna().any():
         return []
     phrase = "This run killed a server's processes one by one, which loses rows more often than a crash"
-    return [Doubt(phrase=phrase, tag="slow kill")]
+    return [Caveat(phrase=phrase, tag="slow kill")]
 
 
 def _losing_kill_trials(run: Run) -> pd.DataFrame:
     return trials(run).query("lost > 0 and fault in ('kill', 'server-killed')")
 
 
-def _confidence_follow_up(all_cells: pd.DataFrame) -> Next:
+def _confidence_follow_up(all_cells: pd.DataFrame) -> FollowUp:
     """State the upper bound of the loss rate. It holds per mode, level and fault, so cells are not pooled."""
     safe = all_cells[(all_cells["judged"] > 0) & (all_cells["losing"] == 0)]
     text = "Every acknowledged row was looked up by its key on the new primary."
     if len(safe):
         fewest = int(safe["judged"].min())
-        bound = digits.percent(share_at_most(0, fewest), math.ceil)
+        bound = formatting.percent(proportion_upper_bound(0, fewest), math.ceil)
         text = (
             f"Rows were looked up by key. But no loss in {count(fewest, 'trial')} of a setting only shows that at most "
             f"{bound} of its failovers lose rows (95 % confidence)."
         )
     elif unknown := int(all_cells["unknown"].sum()):
         text = f"{count(unknown, 'trial has', 'trials have')} no verdict, so more rows may be lost."
-    return Next(question="How sure is this?", answer=text, section=_LOSS_SECTION)
+    return FollowUp(question="How sure is this?", answer=text, section=_LOSS_SECTION)
 
 
-def _latency_follow_up(run: Run) -> Next:
-    undisturbed = findings.undisturbed(run).dropna(subset="commit_p50_ms")
+def _latency_follow_up(run: Run) -> FollowUp:
+    undisturbed = findings.undisturbed_trials(run).dropna(subset="commit_p50_ms")
     spans = []
-    for waited, group in _split_by_waiting(undisturbed.assign(waited=waiting(undisturbed))).items():
+    for waited, group in _split_by_waiting(undisturbed.assign(waited=is_synchronous(undisturbed))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
-        spans.append(f"{digits.span(ms.tolist(), digits.rough)} ms {'with' if waited else 'without'} waiting")
+        spans.append(
+            f"{formatting.min_to_max(ms.tolist(), formatting.two_digits)} ms {'with' if waited else 'without'} waiting"
+        )
     text = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial timed its commits."
-    return Next(
+    return FollowUp(
         question="What does waiting cost?",
         answer=f"{text} For confidence intervals:",
         command="labkit run quorum-commit",
     )
 
 
-def _machine_crash_follow_up(all_cells: pd.DataFrame) -> Next:
+def _machine_crash_follow_up(all_cells: pd.DataFrame) -> FollowUp:
     losing, judged, _ = _count_trials(all_cells[(all_cells["level"] == "remote_write") & all_cells["waited"]])
     weaker = " `remote_write` lost nothing here, but it may then." if judged and not losing else ""
     text = f"Killing processes cannot show that.{weaker}"
-    return Next(question="What if the machines crash too?", answer=text, section=_LOSS_SECTION)
+    return FollowUp(question="What if the machines crash too?", answer=text, section=_LOSS_SECTION)
 
 
 def _notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
@@ -167,7 +168,7 @@ def _notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
         )
     if any(fault.endswith("all-behind") for fault in all_cells.loc[all_cells["waited"], "fault"]):
         notes.append(
-            f"Replicas that are held behind receive nothing for {digits.figure(run.parameter('behind_s', float))} s "
+            f"Replicas that are held behind receive nothing for {formatting.number(run.parameter('behind_s', float))} s "
             "before the kill. Commits that wait for them stop then, so their outage includes that time."
         )
     if run.parameters.get("hold_writes") and len(_split_by_waiting(all_cells)) > 1:
@@ -188,18 +189,22 @@ def picture(run: Run) -> Chart | None:
             for fault, cells in all_cells.groupby("fault", sort=False)
         ]
     else:
-        grids = [_grid("Commits that …", hint, all_cells.assign(kind=all_cells["waited"].map(KINDS)), "kind", "fault")]
+        grids = [
+            _grid(
+                "Commits that …", hint, all_cells.assign(kind=all_cells["waited"].map(WAITING_LABELS)), "kind", "fault"
+            )
+        ]
     tones = {cell.tone for grid in grids for cells in grid.rows.values() for cell in cells}
-    return Below([Beside(grids), Legend({words: tone for tone, words in _LEGEND.items() if tone in tones})])
+    return Stacked([SideBySide(grids), Legend({words: tone for tone, words in _LEGEND.items() if tone in tones})])
 
 
-def _grid(title: str, hint: str, cells: pd.DataFrame, down: str, across: str) -> Grid:
+def _grid(title: str, hint: str, cells: pd.DataFrame, down: str, across: str) -> GridChart:
     columns = list(dict.fromkeys(cells[across]))
     rows = {
         str(name): [_grid_cell(group[group[across] == column]) for column in columns]
         for name, group in cells.groupby(down, sort=False)
     }
-    return Grid(title, columns, rows, hint)
+    return GridChart(title, columns, rows, hint)
 
 
 def _grid_cell(cells: pd.DataFrame) -> GridCell:

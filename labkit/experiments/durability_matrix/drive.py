@@ -10,12 +10,12 @@ from labkit._internal.progress import Progress
 from labkit._internal.replication import Replication
 from labkit._internal.units import count
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
-from labkit.experiments.failover.trial import Trial, run_trial
-from labkit.experiments.run_sampling import accounted
-from labkit.experiments.run_setup import cut_off, fresh_clusters, recorded
+from labkit.experiments.failover.trial import TrialSettings, run_trial
+from labkit.experiments.run_sampling import sample_host_cpu
+from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_fresh_clusters
 from labkit.ha.failover import Policy
-from labkit.ha.failover.fault import PrimaryFault
-from labkit.loadgen.generator.shards import Generators
+from labkit.ha.failover.fault_spec import PrimaryFault
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.results.store import Run
 
 _TRIAL_OVERHEAD_S = 2.0
@@ -29,15 +29,15 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
-    resumed = cut_off(p.resume, p.experiment) if p.resume else None
+        return open_recorded_run(p)
+    resumed = open_interrupted_run(p.resume, p.experiment) if p.resume else None
     if resumed is not None:
         p = DurabilityMatrix.build(resumed.parameters)
     plan = [(number, *cell) for number, cell in enumerate(p.cells * p.kills)]
     doing = f"{count(len(plan), 'failover')}, each on new servers"
     with (
-        fresh_clusters(p, resumed) as (run, recreate),
-        Generators() as generators,
+        run_on_fresh_clusters(p, resumed) as (run, recreate),
+        GeneratorPool() as generators,
         Progress(doing, len(plan), "trials", about_s=len(plan) * (p.before_s + p.after_s + _TRIAL_OVERHEAD_S)) as bar,
     ):
         run.drop_unfinished()
@@ -48,16 +48,16 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
                 trial = _build_trial(p, number, replication, fault)
                 began = time.monotonic()
                 cluster = recreate(p.replicas)
-                with accounted(run, cluster, generators.pids) as sampler:
+                with sample_host_cpu(run, cluster, generators.pids) as sampler:
                     block = run_trial(trial, cluster, run, generators, sampler)
                     run.note_block(block.changed(took_s=time.monotonic() - began))
             bar.update(number + 1)
     return run
 
 
-def _build_trial(p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault) -> Trial:
+def _build_trial(p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault) -> TrialSettings:
     rng = random.Random(f"{p.seed}:{number}")
     # This experiment measures data loss, which a refused failover would hide.
     policy = Policy(accept_data_loss=True, hold_writes=p.hold_writes)
     before_s = p.before_s * (1 + rng.random() / 2)
-    return Trial(p, replication, fault, policy, before_s, rng.randrange(2**31), number)
+    return TrialSettings(p, replication, fault, policy, before_s, rng.randrange(2**31), number)

@@ -10,9 +10,9 @@ from matplotlib.axes import Axes
 from matplotlib.colors import LogNorm
 from matplotlib.lines import Line2D
 
-from labkit.analysis.frames.rows import each
-from labkit.analysis.plots.style import BLACK, GREY, Sheet, drawing, level_mark, mode_colour
-from labkit.analysis.words import SMALL_PT, percent
+from labkit.analysis.formatting import SMALL_FONT_PT, percent
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.plots.style import BLACK, GREY, Sheet, level_marker, mode_colour, style_context
 
 _WIDTH_IN = 7.3  # the width of figures in a report
 
@@ -27,7 +27,7 @@ def durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
     """
     faults, modes, levels = (_distinct_values(cells, column) for column in ("fault", "mode", "level"))
     max_lost = max(2.0, float(cells["lost_max"].max()))
-    with drawing():
+    with style_context():
         size = (_WIDTH_IN, (0.62 * len(modes) + 0.8) * len(faults) + 0.3)
         sheet = Sheet(figsize=size, layout="constrained")
         widths = [1.0 * max(2, len(levels)), 1.5, 1.5]
@@ -36,9 +36,9 @@ def durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
             _draw_loss_map(left, cells[cells["fault"] == fault], modes, levels, max_lost)
             left.set_title(f"rows lost: median (least–most), fault: {fault}", loc="left")
             of_fault = trials[(trials["fault"] == fault) & trials["rto_ms"].notna()]
-            for row in each(cells[cells["fault"] == fault]):
+            for row in iter_rows(cells[cells["fault"] == fault]):
                 lane = _level_y(modes.index(row.mode), levels.index(row.level), len(levels))
-                style = {"color": mode_colour(row.mode), "marker": level_mark(row.level)}
+                style = {"color": mode_colour(row.mode), "marker": level_marker(row.level)}
                 middle.plot(row.commit_p50_ms, lane, markersize=6, alpha=0.8, **style)
                 of_cell = of_fault[(of_fault["mode"] == row.mode) & (of_fault["level"] == row.level)]
                 outages = of_cell["rto_ms"].to_numpy(dtype=float)
@@ -55,8 +55,12 @@ def durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
         middle.set_xlim(0, 1.1 * float(cells["commit_p50_ms"].max()))
         right.set_xlim(0, None)
         plain: dict[str, Any] = {"linestyle": "", "markersize": 6, "color": GREY}
-        marks = [Line2D([], [], marker=level_mark(name), label=name, **plain) for name in dict.fromkeys(cells["level"])]
-        sheet.legend(handles=marks, loc="outside lower right", ncols=len(marks), fontsize=SMALL_PT, handletextpad=0.1)
+        marks = [
+            Line2D([], [], marker=level_marker(name), label=name, **plain) for name in dict.fromkeys(cells["level"])
+        ]
+        sheet.legend(
+            handles=marks, loc="outside lower right", ncols=len(marks), fontsize=SMALL_FONT_PT, handletextpad=0.1
+        )
     sheet.alt = (
         "Lost acknowledged rows by replication mode, synchronous_commit and fault, beside commit latency and outage"
     )
@@ -71,7 +75,7 @@ def _level_y(mode: int, level: int, levels: int) -> float:
 def _draw_loss_map(ax: Axes, cells: pd.DataFrame, modes: list[str], levels: list[str], max_lost: float) -> None:
     """Draw one heat map, with modes as rows and levels as columns. A white cell lost nothing."""
     grid = np.full((len(modes), len(levels)), np.nan)
-    for row in each(cells):
+    for row in iter_rows(cells):
         i, j = modes.index(row.mode), levels.index(row.level)
         grid[i, j] = row.lost_max if row.losing else np.nan
         label = f"{row.losing} of {row.trials} lost\n"
@@ -83,7 +87,7 @@ def _draw_loss_map(ax: Axes, cells: pd.DataFrame, modes: list[str], levels: list
         else:
             label += f"rate\n≤ {percent(row.bound, signed=False)}"
         colour = "white" if row.lost_max > max_lost**0.6 else BLACK
-        ax.text(j, i, label, ha="center", va="center", fontsize=SMALL_PT, color=colour)
+        ax.text(j, i, label, ha="center", va="center", fontsize=SMALL_FONT_PT, color=colour)
     ax.imshow(grid, cmap="Oranges", norm=LogNorm(0.5, max_lost), aspect="auto")
     ax.set_xticks(range(len(levels)), [level.replace("_", "_\n") for level in levels])
     ax.set_yticks(range(len(modes)), modes)

@@ -11,26 +11,31 @@ from labkit._internal import deprecation
 from labkit._internal.percentiles import percentile
 from labkit._internal.units import amount
 from labkit.analysis import frames
-from labkit.analysis.frames.cells import as_headline, by_cell, problems, waiting
-from labkit.analysis.frames.lost_primaries import trials
-from labkit.analysis.frames.rows import each
-from labkit.analysis.words import UNKNOWN, Words, number, percent
+from labkit.analysis.formatting import UNKNOWN, TextTable, number, percent
+from labkit.analysis.frames.failover_trials import (
+    is_synchronous,
+    summarize_by_cell,
+    trial_problems,
+    trials,
+    with_headline_columns,
+)
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results.store import Run
 
 deprecation.names(__name__)
 
 _MIN_TRIALS_FOR_P99 = 30
 """With fewer trials no 99th percentile is reported: it would fall between the two longest outages."""
-KINDS = {True: "waited for a replica", False: "waited for no replica"}
+WAITING_LABELS = {True: "waited for a replica", False: "waited for no replica"}
 
 
 def cells(run: Run) -> pd.DataFrame:
     """Return one row per mode, level and fault.
 
-    It has the columns of `labkit.analysis.frames.cells.losses`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
+    It has the columns of `labkit.analysis.frames.failover_trials.loss_statistics`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
     trials), rto_max_ms and commit_p50_ms.
     """
-    return by_cell(trials(run), ["mode", "level", "fault"], _time_columns)
+    return summarize_by_cell(trials(run), ["mode", "level", "fault"], _time_columns)
 
 
 def _time_columns(group: pd.DataFrame) -> dict[str, Any]:
@@ -46,7 +51,7 @@ def _time_columns(group: pd.DataFrame) -> dict[str, Any]:
 def table(run: Run) -> pd.DataFrame:
     """Return `cells`, formatted for display."""
     rows = {}
-    for row in each(cells(run)):
+    for row in iter_rows(cells(run)):
         rows[f"{row.mode}/{row.level}", row.fault] = {
             "trials": f"{row.trials}",
             "that lost": f"{row.losing}" if row.judged else UNKNOWN,
@@ -58,19 +63,19 @@ def table(run: Run) -> pd.DataFrame:
             "longest, ms": number(row.rto_max_ms),
             "commit p50, ms": number(row.commit_p50_ms),
         }
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def outages(run: Run) -> pd.DataFrame:
     """Return the outages of the undisturbed trials, by fault and by whether commits waited for a replica."""
-    all_trials, undisturbed_blocks = trials(run), set(undisturbed(run)["block"])
+    all_trials, undisturbed_blocks = trials(run), set(undisturbed_trials(run)["block"])
     rows = {}
-    for (fault, waited), group in all_trials.assign(waited=waiting(all_trials)).groupby(
+    for (fault, waited), group in all_trials.assign(waited=is_synchronous(all_trials)).groupby(
         ["fault", "waited"], sort=False
     ):
         timed = group[group["block"].isin(undisturbed_blocks)]
         rto = timed["rto_ms"].dropna().astype(float)
-        rows[fault, KINDS[bool(waited)]] = {
+        rows[fault, WAITING_LABELS[bool(waited)]] = {
             "trials": f"{len(group)}",
             "timed": f"{len(rto)}",
             "outage p50, ms": number(percentile(rto, 50)) if len(rto) > 1 else UNKNOWN,
@@ -78,16 +83,16 @@ def outages(run: Run) -> pd.DataFrame:
             "longest, ms": number(float(rto.max())),
             "a whole trial, p50, s": number(percentile(timed["took_s"].dropna(), 50)),
         }
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def headline(run: Run) -> pd.DataFrame:
     """Return `cells` with the common headline columns: workload, arm, requests_per_s and p99_ms."""
     frame = cells(run)
-    return as_headline(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
+    return with_headline_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
 
 
-def undisturbed(run: Run) -> pd.DataFrame:
+def undisturbed_trials(run: Run) -> pd.DataFrame:
     """Return the trials whose timings are usable: other programs are not known to have taken CPU from them."""
     all_trials = trials(run)
     return all_trials[~all_trials["block"].isin(frames.disturbed_blocks(run))]
@@ -95,4 +100,4 @@ def undisturbed(run: Run) -> pd.DataFrame:
 
 def validity(run: Run) -> list[str]:
     """Return the problems that invalidate the run: rows that were never written, or trials without a verdict."""
-    return problems(trials(run))
+    return trial_problems(trials(run))

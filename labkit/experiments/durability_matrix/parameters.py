@@ -5,46 +5,50 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from labkit._internal.replication import LEVELS, Level, Replication
-from labkit.experiments.declared import Experiment
-from labkit.experiments.failover.parameters import LosesPrimary
-from labkit.experiments.parameters import Fit, like, param
-from labkit.experiments.server_parameters import AnyFault, Mode, impossible_modes, powers_for
-from labkit.experiments.values import Several, Values, joined
-from labkit.ha.failover.fault import PrimaryFault
+from labkit.experiments.failover.parameters import PrimaryLossParameters
+from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
+from labkit.experiments.parameters import Adjustment, param, param_like
+from labkit.experiments.server_parameters import AnyFault, SyncMode, required_capabilities, sync_mode_problems
+from labkit.experiments.spec import Experiment
+from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.results.schema import TrialBlock
 
 
-class DurabilityMatrix(LosesPrimary):
+class DurabilityMatrix(PrimaryLossParameters):
     """Fail over many new clusters, to measure the data loss and cost of every replication mode and level."""
 
     experiment = "durability-matrix"
 
     resume: str = param("", "an interrupted run to continue; its own parameters apply")
     cluster: str = param("matrix", "name of the cluster that is recreated for every trial")
-    modes: Several[Mode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
-    levels: Several[Level] = param(joined(LEVELS[1:]), "levels of synchronous_commit")
-    faults: Several[AnyFault] = param("kill,kill-all-behind", "how the primary is lost")
+    modes: OneOrMore[SyncMode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
+    levels: OneOrMore[Level] = param(join_list(LEVELS[1:]), "levels of synchronous_commit")
+    faults: OneOrMore[AnyFault] = param("kill,kill-all-behind", "how the primary is lost")
     kills: int = param(2, "trials of every mode, level and fault", low=1, high=10_000)
     before_s: float = param(0.7, "seconds of writing before the fault, plus up to 50 % at random", low=0.1)
-    behind_s: float = like(LosesPrimary, "behind_s", 0.2)
-    after_s: float = like(LosesPrimary, "after_s", 0.3, low=0.05)
-    timeout_s: float = like(LosesPrimary, "timeout_s", 20.0)
+    behind_s: float = param_like(PrimaryLossParameters, "behind_s", 0.2)
+    after_s: float = param_like(PrimaryLossParameters, "after_s", 0.3, low=0.05)
+    timeout_s: float = param_like(PrimaryLossParameters, "timeout_s", 20.0)
 
-    def fitting(self) -> Iterator[Fit]:
+    def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
-        possible = Values(mode for mode in self.modes if not impossible_modes("modes", [mode], self.replicas))
+        possible = CommaSeparatedTuple(
+            mode for mode in self.modes if not sync_mode_problems("modes", [mode], self.replicas)
+        )
         yield "modes", possible, "as no commit can wait for more replicas than there are"
 
     def conflicts(self) -> list[str]:
-        return super().conflicts() + impossible_modes("modes", self.modes, self.replicas)
+        return super().conflicts() + sync_mode_problems("modes", self.modes, self.replicas)
 
     def needs(self) -> Mapping[type, str]:
-        return powers_for("faults", self.faults)
+        return required_capabilities("faults", self.faults)
 
     @property
     def cells(self) -> list[tuple[Replication, PrimaryFault]]:
         """All combinations of mode, level and fault."""
-        return [(mode.at(level), fault) for mode in self.modes for level in self.levels for fault in self.faults]
+        return [
+            (mode.with_level(level), fault) for mode in self.modes for level in self.levels for fault in self.faults
+        ]
 
 
 EXPERIMENT = Experiment(

@@ -7,19 +7,23 @@ import itertools
 import numpy as np
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits, doubts
-from labkit.analysis.charts import Axis, Below, Chart, Mark, Part, Phases, Plot, Series
+from labkit.analysis.answers import caveats, formatting
+from labkit.analysis.charts import Annotation, Axis, Chart, PhaseChart, Plot, Segment, Series, Stacked
 from labkit.experiments.failover import findings
 from labkit.results import ledger
 from labkit.results.checkers import audit
+from labkit.results.failover_steps import FENCE, PROMOTE
 from labkit.results.schema import TrialBlock
 from labkit.results.schema import trial_events as happened
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
-from labkit.results.steps import FENCE, PROMOTE
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 QUESTION = "What is lost when the primary dies?"
-_PHASE_LABELS = {happened.Detected.named(): "noticed", FENCE.name: "successor chosen", PROMOTE.name: "promoted"}
+_PHASE_LABELS = {
+    happened.FailureDetected.default_kind(): "noticed",
+    FENCE.name: "successor chosen",
+    PROMOTE.name: "promoted",
+}
 """The event that ends each phase of an outage -> the phase's label. The last phase ends with the first new row."""
 _LOSS_SECTION = "Is anything lost?"
 _CHART_BINS = 70
@@ -29,14 +33,18 @@ def answer(run: Run) -> Answer:
     """Summarize the audit and the outage. Row counts do not depend on CPU use by other programs."""
     trial, audited = findings.facts(run), findings.audits(run)["promoted"]
     says, short = _describe_loss(audited)
-    outage = digits.duration(trial.rto_ms)
+    outage = formatting.duration(trial.rto_ms)
     has_outage = trial.rto_ms is not None
     # Name the level too: `ANY 1` alone implies a guarantee that `local` and `off` do not give.
     setting = trial.mode if trial.level == "on" else f"{trial.mode}/{trial.level}"
-    rows = [Row(label="confirmed", measure="rows", value=audited.acknowledged)]
-    rows.append(Row(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost)))
-    parts = ", ".join(f"{part.name} {digits.figure(part.value, 2)}" for part in _outage_phases(run))
-    rows.append(Row(label="writes stopped", measure="ms", value=digits.known(trial.rto_ms), remark=parts))
+    rows = [KeyFigure(label="confirmed", measure="rows", value=audited.acknowledged)]
+    rows.append(
+        KeyFigure(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost))
+    )
+    parts = ", ".join(f"{part.name} {formatting.number(part.value, 2)}" for part in _outage_phases(run))
+    rows.append(
+        KeyFigure(label="writes stopped", measure="ms", value=formatting.finite_or_none(trial.rto_ms), remark=parts)
+    )
     return Answer(
         question=QUESTION,
         says=says,
@@ -65,52 +73,52 @@ def _describe_loss(audited: audit.Audit) -> tuple[str, str]:
     return "No acknowledged row is lost.", "nothing lost"
 
 
-def _warnings(run: Run) -> list[Doubt]:
+def _warnings(run: Run) -> list[Caveat]:
     warnings = []
     if run.parameters.get("by_hand"):
-        took = digits.duration(findings.steps(run)["took_ms"].sum())
+        took = formatting.duration(findings.steps(run)["took_ms"].sum())
         phrase = f"The outage includes your time between the cells: the steps themselves took {took}"
-        warnings.append(Doubt(phrase=phrase, tag=doubts.BY_HAND))
-    if open_ended := audit.left_open(run):
+        warnings.append(Caveat(phrase=phrase, tag=caveats.MANUAL_RUN_TAG))
+    if open_ended := audit.count_in_flight(run):
         have = count(open_ended, "transaction has", "transactions have")
-        warnings.append(Doubt(phrase=f"{have} no outcome: the load generator was killed", tag="writers killed"))
+        warnings.append(Caveat(phrase=f"{have} no outcome: the load generator was killed", tag="writers killed"))
     return warnings
 
 
-def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> Next:
-    required_acks = trial.replication.promises
+def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp:
+    required_acks = trial.replication.guaranteed_replicas
     if audited.verdict == "unknown":
-        return Next(question="Why is it unknown?", answer=f"Because {audited.reason}.", section=_LOSS_SECTION)
+        return FollowUp(question="Why is it unknown?", answer=f"Because {audited.reason}.", section=_LOSS_SECTION)
     if not len(audited.lost):
         checked = f"All {count(audited.acknowledged or 0, 'acknowledged row')} were looked up by key on {trial.new}."
         caveat = "" if required_acks else " No commit waited for a replica, so another kill may lose some."
-        return Next(question="How sure is this?", answer=checked + caveat, section=_LOSS_SECTION)
+        return FollowUp(question="How sure is this?", answer=checked + caveat, section=_LOSS_SECTION)
     why = f"Commits were to wait for {count(required_acks, 'replica')}, yet {trial.new} lacks them"
     why = why if required_acks else "No commit waited for a replica"
     # One disconnected replica does not explain a loss if another replica could have been promoted.
-    if better := findings.passed_over(trial):
+    if better := findings.skipped_better_replica(trial):
         why += f": {better} had received more, and was not chosen"
     elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):
         replicas = "the replicas" if len(trial.decision) > 1 else "the replica"
         why += f", and this test disconnects {replicas} {run.parameters.get('behind_s')} s before the kill"
-    return Next(question="Why were rows lost?", answer=f"{why}.", section=_LOSS_SECTION)
+    return FollowUp(question="Why were rows lost?", answer=f"{why}.", section=_LOSS_SECTION)
 
 
-def _suggest_other_mode(trial: TrialBlock, audited: audit.Audit) -> Next:
-    if trial.replication.promises:
-        return Next(
+def _suggest_other_mode(trial: TrialBlock, audited: audit.Audit) -> FollowUp:
+    if trial.replication.guaranteed_replicas:
+        return FollowUp(
             question="What if commits did not wait?",
             answer="Then rows that no replica has received are lost.",
             command="labkit run failover -p mode=async -p fault=kill-all-behind",
         )
-    return Next(
+    return FollowUp(
         question="What would have saved them?" if len(audited.lost) else "What guarantees that none is lost?",
         answer="Commits that wait for a replica.",
         command='labkit run failover -p mode="ANY 1" -p level=on',
     )
 
 
-def _explain_replica_choice(run: Run, trial: TrialBlock) -> Next:
+def _explain_replica_choice(run: Run, trial: TrialBlock) -> FollowUp:
     audits = findings.audits(run)
     other = audits.get("other")
     text = f"{trial.new} was promoted."
@@ -125,13 +133,15 @@ def _explain_replica_choice(run: Run, trial: TrialBlock) -> Next:
         if name != trial.new
     ]
     text += f" {', '.join(others)}." if others else ""
-    return Next(question="Did the choice of replica matter?", answer=text, section="Who took over?")
+    return FollowUp(question="Did the choice of replica matter?", answer=text, section="Who took over?")
 
 
 def _notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> list[str]:
     notes = [f"Overridden: {reason}." for reason in trial.overridden]
     if (expected := float(run.parameters.get("expect_outage_ms") or 0)) and trial.rto_ms is not None:
-        notes.append(f"You expected an outage of {digits.duration(expected)}; it was {digits.duration(trial.rto_ms)}.")
+        notes.append(
+            f"You expected an outage of {formatting.duration(expected)}; it was {formatting.duration(trial.rto_ms)}."
+        )
     if unknown := len(audited.recovered) + len(audited.gone):
         notes.append(
             f"{count(unknown, 'row was', 'rows were')} in flight when the primary died, and {len(audited.recovered):,} "
@@ -147,7 +157,7 @@ def _notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> list[str]:
     return notes
 
 
-def _outage_phases(run: Run) -> list[Part]:
+def _outage_phases(run: Run) -> list[Segment]:
     """Split the outage into consecutive phases, starting at the last row that the old primary acknowledged."""
     trial = findings.facts(run)
     if trial.last_before_ns is None or trial.first_after_ns is None:
@@ -157,13 +167,13 @@ def _outage_phases(run: Run) -> list[Part]:
     ends = {name: min(max(float(at[kind]), begin), end) for kind, name in _PHASE_LABELS.items() if kind in at}
     ends["first new row"] = end
     lengths = (after - before for before, after in itertools.pairwise([begin, *ends.values()]))
-    return [Part(name, ms, digits.duration(ms)) for name, ms in zip(ends, lengths, strict=True) if ms > 0]
+    return [Segment(name, ms, formatting.duration(ms)) for name, ms in zip(ends, lengths, strict=True) if ms > 0]
 
 
 def picture(run: Run) -> Chart | None:
     """Chart acknowledged rows per second around the fault, with lost rows in red, above the phases of the outage."""
     trial, audited = findings.facts(run), findings.audits(run)["promoted"]
-    writes = ledger.written(run)
+    writes = ledger.read_writes(run)
     ok = writes[writes["outcome"] == "ok"]
     if not len(ok):
         return None
@@ -185,13 +195,15 @@ def picture(run: Run) -> Chart | None:
     x = list(edges[:-1] + step / 2)
     series = [Series(f"kept, old primary {trial.old}", x, per_s(old & ~lost), "blue", "columns")]
     series.append(Series(f"kept, new primary {trial.new}", x, per_s(~old & ~lost), "sky", "columns"))
-    marks = [Mark("fault", x=0.0)]
+    marks = [Annotation("fault", x=0.0)]
     if lost.any():
         # Draw the lost rows first, at the full height of their bin; the surviving rows are drawn over them.
         totals = np.where(np.array(per_s(lost)) > 0, per_s(old | lost), 0.0)
         series.insert(0, Series("lost", x, list(totals), "red", "columns"))
-        marks.append(Mark(f"{len(audited.lost):,} lost", x=since, until=float(at[lost].max()), tone="red"))
+        marks.append(Annotation(f"{len(audited.lost):,} lost", x=since, until=float(at[lost].max()), tone="red"))
     time = Axis("time since the primary was lost", "s", low=float(edges[0]), high=float(edges[-1]))
     plot = Plot("Acknowledged rows per second", series, time, Axis(unit="rows/s"), marks, height=12)
     phases = _outage_phases(run)
-    return Below([plot, Phases(f"Where the {digits.duration(trial.rto_ms)} went", phases)]) if phases else plot
+    return (
+        Stacked([plot, PhaseChart(f"Where the {formatting.duration(trial.rto_ms)} went", phases)]) if phases else plot
+    )

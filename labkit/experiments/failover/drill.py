@@ -12,24 +12,27 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from labkit._internal import interrupts
-from labkit._internal.progress import Progress, notice, waiting
+from labkit._internal.progress import Progress, print_notice, show_waiting
 from labkit._internal.remedies import advice
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.failover.step_summary import DrillLook, StepSummary, step_summary
-from labkit.experiments.recorded import recorded
+from labkit.experiments.failover.step_summary import DrillStatus, StepSummary, summarize_step
+from labkit.experiments.recorded_run import open_recorded_run
 from labkit.ha.failover import Policy
-from labkit.results import steps
+from labkit.results import failover_steps
+from labkit.results.failover_steps import Step
 from labkit.results.schema.events import ClosingFailed
 from labkit.results.schema.trial_events import Decide
-from labkit.results.steps import Step
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
-    from labkit.experiments.failover.trial import Trial, TrialSteps
+    from labkit.experiments.failover.trial import TrialSettings, TrialSteps
 
-_SLOW_STEPS = {steps.WRITE: "starting the writers", steps.REJOIN: "reading the old primary, and rewinding it"}
+_SLOW_STEPS = {
+    failover_steps.WRITE: "starting the writers",
+    failover_steps.REJOIN: "reading the old primary, and rewinding it",
+}
 """The steps that take seconds -> the progress message shown during each."""
 
 
@@ -43,10 +46,10 @@ def _add_step_methods(drill: type[FailoverDrill]) -> type[FailoverDrill]:
         method.__name__, method.__qualname__, method.__doc__ = step.name, f"{drill.__name__}.{step.name}", step.does
         return method
 
-    for step in steps.TRIAL:
+    for step in failover_steps.TRIAL:
         if step.name not in vars(drill):
             setattr(drill, step.name, make_method(step))
-    step_list = "\n".join(f"    {f'{step}()':<16}{step.does}" for step in steps.TRIAL)
+    step_list = "\n".join(f"    {f'{step}()':<16}{step.does}" for step in failover_steps.TRIAL)
     # getdoc() dedents the docstring; Python 3.13 and later do so at compile time.
     drill.__doc__ = f"{inspect.getdoc(drill)}\n\nThe step methods, in order:\n\n{step_list}\n"
     return drill
@@ -70,7 +73,7 @@ class FailoverDrill:
     drill starts on the same cluster, the drill is closed as failed. Raises LabkitError.
     """
 
-    @interrupts.sigterm()
+    @interrupts.raise_on_sigterm()
     def __init__(self, parameters: Failover) -> None:
         self.parameters = parameters
         self.cluster: Cluster | None = None
@@ -80,29 +83,29 @@ class FailoverDrill:
         self._failure = ""
         self._stack = contextlib.ExitStack()
         if parameters.run_id:
-            self.run = recorded(parameters)
+            self.run = open_recorded_run(parameters)
             return
         # Imported late, so that a recorded drill can be shown without psycopg.
-        from labkit.clusters import logins
+        from labkit.clusters import connection_reuse
         from labkit.experiments.failover.trial import TrialSteps
-        from labkit.experiments.run_sampling import sampled
-        from labkit.experiments.run_setup import held, replication_restored
-        from labkit.loadgen.generator.shards import Generators
+        from labkit.experiments.run_sampling import sample_all_metrics
+        from labkit.experiments.run_setup import hold_run_on_cluster, preserve_sync_replication
+        from labkit.loadgen.generator.generator_pool import GeneratorPool
 
         if parameters.cluster in _open_drills:
             _open_drills[parameters.cluster].leave()
         with contextlib.ExitStack() as stack:
-            start_generators = functools.cache(lambda: stack.enter_context(Generators(wait=False)))
+            start_generators = functools.cache(lambda: stack.enter_context(GeneratorPool(wait=False)))
             self.run, self.cluster = stack.enter_context(
-                held(parameters, by_hand=parameters.by_hand, beside=start_generators)
+                hold_run_on_cluster(parameters, by_hand=parameters.by_hand, beside=start_generators)
             )
             generators = stack.enter_context(start_generators())  # entered again, to stop before the servers
             generators.wait_ready()
-            with logins.shared():
-                stack.enter_context(replication_restored(self.cluster))
+            with connection_reuse.reuse_connections():
+                stack.enter_context(preserve_sync_replication(self.cluster))
                 replication = parameters.replication
                 self.cluster.synchronous(replication.mode, replication.k, replication.level)
-            sampling = sampled(self.run, self.cluster, parameters.sample_interval_s, generators.pids)
+            sampling = sample_all_metrics(self.run, self.cluster, parameters.sample_interval_s, generators.pids)
             sampler = stack.enter_context(sampling)
             trial_steps = TrialSteps(_build_trial(parameters), self.cluster, self.run, generators, sampler)
             self._steps = stack.enter_context(trial_steps)
@@ -124,25 +127,25 @@ class FailoverDrill:
         if to is not None:
             self._reset_choice(to)
         if self._failure and self._steps is not None:
-            self._run_and_summarize(steps.SURVEY)
-        return self._run_and_summarize(steps.DECIDE, to=to, accept_data_loss=accept_data_loss)
+            self._run_and_summarize(failover_steps.SURVEY)
+        return self._run_and_summarize(failover_steps.DECIDE, to=to, accept_data_loss=accept_data_loss)
 
-    def look(self) -> DrillLook:
+    def look(self) -> DrillStatus:
         """Return a summary of the steps called since the last `look`.
 
         While the servers run, it includes a picture of their state, which takes a second to collect.
         """
-        summaries = tuple(step_summary(self.run, step) for step in dict.fromkeys(self._not_shown))
+        summaries = tuple(summarize_step(self.run, step) for step in dict.fromkeys(self._not_shown))
         self._not_shown.clear()
         if self._steps is None or not self._completed:
-            return DrillLook(summaries)
-        from labkit.experiments.failover import standing
+            return DrillStatus(summaries)
+        from labkit.experiments.failover import drill_animation
 
-        return DrillLook(summaries, standing.frame(self._steps, self._completed[-1]))
+        return DrillStatus(summaries, drill_animation.build_frame(self._steps, self._completed[-1]))
 
     def close(self) -> Run:
         """End the run and stop the servers, unless `keep_cluster`. Before `read_back`, mark the run as failed."""
-        if self._steps is not None and steps.READ_BACK in self._completed and not self._failure:
+        if self._steps is not None and failover_steps.READ_BACK in self._completed and not self._failure:
             self._release()
         else:
             self.leave()
@@ -153,8 +156,10 @@ class FailoverDrill:
     def take_all(self) -> None:
         """Run all remaining steps, showing only a progress bar."""
         about_s = self.parameters.before_s + self.parameters.after_s + 3
-        with Progress("writing, losing the primary, promoting", len(steps.TRIAL), "steps", about_s=about_s) as bar:
-            for number, step in enumerate(steps.TRIAL, start=1):
+        with Progress(
+            "writing, losing the primary, promoting", len(failover_steps.TRIAL), "steps", about_s=about_s
+        ) as bar:
+            for number, step in enumerate(failover_steps.TRIAL, start=1):
                 if self._steps is not None and step not in self._completed:
                     self._run_step(step)
                 bar.update(number)
@@ -169,7 +174,7 @@ class FailoverDrill:
         last = f"after {self._completed[-1]}()" if self._completed else "before its first step"
         cause = self._failure or why
         aborted = RunError(f"the drill was left {last}, before its end" + (f"; {cause}" if cause else ""))
-        if steps.LOSE_PRIMARY in self._completed and steps.REJOIN not in self._completed:
+        if failover_steps.LOSE_PRIMARY in self._completed and failover_steps.REJOIN not in self._completed:
             assert self.cluster is not None
             remedy = self.cluster.remedy("down", "removes it", purge=True)
             aborted = RunError(f"{aborted.reason}. Its cluster is not healthy", remedy=remedy)
@@ -203,36 +208,42 @@ class FailoverDrill:
         decided = self.run.events_of(Decide)
         if not decided or decided[-1].chosen == to:
             return
-        if self._steps is None or steps.FENCE in self._completed:
-            notice(f"It is too late to choose {to}: this failover has continued with {decided[-1].chosen}.")
+        if self._steps is None or failover_steps.FENCE in self._completed:
+            print_notice(f"It is too late to choose {to}: this failover has continued with {decided[-1].chosen}.")
         else:
-            self._completed = [step for step in self._completed if step not in (steps.DECIDE, steps.PREFLIGHT)]
+            self._completed = [
+                step for step in self._completed if step not in (failover_steps.DECIDE, failover_steps.PREFLIGHT)
+            ]
 
     def _run_and_summarize(self, step: Step, **options: Any) -> StepSummary:
         if self._steps is not None and step not in self._completed:
-            with waiting(_SLOW_STEPS[step], about_s=3) if step in _SLOW_STEPS else contextlib.nullcontext():
+            with show_waiting(_SLOW_STEPS[step], about_s=3) if step in _SLOW_STEPS else contextlib.nullcontext():
                 self._run_step(step, **options)
         elif step not in self._completed and not self.parameters.run_id:
             reason = f"{step}() cannot be done any more: the drill is closed"
             raise ClusterError(reason, remedy=advice("begin another"))
         self._not_shown.append(step)
-        return step_summary(self.run, step)
+        return summarize_step(self.run, step)
 
-    @interrupts.sigterm()
+    @interrupts.raise_on_sigterm()
     def _run_step(self, step: Step, **options: Any) -> None:
         assert self._steps is not None
-        missing = [earlier for earlier in steps.TRIAL[: steps.TRIAL.index(step)] if earlier not in self._completed]
+        missing = [
+            earlier
+            for earlier in failover_steps.TRIAL[: failover_steps.TRIAL.index(step)]
+            if earlier not in self._completed
+        ]
         if missing:
             raise ClusterError(f"{step}() cannot be done yet, and nothing was changed: {missing[0]}() comes first")
         try:
-            self._steps.take(step, **options)
+            self._steps.run_step(step, **options)
         except BaseException as error:
             interrupted = isinstance(error, KeyboardInterrupt)
             ending = f"ended with {type(error).__name__}{f': {error}' if str(error) else ''}"
-            self._failure = f"{step}() was {interrupts.reason(error)}" if interrupted else f"{step}() {ending}"
-            if step in steps.FAILOVER:
+            self._failure = f"{step}() was {interrupts.describe(error)}" if interrupted else f"{step}() {ending}"
+            if step in failover_steps.FAILOVER:
                 # The survey of the replicas may be out of date, so the failover must start over.
-                self._completed = [taken for taken in self._completed if taken not in steps.FAILOVER]
+                self._completed = [taken for taken in self._completed if taken not in failover_steps.FAILOVER]
             raise
         self._failure = ""
         self._completed.append(step)
@@ -245,18 +256,18 @@ class FailoverDrill:
         stack, self._stack = self._stack, contextlib.ExitStack()
         if _open_drills.get(self.parameters.cluster) is self:
             del _open_drills[self.parameters.cluster]
-        with interrupts.shielded():
+        with interrupts.defer_sigterm():
             if error is None:
                 stack.close()
             else:
                 stack.__exit__(type(error), error, error.__traceback__)
 
 
-def _build_trial(p: Failover) -> Trial:
-    from labkit.experiments.failover.trial import Trial
+def _build_trial(p: Failover) -> TrialSettings:
+    from labkit.experiments.failover.trial import TrialSettings
 
     policy = Policy(p.max_lag_bytes, p.accept_data_loss, hold_writes=p.hold_writes)
-    return Trial(p, p.replication, p.fault, policy, p.before_s, p.seed, rejoin=p.rejoin, think_s=p.think_s)
+    return TrialSettings(p, p.replication, p.fault, policy, p.before_s, p.seed, rejoin=p.rejoin, think_s=p.think_s)
 
 
 _open_drills: dict[str, FailoverDrill] = {}
@@ -275,4 +286,4 @@ def _register_exit_handlers() -> None:
     # `threading` run earlier, in reverse order, so this one must be registered after the generators' own handler.
     getattr(threading, "_register_atexit", atexit.register)(_abort_open_drills)
     # A notebook server sends SIGTERM to a kernel that does not exit promptly.
-    interrupts.before_the_end(_abort_open_drills)
+    interrupts.register_cleanup(_abort_open_drills)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.frames.rows import each
-from labkit.analysis.plots.style import BLACK, GREY, WIDTH_IN, Sheet, counts, drawing, node_style
-from labkit.analysis.words import SMALL_PT
-from labkit.results.steps import moments
+from labkit.analysis.formatting import SMALL_FONT_PT
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.plots.style import BLACK, GREY, WIDTH_IN, Sheet, count_formatter, node_style, style_context
+from labkit.results.failover_steps import event_classes
 
 
 def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
@@ -16,7 +16,7 @@ def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
 
     `rows` comes from `findings.acknowledged`, and `steps` from `findings.steps`.
     """
-    with drawing():
+    with style_context():
         sheet = Sheet(figsize=(WIDTH_IN, 3.2), layout="constrained")
         ax = sheet.subplots()
         for node, line in rows.groupby("node", sort=False):
@@ -24,8 +24,8 @@ def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
         top = float(rows["rows_per_s"].max()) if len(rows) else 1.0
         ax.set_ylim(0, top * 1.57)
         flip_labels_ms = float(rows["at_ms"].max()) * 0.55 if len(rows) else np.inf
-        marks = {moment.named(): moment.mark for moment in moments() if moment.mark}
-        marked = [row for row in each(steps) if row.step in marks]
+        marks = {moment.default_kind(): moment.mark for moment in event_classes() if moment.mark}
+        marked = [row for row in iter_rows(steps) if row.step in marks]
         for position, row in enumerate(marked):
             ax.axvline(row.at_ms, color=GREY, linewidth=0.8)
             ax.annotate(
@@ -34,14 +34,14 @@ def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
                 (4, 0) if row.at_ms < flip_labels_ms else (-4, 0),
                 textcoords="offset points",
                 color=BLACK,
-                fontsize=SMALL_PT,
+                fontsize=SMALL_FONT_PT,
                 va="center",
                 ha="left" if row.at_ms < flip_labels_ms else "right",
                 bbox={"facecolor": "white", "edgecolor": "none", "pad": 0.5},
             )
         ax.set_xlabel("time since the primary was lost, ms")
         ax.set_ylabel("acknowledged rows/s")
-        ax.yaxis.set_major_formatter(counts())
+        ax.yaxis.set_major_formatter(count_formatter())
         sheet.legend(loc="outside upper right", title="acknowledged by", ncols=3)
     sheet.alt = "Acknowledged rows per second around the loss of the primary, with the steps of the failover"
     return sheet

@@ -11,25 +11,25 @@ from labkit._internal import deprecation
 from labkit._internal.lsn import lsn_text
 from labkit._internal.names import APPEND_ROWS
 from labkit._internal.replication import Replication
-from labkit.analysis.frames.per_run_cache import read_once
-from labkit.analysis.words import UNKNOWN, Words, number, whole
+from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, number
+from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.errors import RunUnreadable
 from labkit.results import ledger
-from labkit.results.checkers import audit, evidence
+from labkit.results.checkers import audit, completeness
+from labkit.results.failover_steps import DECIDE, LOSE_PRIMARY, READ_BACK, REJOIN, Step, event_classes, event_time_ns
 from labkit.results.layout import View
-from labkit.results.schema import CANNOT_CONNECT, VERDICT_WORDS, Event, Standing, TrialBlock
+from labkit.results.schema import CANNOT_CONNECT, VERDICT_WORDS, CandidateRow, Event, TrialBlock
 from labkit.results.schema import trial_events as happened
-from labkit.results.steps import DECIDE, LOSE_PRIMARY, READ_BACK, REJOIN, Step, at_ns, moments
 from labkit.results.store import Run
 
 deprecation.names(__name__)
 
-VIEW_WORDS: dict[View, str] = {
+VIEW_LABELS: dict[View, str] = {
     "promoted": "the promoted replica",
     "other": "the other replica, had it been promoted",
     "old": "the old primary itself",
 }
-CLASS_WORDS = {
+AUDIT_CLASS_LABELS = {
     "kept": "acknowledged and there",
     "lost": "acknowledged and LOST",
     "recovered": "unknown to the writer, there",
@@ -39,7 +39,7 @@ CLASS_WORDS = {
     "duplicated": "there more than once",
     "unexpected": "there, never attempted",
 }
-ORIGINAL = {"successful_tx_count": 355_766, "failed_tx_count": 350_209}
+ORIGINAL_REPORT_COUNTS = {"successful_tx_count": 355_766, "failed_tx_count": 350_209}
 """The counts of the original report's write test: 10 users for 5 minutes, during which the primary was killed."""
 
 
@@ -51,7 +51,7 @@ def facts(run: Run) -> TrialBlock:
     return trials[0]
 
 
-def passed_over(trial: TrialBlock) -> str | None:
+def skipped_better_replica(trial: TrialBlock) -> str | None:
     """Return the replica that had more WAL than the promoted one and could have been promoted instead, if any."""
     best = trial.choices.get("labkit")
     behind = {row.node: row.behind_best_bytes or 0 for row in trial.decision}
@@ -62,7 +62,7 @@ def _not_reached_error(run: Run, step: Step) -> RunUnreadable:
     """Build the error for a result that is only available after `step`."""
     if run.state == "running":
         return RunUnreadable(f"{run.id} has not got that far yet: {step}() comes first")
-    return RunUnreadable(f"{run.id} ended before its failover did: {evidence.why_no_end(run)}")
+    return RunUnreadable(f"{run.id} ended before its failover did: {completeness.explain_incomplete(run)}")
 
 
 def steps(run: Run) -> pd.DataFrame:
@@ -75,11 +75,11 @@ def steps(run: Run) -> pd.DataFrame:
     trial = facts(run) if run.blocks else None
     fault_ns = trial.fault_ns if trial is not None else _fault_time_ns(run)
     rows = []
-    for moment in moments():
+    for moment in event_classes():
         event = _find_step_event(moment, events, trial)
         if event is not None and (words := event.label()):
-            at_ms, took_ms = (at_ns(event) - fault_ns) / 1e6, getattr(event, "took_ms", np.nan)
-            rows.append({"step": moment.named(), "words": words, "at_ms": at_ms, "took_ms": took_ms})
+            at_ms, took_ms = (event_time_ns(event) - fault_ns) / 1e6, getattr(event, "took_ms", np.nan)
+            rows.append({"step": moment.default_kind(), "words": words, "at_ms": at_ms, "took_ms": took_ms})
     return pd.DataFrame(rows).sort_values("at_ms", ignore_index=True)
 
 
@@ -89,7 +89,7 @@ def _find_step_event(
     """Return the last event of type `moment`, or build it from its time in `trial`. Return None if there is none."""
     if moment.fact:
         at = None if trial is None else getattr(trial, moment.fact)
-        return None if at is None else moment(kind=moment.named(), t_ns=at)
+        return None if at is None else moment(kind=moment.default_kind(), t_ns=at)
     return next((event for event in reversed(events) if isinstance(event, moment)), None)
 
 
@@ -104,10 +104,10 @@ def _fault_time_ns(run: Run) -> int:
 def timeline(run: Run) -> pd.DataFrame:
     """Return `steps`, formatted for display."""
     frame = steps(run)
-    table = Words(
+    table = TextTable(
         {"ms after": frame["at_ms"].map(number), "what": frame["words"], "took, ms": frame["took_ms"].map(number)}
     )
-    return Words(table.set_index("ms after"))
+    return TextTable(table.set_index("ms after"))
 
 
 def decision(run: Run) -> pd.DataFrame:
@@ -120,18 +120,18 @@ def decision(run: Run) -> pd.DataFrame:
                 "answers": _yes_or_no(row.answers),
                 "received": _format_lsn(row.received),
                 "replayed": _format_lsn(row.replayed),
-                "behind the best, bytes": whole(row.behind_best_bytes),
-                "behind the primary's last answer, bytes": whole(row.behind_primary_bytes),
-                "timeline": whole(row.timeline),
+                "behind the best, bytes": format_integer(row.behind_best_bytes),
+                "behind the primary's last answer, bytes": format_integer(row.behind_primary_bytes),
+                "timeline": format_integer(row.timeline),
                 "replay paused": _yes_or_no(row.replay_paused),
-                "priority": whole(row.priority),
+                "priority": format_integer(row.priority),
                 "chosen by": row.chosen_by or UNKNOWN,
             }
         )
-    return Words(pd.DataFrame(rows).set_index("replica").T)
+    return TextTable(pd.DataFrame(rows).set_index("replica").T)
 
 
-def _latest_decision_table(run: Run) -> list[Standing]:
+def _latest_decision_table(run: Run) -> list[CandidateRow]:
     """Return the latest decision table of a failover in progress. A refused decision has a table too."""
     decisions = [event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failed)]
     tables = [
@@ -144,7 +144,7 @@ def _latest_decision_table(run: Run) -> list[Standing]:
 
 def written(run: Run) -> pd.DataFrame:
     """Count transactions and rows by the outcome that the writer saw, next to the original report's counts."""
-    block, writes = facts(run), ledger.written(run)
+    block, writes = facts(run), ledger.read_writes(run)
     names = {
         "ok": "acknowledged",
         "ok-with-warning": "acknowledged with a warning: local only",
@@ -154,22 +154,28 @@ def written(run: Run) -> pd.DataFrame:
     rows = {}
     for name, words in names.items():
         ended = writes[writes["outcome"] == name]
-        rows[words] = {"transactions": whole(len(ended)), "rows": whole(len(audit.keys_of(ended)))}
+        rows[words] = {"transactions": format_integer(len(ended)), "rows": format_integer(len(audit.keys_of(ended)))}
     not_connected = block.sqlstates.get(CANNOT_CONNECT, 0)
-    rows["not sent: no connection"] = {"transactions": whole(not_connected), "rows": UNKNOWN}
+    rows["not sent: no connection"] = {"transactions": format_integer(not_connected), "rows": UNKNOWN}
     rows["acknowledged rows per second before the fault"] = {"transactions": "", "rows": number(block.rate_per_s)}
-    rows["original: successful_tx_count"] = {"transactions": whole(ORIGINAL["successful_tx_count"]), "rows": ""}
-    rows["original: failed_tx_count"] = {"transactions": whole(ORIGINAL["failed_tx_count"]), "rows": ""}
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    rows["original: successful_tx_count"] = {
+        "transactions": format_integer(ORIGINAL_REPORT_COUNTS["successful_tx_count"]),
+        "rows": "",
+    }
+    rows["original: failed_tx_count"] = {
+        "transactions": format_integer(ORIGINAL_REPORT_COUNTS["failed_tx_count"]),
+        "rows": "",
+    }
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-@read_once
+@cache_per_run
 def _audit_new_primary(run: Run) -> audit.Audit:
     """Audit the rows that were read from the new primary again, from the run's stored tables."""
-    return audit.of_run(run, facts(run).block)
+    return audit.audit_run(run, facts(run).block)
 
 
-@read_once
+@cache_per_run
 def audits(run: Run) -> dict[View, audit.Audit]:
     """Return the audit of each server that was read back, by view (`promoted`, `other` or `old`).
 
@@ -178,22 +184,25 @@ def audits(run: Run) -> dict[View, audit.Audit]:
     """
     block = facts(run)
     by_view: dict[View, audit.Audit] = {"promoted": _audit_new_primary(run)}
-    writes = ledger.written(run)
+    writes = ledger.read_writes(run)
     others: tuple[View, ...] = ("other", "old")
     for view in others:
         keys = audit.present_keys(run, view, block.block)
         if keys is not None:
-            by_view[view] = audit.judge(writes[writes["node"].astype(str) == block.old], keys)
+            by_view[view] = audit.audit_writes(writes[writes["node"].astype(str) == block.old], keys)
     return by_view
 
 
 def table(run: Run) -> pd.DataFrame:
     """Count the rows in each audit class, with one column for each server that was read back."""
     by_view = audits(run)
-    table = {VIEW_WORDS[view]: {CLASS_WORDS[c]: whole(n) for c, n in a.counts.items()} for view, a in by_view.items()}
+    table = {
+        VIEW_LABELS[view]: {AUDIT_CLASS_LABELS[c]: format_integer(n) for c, n in a.counts.items()}
+        for view, a in by_view.items()
+    }
     frame = pd.DataFrame(table)
-    frame.loc["audit"] = {VIEW_WORDS[view]: VERDICT_WORDS[a.verdict] for view, a in by_view.items()}
-    return Words(frame)
+    frame.loc["audit"] = {VIEW_LABELS[view]: VERDICT_WORDS[a.verdict] for view, a in by_view.items()}
+    return TextTable(frame)
 
 
 def lost(run: Run, most: int = 20) -> pd.DataFrame:
@@ -232,7 +241,7 @@ def ghosts(run: Run) -> pd.DataFrame:
 
 def acknowledged(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
     """Return the write rate around the outage: at_ms (the bin's middle, since the fault), node and rows_per_s."""
-    block, writes = facts(run), ledger.written(run)
+    block, writes = facts(run), ledger.read_writes(run)
     ok = writes[writes["outcome"] == "ok"]
     at = (ok["done_ns"] - block.fault_ns) / 1e6
     near = at.between(-1000, ((block.first_after_ns or block.fault_ns) - block.fault_ns) / 1e6 + 1000)
@@ -273,10 +282,10 @@ def validity(run: Run) -> list[str]:
     """Return a problem if the audit failed or has no verdict. A loss that the replication mode allows is no problem."""
     block = facts(run)
     audited = _audit_new_primary(run)
-    other = audits(run).get("other") if passed_over(block) else None
+    other = audits(run).get("other") if skipped_better_replica(block) else None
     # If the skipped replica had every row, synchronous replication worked, and the choice of replica caused the loss.
     guarantee = Replication() if other is not None and other.verdict == "true" else block.replication
-    is_valid = audited.verdict == "true" or audit.allowed(audited, guarantee)
+    is_valid = audited.verdict == "true" or audit.is_loss_allowed(audited, guarantee)
     return [] if is_valid else [f"the audit {VERDICT_WORDS[audited.verdict]}: {audited.reason}"]
 
 

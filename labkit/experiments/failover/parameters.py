@@ -6,20 +6,26 @@ from collections.abc import Mapping
 from typing import Annotated
 
 from labkit._internal.replication import Level, Replication
-from labkit.experiments.declared import Experiment
-from labkit.experiments.parameters import like, param
-from labkit.experiments.server_parameters import AnyFault, OnACluster, OnServers, impossible_modes, powers_for
-from labkit.experiments.values import Parsed, TextForm
+from labkit.experiments.parameter_types import Parsed, TextForm
+from labkit.experiments.parameters import param, param_like
+from labkit.experiments.server_parameters import (
+    AnyFault,
+    ClusterParameters,
+    ServerParameters,
+    required_capabilities,
+    sync_mode_problems,
+)
+from labkit.experiments.spec import Experiment
 from labkit.ha.failover.policy import Policy
 from labkit.results.schema import TrialBlock
 
 AnyMode = Annotated[Replication, TextForm(Replication.parse)]
 
 
-class LosesPrimary(OnServers):
+class PrimaryLossParameters(ServerParameters):
     """Parameters of the write load during which the primary fails."""
 
-    replicas: int = like(OnACluster, "replicas", 2, low=1)
+    replicas: int = param_like(ClusterParameters, "replicas", 2, low=1)
     writers: int = param(10, "writers, each waiting for a response before it writes again", low=1, high=1000)
     rows_per_tx: int = param(1, "rows of one transaction", low=1, high=10_000)
     payload_bytes: int = param(64, "length of each row's text", low=1, high=100_000)
@@ -33,7 +39,7 @@ class LosesPrimary(OnServers):
     timeout_s: float = param(30.0, "deadline of one transaction", low=0.1, high=600)
 
 
-class Failover(LosesPrimary, OnACluster):
+class Failover(PrimaryLossParameters, ClusterParameters):
     """Fail the primary under write load, promote a replica, and audit every row."""
 
     experiment = "failover"
@@ -52,15 +58,15 @@ class Failover(LosesPrimary, OnACluster):
     )
 
     def conflicts(self) -> list[str]:
-        return super().conflicts() + impossible_modes("mode", [self.mode], self.replicas)
+        return super().conflicts() + sync_mode_problems("mode", [self.mode], self.replicas)
 
     def needs(self) -> Mapping[type, str]:
-        return powers_for("fault", [self.fault])
+        return required_capabilities("fault", [self.fault])
 
     @property
     def replication(self) -> Replication:
         """The replication setting that combines `mode` and `level`."""
-        return self.mode.at(self.level)
+        return self.mode.with_level(self.level)
 
 
 EXPERIMENT = Experiment(

@@ -8,19 +8,19 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import deprecation
-from labkit.analysis.animation import Frame, Reel, replay_html, replay_output, spoken
+from labkit.analysis.animation import Clip, Frame, replay_html, replay_output, to_plain_text
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook import Output, display_outputs, html_output
-from labkit.analysis.words import number
-from labkit.results import steps
+from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
+from labkit.analysis.formatting import number
+from labkit.results import failover_steps
+from labkit.results.failover_steps import Step
 from labkit.results.schema import Event
 from labkit.results.schema.trial_events import Synchronous
-from labkit.results.steps import Step
 from labkit.results.store import Run
 
 
 @dataclass(frozen=True)
-class Line:
+class SummaryLine:
     """One line of a step's summary. `at_s` counts from the start of the run; `took_ms` is None if not timed."""
 
     at_s: float
@@ -33,7 +33,7 @@ class StepSummary(deprecation.Members):
     """The recorded events of one step, displayed as a table."""
 
     step: Step
-    lines: tuple[Line, ...]
+    lines: tuple[SummaryLine, ...]
     otherwise: str = ""
     """The text to show if there are no lines."""
 
@@ -41,7 +41,7 @@ class StepSummary(deprecation.Members):
         rows = [f"{x.at_s:,.3f} s  {x.words}" + (f"  ({number(x.took_ms)} ms)" if x.took_ms else "") for x in self]
         return "\n".join([self.step.name, *(f"  {row}" for row in rows or [self.otherwise])])
 
-    def __iter__(self) -> Iterator[Line]:
+    def __iter__(self) -> Iterator[SummaryLine]:
         return iter(self.lines)
 
     def _repr_html_(self) -> str:
@@ -60,14 +60,14 @@ class StepSummary(deprecation.Members):
 
 
 @dataclass(frozen=True)
-class DrillLook:
+class DrillStatus:
     """Summaries of several steps, with the state of the servers after them if the servers still run."""
 
     summaries: tuple[StepSummary, ...]
     frame: Frame | None = None
 
     def __str__(self) -> str:
-        now = [f"{spoken(self.frame.story)} {spoken(self.frame.hint)}".strip()] if self.frame else []
+        now = [f"{to_plain_text(self.frame.story)} {to_plain_text(self.frame.hint)}".strip()] if self.frame else []
         return "\n".join([*map(str, self.summaries), *now])
 
     def _repr_html_(self) -> str:
@@ -76,22 +76,22 @@ class DrillLook:
         if self.frame is None:
             return table
         details = f"<details><summary>What exactly was done</summary>{table}</details>" if table else ""
-        return replay_html([Reel("", [self.frame])]) + details
+        return replay_html([Clip("", [self.frame])]) + details
 
     def _ipython_display_(self) -> None:
         """Show the servers, and below them the events as text, which remains visible without JavaScript."""
-        stills = [Output(replay_output([Reel("", [self.frame])]))] if self.frame else []
+        stills = [CellOutput(replay_output([Clip("", [self.frame])]))] if self.frame else []
         done = [tag("li", f"{line.at_s:,.3f} s: {line.words}") for summary in self.summaries for line in summary]
-        story = spoken(self.frame.story) if self.frame else ""
+        story = to_plain_text(self.frame.story) if self.frame else ""
         display_outputs([*stills, html_output(tag("ul", done) if done else "", story)])
 
     def _repr_pretty_(self, printer: Any, _: bool) -> None:
         printer.text(str(self))
 
 
-def step_summary(run: Run, step: Step) -> StepSummary:
+def summarize_step(run: Run, step: Step) -> StepSummary:
     """Summarize the events of `step` in a run. If the step ran more than once, include every attempt."""
-    kinds = (*(moment.named() for moment in step.moments), step.failed)
+    kinds = (*(moment.default_kind() for moment in step.moments), step.failed)
     lines = tuple(
         line
         for event in run.events_of(Event)
@@ -108,7 +108,7 @@ def _with_mode_and_level(event: Event, run: Run) -> Event:
     return event
 
 
-def _event_lines(event: Event) -> list[Line]:
-    at_s, took_ms = steps.at_ns(event) / 1e9, getattr(event, "took_ms", None)
-    first, *more = event.says().splitlines()
-    return [Line(at_s, first, took_ms), *(Line(at_s, text) for text in more)]
+def _event_lines(event: Event) -> list[SummaryLine]:
+    at_s, took_ms = failover_steps.event_time_ns(event) / 1e9, getattr(event, "took_ms", None)
+    first, *more = event.describe().splitlines()
+    return [SummaryLine(at_s, first, took_ms), *(SummaryLine(at_s, text) for text in more)]

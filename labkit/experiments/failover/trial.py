@@ -11,37 +11,37 @@ from typing import Any, Self
 import psycopg
 
 from labkit._internal.replication import Replication
-from labkit.clusters import logins
+from labkit.clusters import connection_reuse
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
-from labkit.experiments.failover.parameters import LosesPrimary
-from labkit.ha.failover import faults, ghosts, readback, rejoining, rules, survivors
-from labkit.ha.failover.fault import PrimaryFault
+from labkit.experiments.failover.parameters import PrimaryLossParameters
+from labkit.ha.failover import faults, readback, rejoining, rules, survivors, unreplicated_rows
+from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.steps import FailoverSteps
-from labkit.ha.failover.watching import Watch
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.shards import Generators
-from labkit.loadgen.generator.writing import WriteLoad
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.write_load import WriteLoad
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.metrics.positions import PositionRecorder
 from labkit.metrics.sampler import Sampler
-from labkit.results import steps
+from labkit.metrics.wal_positions import WalPositionRecorder
+from labkit.results import failover_steps
 from labkit.results.checkers import audit
+from labkit.results.failover_steps import Step
 from labkit.results.schema import TrialBlock
 from labkit.results.schema import trial_events as happened
-from labkit.results.steps import Step
 from labkit.results.store import Run
 
 _DEADLINE_S = 60.0
 
 
 @dataclasses.dataclass(frozen=True)
-class Trial:
+class TrialSettings:
     """The settings of one trial. `p` holds the parameters that all trials of the run share."""
 
-    p: LosesPrimary
+    p: PrimaryLossParameters
     replication: Replication
     fault: PrimaryFault
     policy: Policy
@@ -52,25 +52,29 @@ class Trial:
     think_s: float = 0.0
 
 
-def run_trial(trial: Trial, cluster: Cluster, run: Run, generators: Generators, sampler: Sampler) -> TrialBlock:
+def run_trial(
+    trial: TrialSettings, cluster: Cluster, run: Run, generators: GeneratorPool, sampler: Sampler
+) -> TrialBlock:
     """Run all steps of a trial on a healthy cluster, and return its block. Rows read go to the run's tables.
 
     Raises Refused, ClusterError, LoadError, WaitTimeout.
     """
     with TrialSteps(trial, cluster, run, generators, sampler) as trial_steps:
-        for step in steps.TRIAL:
-            trial_steps.take(step)
+        for step in failover_steps.TRIAL:
+            trial_steps.run_step(step)
     assert trial_steps.facts is not None
     return trial_steps.facts
 
 
 class TrialSteps:
-    """A trial on a healthy cluster, run step by step: call `run_step` for each of labkit.results.steps.TRIAL in order.
+    """A trial on a healthy cluster, run step by step: call `run_step` for each of labkit.results.failover_steps.TRIAL in order.
 
     As a context manager, it stops all writers on exit. `facts` is set by `read_back`.
     """
 
-    def __init__(self, trial: Trial, cluster: Cluster, run: Run, generators: Generators, sampler: Sampler) -> None:
+    def __init__(
+        self, trial: TrialSettings, cluster: Cluster, run: Run, generators: GeneratorPool, sampler: Sampler
+    ) -> None:
         self.trial, self.cluster, self.run, self.generators = trial, cluster, run, generators
         self._sampler = sampler
         self.old = cluster.primary()
@@ -79,10 +83,10 @@ class TrialSteps:
         self._failover: FailoverSteps | None = None
         self._readers: survivors.Sessions = {}
         """Replica connections for the audit, opened before the fault to keep logins out of the outage."""
-        self._recorder = readback.TrialRecord(run, trial.block, trial.replication, str(trial.fault), trial.seed)
-        self._positions = PositionRecorder(cluster.nodes, run, trial.block)
+        self._recorder = readback.TrialRecorder(run, trial.block, trial.replication, str(trial.fault), trial.seed)
+        self._positions = WalPositionRecorder(cluster.nodes, run, trial.block)
 
-    def take(self, step: Step, **options: Any) -> None:
+    def run_step(self, step: Step, **options: Any) -> None:
         """Run a step by calling the method of that name on this object, or else on the FailoverSteps.
 
         Every step can raise ClusterError and WaitTimeout, and steps that involve writers LoadError. `decide`,
@@ -98,7 +102,7 @@ class TrialSteps:
             workload = AppendRows(trial.p.rows_per_tx, trial.p.payload_bytes)
             self._positions.start()
             self._recorder.prepare(self.cluster, workload, _DEADLINE_S)
-            self._load = writing.begin(
+            self._load = write_load.start_writers(
                 self.cluster,
                 self.run,
                 self.generators,
@@ -110,7 +114,7 @@ class TrialSteps:
                 block=trial.block,
             )
         self._load.wait_acknowledged(deadline_s=_DEADLINE_S)
-        self._recorder.note(happened.Writing, node=self.old.name, writers=trial.p.writers)
+        self._recorder.record_step(happened.WritersStarted, node=self.old.name, writers=trial.p.writers)
         time.sleep(trial.before_s)
 
     def lose_primary(self) -> None:
@@ -118,18 +122,20 @@ class TrialSteps:
         known: dict[str, Any] = {"replication": self.trial.replication}
         if self._recorder.done is None:  # an interrupted attempt may have injected the fault already
             replicas = self.cluster.replicas()
-            with Watch(self.old, replicas) as watch:
+            with FailureDetector(self.old, replicas) as watch:
                 survivors.connect(replicas, self._readers)
                 self._let_replicas_fall_behind()
                 self._sampler.sample_now()  # a server's resource usage cannot be read after it is killed
                 watch.probe()
-                self._recorder.note_fault(self.old, faults.inject(self.old, self.trial.fault.does))
+                self._recorder.record_fault(self.old, faults.inject(self.old, self.trial.fault.does))
                 reason = watch.wait_for_failure(_DEADLINE_S)
-                self._recorder.note(happened.Detected, node=self.old.name, reason=reason)
+                self._recorder.record_step(happened.FailureDetected, node=self.old.name, reason=reason)
                 known = {"primary_lsn": watch.primary_lsn, "replication": watch.replication}
                 known["timeline"] = watch.timeline
                 known["sessions"] = watch.take_sessions()
-        self._failover = FailoverSteps(self.cluster, self.old, self.trial.policy, log=self._recorder.event, **known)
+        self._failover = FailoverSteps(
+            self.cluster, self.old, self.trial.policy, log=self._recorder.record_event, **known
+        )
 
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> None:
         accepted = accept_data_loss or self.trial.policy.accept_data_loss
@@ -148,10 +154,10 @@ class TrialSteps:
         with contextlib.suppress(ClusterError, psycopg.Error):  # the failover skips a failed replica
             for node, received in others[:1]:
                 survivors.connect([node], self._readers)  # reconnect if the replica was restarted
-                snapshot = readback.Snapshot(node, received, _DEADLINE_S, self._readers.pop(node.name, None))
+                snapshot = readback.ReplicaSnapshot(node, received, _DEADLINE_S, self._readers.pop(node.name, None))
         self.failover.repoint()
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
-        self._recorder.note(happened.WritingAgain, node=self.new.name)
+        self._recorder.record_step(happened.WritesResumed, node=self.new.name)
         if snapshot is not None:
             self._recorder.views["other"] = (snapshot.node.name, *snapshot.read())
         self.failover.close()
@@ -161,7 +167,7 @@ class TrialSteps:
         """Let the writers continue for `after_s`, then stop them."""
         if self.load.result is None:
             time.sleep(self.trial.p.after_s)
-        self._recorder.end(self.load)
+        self._recorder.stop_writers(self.load)
 
     def read_back(self) -> None:
         """Read the new primary's rows, and audit every write in the ledger against them."""
@@ -169,8 +175,8 @@ class TrialSteps:
         assert decision is not None
         assert recorder.done is not None
         recorder.read_primary(self.new)
-        facts = recorder.facts(self.load, self.old, self.new, read_ns)
-        times_ns = {happened.Fault.named(): recorder.done.first_ns} | self.failover.times_ns
+        facts = recorder.audit_block(self.load, self.old, self.new, read_ns)
+        times_ns = {happened.Fault.default_kind(): recorder.done.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": at_ns - self.run.epoch_ns for step, at_ns in times_ns.items()}
         self.facts = TrialBlock(
             **facts,
@@ -178,15 +184,15 @@ class TrialSteps:
             choices=decision.choices,
             overridden=list(decision.refusals),
             times=times,
-            promoted_ns=times[f"{steps.PROMOTE}_ns"],
-            lost_late=audit.late(recorder.writes, recorder.judged.lost, recorder.fault_ns)
+            promoted_ns=times[f"{failover_steps.PROMOTE}_ns"],
+            lost_late=audit.count_lost_after_fault(recorder.writes, recorder.judged.lost, recorder.fault_ns)
             if recorder.done.last_ns
             else None,
         )
         if "other" in recorder.views:
             to_old_primary = recorder.writes[recorder.writes["node"].astype(str) == self.old.name]
             self.facts = self.facts.changed(
-                other_lost=len(audit.judge(to_old_primary, recorder.views["other"][1]).lost)
+                other_lost=len(audit.audit_writes(to_old_primary, recorder.views["other"][1]).lost)
             )
 
     def rejoin(self) -> None:
@@ -195,26 +201,30 @@ class TrialSteps:
             self._rejoin_old_primary()
         self._positions.close()  # close now: the block is recorded next, with the digests of its files
 
-    @logins.shared()
+    @connection_reuse.reuse_connections()
     def _rejoin_old_primary(self) -> None:
         decision = self.failover.decision
         assert self.facts is not None
         assert decision is not None
         assert decision.chosen is not None
         if "old" not in self._recorder.views:  # an interrupted attempt may have read the rows already
-            old_rows = ghosts.own_rows(self.old, _DEADLINE_S)
-            unreplicated = ghosts.find(self.old, old_rows, self._recorder.views["promoted"][1], decision.chosen.has)
+            old_rows = unreplicated_rows.read_old_primary(self.old, _DEADLINE_S)
+            unreplicated = unreplicated_rows.find(
+                self.old, old_rows, self._recorder.views["promoted"][1], decision.chosen.has
+            )
             rows, transactions = len(unreplicated.keys), len(set(unreplicated.xids.tolist()))
-            self._recorder.note(happened.GhostsFound, node=self.old.name, rows=rows, transactions=transactions)
-            ghosts.record(self.run, self.trial.block, unreplicated)
+            self._recorder.record_step(
+                happened.UnreplicatedRowsFound, node=self.old.name, rows=rows, transactions=transactions
+            )
+            unreplicated_rows.record(self.run, self.trial.block, unreplicated)
             self._recorder.views["old"] = (self.old.name, old_rows[0], old_rows[1])
-            readback.record(self.run, self.trial.block, "old", *self._recorder.views["old"])
+            readback.record_rows(self.run, self.trial.block, "old", *self._recorder.views["old"])
             self.facts = self.facts.changed(views=list(self._recorder.views), ghosts=rows)
-        for ahead in rules.ahead_of(decision.chosen, decision.survivors):
+        for ahead in rules.replicas_ahead_of(decision.chosen, decision.survivors):
             if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):  # it had more WAL
                 rejoining.rejoin(self.cluster, self.cluster.node(ahead.name), self.new, deadline_s=_DEADLINE_S)
         method = rejoining.rejoin(
-            self.cluster, self.old, self.new, self.trial.replication, _DEADLINE_S, self._recorder.event
+            self.cluster, self.old, self.new, self.trial.replication, _DEADLINE_S, self._recorder.record_event
         )
         self.cluster.wait_for_catchup(_DEADLINE_S)
         self.facts = self.facts.changed(rejoined=method, back_ns=self.run.now_ns())
@@ -267,7 +277,7 @@ class TrialSteps:
         held = replicas if everyone else [random.Random(self.trial.seed).choice(replicas)]
         for node in held:
             faults.stop_receiving(node, _DEADLINE_S)
-        self._recorder.note(happened.HeldBack, nodes=[node.name for node in held])
+        self._recorder.record_step(happened.ReplicasHeldBack, nodes=[node.name for node in held])
         time.sleep(self.trial.p.behind_s)
 
     def _other_replicas(self) -> list[tuple[Node, int | None]]:

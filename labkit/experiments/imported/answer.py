@@ -8,16 +8,16 @@ from collections.abc import Iterator, Sequence
 
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, digits, doubts, loads, offered_rates
-from labkit.analysis.charts import Bar, Bars, Changes, Chart
-from labkit.analysis.frames.recorded import groups
-from labkit.analysis.frames.rows import each, grouped, matching
+from labkit.analysis.answers import caveats, formatting, offered_rates, paired_changes, read_loads
+from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart
+from labkit.analysis.frames.measured_blocks import groups
+from labkit.analysis.frames.row_helpers import filter_rows, group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.thresholds import measures, written
-from labkit.experiments.imported.findings import blocks
-from labkit.experiments.imported.recording import WHOLE
+from labkit.analysis.thresholds import measurements, parser
+from labkit.experiments.imported.findings import imported_blocks
+from labkit.experiments.imported.recording import DEFAULT_WORKLOAD
 from labkit.results.schema import ImportedBlock
-from labkit.results.schema.answer import Answer, Better, Doubt, Next, Row
+from labkit.results.schema.answer import Answer, Better, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 _RATE, _MEAN, _P50, _P99 = "requests/s", "mean, ms", "p50, ms", "p99, ms"
@@ -34,16 +34,16 @@ _AnswerTexts = tuple[str, str, str]
 
 def answer(run: Run) -> Answer:
     """Build the run's answer. With several sides, the first is the baseline for the others."""
-    return loads.if_answered(_build_answer)(run) if compare.comparisons(run) else _build_answer(run)
+    return read_loads.inconclusive_on_failure(_build_answer)(run) if compare.comparisons(run) else _build_answer(run)
 
 
 def _build_answer(run: Run) -> Answer:
-    all_blocks = blocks(run)
+    all_blocks = imported_blocks(run)
     first, *others = dict.fromkeys(block.arm for block in all_blocks)
     changed = list(_change_rows(run)) if others else []
     rows = [row for _, row in changed] if others else list(_single_side_rows(run))
-    sides = grouped(changed, lambda pair: pair[0]).values()
-    offered = [offered_rates.among([row for _, row in side], all_blocks) for side in sides]
+    sides = group_by(changed, lambda pair: pair[0]).values()
+    offered = [offered_rates.find_offered_load_rows([row for _, row in side], all_blocks) for side in sides]
     undeciding = [row for side in offered for row in side.undeciding]
     other_loads = [row for side in offered for row in side.other_loads]
     says, adds, short = (
@@ -52,7 +52,7 @@ def _build_answer(run: Run) -> Answer:
     rounds = len({block.round for block in all_blocks})
     # If there are too many rows, prefer significant changes, then the median. The mean is dropped first.
     kept = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN, row.measure != _P50))[
-        : changes.MOST_ROWS
+        : paired_changes.MAX_ROWS
     ]
     return Answer(
         question=f"Does {others[0] if len(others) == 1 else 'a side'} differ from {first}?"
@@ -74,67 +74,72 @@ def picture(run: Run) -> Chart | None:
     """Plot the changes with their confidence intervals, or each side's latency percentiles if nothing is compared."""
     run_answer = answer(run)
     if any(row.change is not None for row in run_answer.rows):
-        return Changes(
-            run_answer.rows, run_answer.sides, "piece" if all(block.cut for block in blocks(run)) else "round"
+        return ChangeChart(
+            run_answer.rows, run_answer.sides, "piece" if all(block.cut for block in imported_blocks(run)) else "round"
         )
-    loads = list(each(frames.headline(run)))[: changes.MOST_ROWS]
+    loads = list(iter_rows(frames.headline(run)))[: paired_changes.MAX_ROWS]
     bars = [
-        Bar(f"{_load_label(run, load.workload, load.arm)}, {name}", digits.known(getattr(load, f"{name}_ms")))
+        Bar(
+            f"{_load_label(run, load.workload, load.arm)}, {name}",
+            formatting.finite_or_none(getattr(load, f"{name}_ms")),
+        )
         for load in loads
         for name in (("p50", "p90", "p95", "p99") if len(loads) == 1 else ("p50", "p99"))
     ]
-    return Bars("Latency, ms", bars)
+    return BarChart("Latency, ms", bars)
 
 
 def _load_label(run: Run, workload: str, side: str, *, sides_from: int = 2) -> str:
     """Return the shortest label that distinguishes this workload and side from the others in the run."""
-    several = len({block.arm for block in blocks(run)}) >= sides_from
-    return ", ".join([side] * several + [workload] * (workload != WHOLE or not several))
+    several = len({block.arm for block in imported_blocks(run)}) >= sides_from
+    return ", ".join([side] * several + [workload] * (workload != DEFAULT_WORKLOAD or not several))
 
 
-def _change_rows(run: Run) -> Iterator[tuple[str, Row]]:
+def _change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
     """Yield (side, row) for the change of each metric and workload against the baseline."""
     rounds = frames.rounds(run)
     for metric, (measure, better) in _MEASURES.items():
-        for comparison in each(compare.arms(run, [metric])):
-            pairs = changes.pairs(
-                matching(rounds, workload=comparison.workload), comparison.arm, comparison.against, metric
+        for comparison in iter_rows(compare.arms(run, [metric])):
+            pairs = paired_changes.paired_values(
+                filter_rows(rounds, workload=comparison.workload), comparison.arm, comparison.against, metric
             )
-            row = changes.paired(
+            row = paired_changes.paired_row(
                 _load_label(run, comparison.workload, comparison.arm, sides_from=3), measure, better, *pairs
             )
             low, high = comparison.relative_low, comparison.relative_high
             if low < -0.9 and high > 9:  # from a tenth to ten times as much
                 low = high = math.nan
-            yield comparison.arm, row.changed(low=digits.known(low), high=digits.known(high))
+            yield comparison.arm, row.changed(low=formatting.finite_or_none(low), high=formatting.finite_or_none(high))
 
 
-def _single_side_rows(run: Run) -> Iterator[Row]:
+def _single_side_rows(run: Run) -> Iterator[KeyFigure]:
     """Yield rows computed over all requests, as other tools do, with the confidence intervals that thresholds use."""
-    limits, _ = written.read(["requests/s > 1", "mean < 1 ms", "p50 < 1 ms", "p99 < 1 ms"])
+    limits, _ = parser.parse_thresholds(["requests/s > 1", "mean < 1 ms", "p50 < 1 ms", "p99 < 1 ms"])
     for limit, (measure, _) in zip(limits, _MEASURES.values(), strict=True):
         for workload, _, workload_blocks in groups(run):
-            estimate = measures.of_load(limit, [[block] for block in workload_blocks])
+            estimate = measurements.estimate_load_metric(limit, [[block] for block in workload_blocks])
             slowest_ms = max((block.slowest_ms for block in workload_blocks if block.right), default=math.inf)
             is_useful = (
                 not estimate.why and not estimate.is_too_wide and (measure == _RATE or estimate.high <= slowest_ms)
             )
-            low, high = map(digits.known, (estimate.low, estimate.high)) if is_useful else (None, None)
-            yield Row(label=workload, measure=measure, value=digits.known(estimate.value), low=low, high=high)
+            low, high = map(formatting.finite_or_none, (estimate.low, estimate.high)) if is_useful else (None, None)
+            yield KeyFigure(
+                label=workload, measure=measure, value=formatting.finite_or_none(estimate.value), low=low, high=high
+            )
 
 
 def _describe_single_side(run: Run) -> _AnswerTexts:
     loads = frames.headline(run)
-    rate = f"{digits.figure(float(loads['requests_per_s'].sum()))} requests a second"
+    rate = f"{formatting.number(float(loads['requests_per_s'].sum()))} requests a second"
     if loads["p99_ms"].isna().all():
         return "No request succeeded.", "", "no request succeeded"
-    p50, p99 = (digits.duration(loads[name].max()) for name in ("p50_ms", "p99_ms"))
+    p50, p99 = (formatting.duration(loads[name].max()) for name in ("p50_ms", "p99_ms"))
     adds = f"Half of the requests took up to {p50}, and 99 % up to {p99}{', in every workload' * (len(loads) > 1)}."
     return f"{rate}.", adds, f"{rate}, p99 {p99}"
 
 
 def _describe_differences(
-    rows: Sequence[Row], first: str, undeciding: Sequence[Row], other_loads: Sequence[Row]
+    rows: Sequence[KeyFigure], first: str, undeciding: Sequence[KeyFigure], other_loads: Sequence[KeyFigure]
 ) -> _AnswerTexts:
     """Describe how the sides differ, judged by throughput or median latency, whichever changed more.
 
@@ -148,7 +153,11 @@ def _describe_differences(
     if not deciding:
         rounds = min(len(row.rounds) for row in rows if row.measure == _RATE)
         unequal = "The rounds differ too much, or not at all: there is no useful confidence interval."
-        return "Inconclusive.", changes.no_range(rounds) if rounds < intervals.FEWEST else unequal, "inconclusive"
+        return (
+            "Inconclusive.",
+            paired_changes.explain_no_interval(rounds) if rounds < intervals.MIN_ROUNDS else unequal,
+            "inconclusive",
+        )
     significant = sorted(
         (row for row in deciding if row.shows != "nothing"), key=lambda row: -abs(math.log1p(row.change or 0))
     )
@@ -158,7 +167,7 @@ def _describe_differences(
             max(max(abs(row.low or 0), abs(row.high or 0)) for row in reported),
             f"in {_NOUNS[reported[0].measure]}",
         )
-        says, adds, short = changes.not_shown("difference", reported, max_change, where, f" {where}")
+        says, adds, short = paired_changes.describe_no_effect("difference", reported, max_change, where, f" {where}")
         tails = [row for row in with_interval if row.measure == _P99 and row.shows != "nothing"]
         if other := next(iter([*tails, *other_loads]), None):
             short = f"only {_describe_change(other)}" if tails else f"no significant difference {where}"
@@ -178,61 +187,61 @@ def _describe_differences(
     )
 
 
-def _is_significant_after_correction(row: Row, among: int) -> bool:
+def _is_significant_after_correction(row: KeyFigure, among: int) -> bool:
     """Return whether the change stays significant after a Bonferroni correction for `among` comparisons."""
     middle, high = math.log1p(row.change or 0), math.log1p(row.high or 0)
-    return abs(middle) > (high - middle) * intervals.wider_for(among, len(row.rounds))
+    return abs(middle) > (high - middle) * intervals.bonferroni_factor(among, len(row.rounds))
 
 
-def _describe_change(row: Row, *, named: bool = True) -> str:
+def _describe_change(row: KeyFigure, *, named: bool = True) -> str:
     """Describe a change, such as `12 % lower throughput` or `6.3 times the median latency for login`."""
     change, noun = row.change or 0.0, _NOUNS[row.measure]
-    text = f"{digits.points(change)} % {'higher' if change > 0 else 'lower'} {noun}"
+    text = f"{formatting.abs_percent(change)} % {'higher' if change > 0 else 'lower'} {noun}"
     if change >= 1:
-        text = f"{digits.rough(1 + change)} times the {noun}"
-    return f"{text} for {row.label}" if named and row.label != WHOLE else text
+        text = f"{formatting.two_digits(1 + change)} times the {noun}"
+    return f"{text} for {row.label}" if named and row.label != DEFAULT_WORKLOAD else text
 
 
-def _warnings(run: Run, other_loads: Sequence[Row]) -> Iterator[Doubt]:
-    all_blocks = blocks(run)
+def _warnings(run: Run, other_loads: Sequence[KeyFigure]) -> Iterator[Caveat]:
+    all_blocks = imported_blocks(run)
     if other_loads and not frames.validity(run):  # requests that fail lower the throughput too
-        yield offered_rates.OTHER_LOADS
+        yield offered_rates.DIFFERENT_LOADS_WARNING
     for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):
-        yield Doubt(phrase=phrase, tag="see the log")
-    sides = grouped(all_blocks, lambda block: block.arm).values()
+        yield Caveat(phrase=phrase, tag="see the log")
+    sides = group_by(all_blocks, lambda block: block.arm).values()
     spans = sorted((min(block.from_ns for block in side), max(block.to_ns for block in side)) for side in sides)
     if any(earlier[1] <= later[0] for earlier, later in itertools.pairwise(spans)):
         phrase = "The sides were not interleaved: any other change over time looks like their difference"
-        yield Doubt(phrase=phrase, tag="not in turns")
+        yield Caveat(phrase=phrase, tag="not in turns")
     if any(block.cut for block in all_blocks):
         phrase = "The rounds are pieces of a recording: they do not show how one test differs from the next"
-        yield Doubt(phrase=phrase, tag="pieces")
-    elif (fewest := min(map(len, grouped(all_blocks, lambda block: block.cell).values()))) < intervals.FEWEST:
-        yield doubts.no_range(fewest)
-    yield from doubts.few_errors(run)
+        yield Caveat(phrase=phrase, tag="pieces")
+    elif (fewest := min(map(len, group_by(all_blocks, lambda block: block.cell).values()))) < intervals.MIN_ROUNDS:
+        yield caveats.too_few_rounds(fewest)
+    yield from caveats.failed_requests(run)
 
 
-def _precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> Next:
+def _precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
     text = "Each round counts as one value, so the confidence intervals include the noise between rounds."
     if factors := [block.widened_by for block in all_blocks if block.cut]:
-        times = digits.span(factors, digits.rough)
+        times = formatting.min_to_max(factors, formatting.two_digits)
         text = f"Neighbouring pieces may be correlated, so the confidence intervals were made {times} times as wide."
         if times == "1":
             text = "Neighbouring pieces are not correlated, so the confidence intervals were hardly widened."
         text += " Three interleaved tests per side are more reliable."
-    elif len({block.round for block in all_blocks}) < intervals.FEWEST:
+    elif len({block.round for block in all_blocks}) < intervals.MIN_ROUNDS:
         text = "There are too few requests, or seconds, to cut rounds out of them."
-    return Next(question="How sure is this?", answer=text, section="Each round")
+    return FollowUp(question="How sure is this?", answer=text, section="Each round")
 
 
 def _notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
     yield from dict.fromkeys(remark for block in all_blocks for remark in block.remarks)
     if sampled := [block.one_in for block in all_blocks if block.one_in > 1]:
-        one_in = digits.span(sampled, digits.rough)
+        one_in = formatting.min_to_max(sampled, formatting.two_digits)
         yield f"The log holds one in {one_in} transactions: requests/s is scaled up, counts are those of the log."
     if not all(block.errors_recorded for block in all_blocks):
         yield "Failures were not recorded: errors are unknown, and all requests count as successful."
-    sides = grouped(all_blocks, lambda block: block.arm).values()
+    sides = group_by(all_blocks, lambda block: block.arm).values()
     workloads = [{block.workload for block in side} for side in sides]
     if unpaired_workloads := sorted(set().union(*(workloads[0] ^ other for other in workloads[1:]))):
         yield f"Not on both sides, and left out of the differences: {', '.join(unpaired_workloads)}."

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit.analysis import frames
+from labkit.analysis.formatting import Table, number
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import Table, number
 from labkit.results.schema import ImportedBlock
 from labkit.results.store import Run
 
@@ -15,7 +15,7 @@ differences = compare.arms
 validity = frames.validity
 
 
-def blocks(run: Run) -> list[ImportedBlock]:
+def imported_blocks(run: Run) -> list[ImportedBlock]:
     """Return the run's blocks, ordered by side, workload and round."""
     return run.blocks_of(ImportedBlock)
 
@@ -36,7 +36,7 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def _unrecorded_columns(run: Run) -> list[str]:
-    return [] if all(block.errors_recorded for block in blocks(run)) else ["errors", "dropped"]
+    return [] if all(block.errors_recorded for block in imported_blocks(run)) else ["errors", "dropped"]
 
 
 def rounds(run: Run) -> pd.DataFrame:
@@ -48,6 +48,6 @@ def rounds(run: Run) -> pd.DataFrame:
         if name not in _unrecorded_columns(run)
     ]
     columns = {"seconds": frame["measured_s"].map(number), **tables.figures(frame, *shown)}
-    if any(block.files for block in blocks(run)):
-        columns["files"] = pd.Series([", ".join(block.files) for block in blocks(run)])
+    if any(block.files for block in imported_blocks(run)):
+        columns["files"] = pd.Series([", ".join(block.files) for block in imported_blocks(run)])
     return Table(tables.by_arm(frame, columns, "number"))

@@ -17,9 +17,9 @@ from xml.parsers import expat
 import numpy as np
 
 from labkit.errors import BadInput
-from labkit.experiments.imported import jmeter_repeats, over_http, texts
+from labkit.experiments.imported import http_logs, jmeter_duplicates, log_parsing
+from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
 from labkit.experiments.imported.recording import Log
-from labkit.experiments.imported.texts import ColumnBuilder, LogColumns
 
 _ATTRIBUTES = {
     "ts": "timestamp",
@@ -46,15 +46,17 @@ _COARSE_LATENCY_NS = 10_000_000
 
 def read(file: Path, text: TextIO, by: str = "") -> Log:
     """Read a JTL file. Each sample is a request, timed at its start by default (jmeter.properties). Raises BadInput."""
-    lines = texts.lines(file, text)
+    lines = log_parsing.read_lines(file, text)
     first = next((line for line in lines if line.strip()), "")
     if first.lstrip().startswith("<"):  # a saved response can make a line of any length
-        columns = _XmlReader(file).read(itertools.chain([first], iter(lambda: text.readline(texts.LONGEST_LINE), "")))
+        columns = _XmlReader(file).read(
+            itertools.chain([first], iter(lambda: text.readline(log_parsing.MAX_LINE_LENGTH), ""))
+        )
     else:
         lines = itertools.chain([first], lines)
         needed, optional = ["timestamp", "elapsed", "success"], [*_COLUMNS, *[by] * bool(by)]
         headless = functools.partial(_columns_without_header, file)
-        columns = texts.cells(file, lines, needed, optional, what="a JTL of JMeter", headless=headless)
+        columns = log_parsing.read_csv_columns(file, lines, needed, optional, what="a JTL of JMeter", headless=headless)
     columns.check_not_empty("a sample")
     _reject_aggregated_samples(columns)
     succeeded = columns.booleans("success")
@@ -62,19 +64,19 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     columns = replace(
         columns, rows=columns.rows.drop(columns=[name for name in ("timestamp", "elapsed") if name != by])
     )
-    if jmeter_repeats.times_are_ends(columns, start_ns, latency_ns):
-        start_ns = start_ns - latency_ns - jmeter_repeats.idle_ms(columns) * 1_000_000
+    if jmeter_duplicates.times_are_ends(columns, start_ns, latency_ns):
+        start_ns = start_ns - latency_ns - jmeter_duplicates.idle_ms(columns) * 1_000_000
         columns = replace(
             columns, remarks=(*columns.remarks, f"{columns.name}: timeStamp is read as the end of a sample.")
         )
-    duplicates = jmeter_repeats.find(columns, start_ns, latency_ns, succeeded)
+    duplicates = jmeter_duplicates.find_duplicates(columns, start_ns, latency_ns, succeeded)
     counted = np.ones(len(columns.rows), bool)
     for reason, rows in duplicates.left_out.items():
         columns = columns.drop_rows(rows[counted], reason)
         counted &= ~rows
     times = start_ns[counted], latency_ns[counted]
     causes = "responsecode", "responsemessage", "failuremessage"
-    log = over_http.log(columns, by, *times, succeeded[counted], causes, appends=True)
+    log = http_logs.build_log(columns, by, *times, succeeded[counted], causes, appends=True)
     if np.median(times[1]) < _COARSE_LATENCY_NS:
         log = log.with_warning("JMeter records whole milliseconds: that is coarse for requests as short as these")
     if duplicates.unclear:
@@ -90,7 +92,7 @@ def _columns_without_header(file: Path, line: str, separator: str) -> list[str] 
     """
     if not re.match(_ROW_WITHOUT_HEADER.replace("?,", "?" + re.escape(separator)), line):
         return None
-    cells = texts.split(line, separator)
+    cells = log_parsing.split_csv_line(line, separator)
     if "".join(cells[7:8]).strip().lower() not in ("true", "false"):
         raise BadInput(
             f"{file} has no header, and its columns are not JMeter's default ones; add the header line, or record with "
@@ -129,7 +131,7 @@ class _XmlReader:
         except expat.ExpatError as error:
             raise BadInput(f"{self._file} is not valid XML: {error}") from error
         if len(self._open_tags) > 1:
-            self._columns.left_out[texts.CUT_OFF] += 1
+            self._columns.left_out[log_parsing.TRUNCATED_ROW] += 1
         columns = self._columns.finish(_COLUMNS)
         remark = f"{columns.name} lacks its closing tag: the test was interrupted, or is still running."
         return replace(columns, remarks=(remark,) * (not self._is_closed))
@@ -152,7 +154,9 @@ class _XmlReader:
     def _on_start_tag(self, name: str, attributes: dict[str, str]) -> None:
         self._open_tags.append(name)
         if len(self._open_tags) == 1 and name != "testResults":
-            raise texts.refusal(self._file, f"<{name}", f"is not a JTL of JMeter: its XML holds {name!r:.40}")
+            raise log_parsing.not_a_log_error(
+                self._file, f"<{name}", f"is not a JTL of JMeter: its XML holds {name!r:.40}"
+            )
         if len(self._open_tags) == 2:
             self._sample = [attributes.get(each, "") for each in _ATTRIBUTES]
             self._line, self._message = self._parser.CurrentLineNumber, []
@@ -169,4 +173,4 @@ class _XmlReader:
         self._open_tags.pop()
 
     def _on_doctype(self, *_: object) -> None:
-        raise texts.NotALog(f"{self._file} is not a JTL of JMeter: it has a DOCTYPE; `jmeter -l FILE` writes one")
+        raise log_parsing.NotALog(f"{self._file} is not a JTL of JMeter: it has a DOCTYPE; `jmeter -l FILE` writes one")

@@ -16,9 +16,9 @@ import numpy as np
 
 from labkit._internal.units import count
 from labkit.errors import BadInput
-from labkit.experiments.imported import over_http, texts
+from labkit.experiments.imported import http_logs, log_parsing
+from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
 from labkit.experiments.imported.recording import Log
-from labkit.experiments.imported.texts import ColumnBuilder, LogColumns
 
 _REQUEST, _DROPPED = "http_req_duration", "dropped_iterations"
 _REQUIRED_COLUMNS = ["metric_name", "timestamp", "metric_value"]
@@ -35,7 +35,7 @@ def is_json_log(head: str) -> bool:
 
 def read(file: Path, text: TextIO, by: str = "") -> Log:
     """Read a k6 log. Each point of `http_req_duration` is a request, timed at its end. Raises BadInput."""
-    lines = texts.lines(file, text)
+    lines = log_parsing.read_lines(file, text)
     head = list(itertools.islice(lines, _HEAD_LINES))
     lines = itertools.chain(head, lines)
     tags = list(dict.fromkeys(["expected_response", "status", "error", "group", *[by] * bool(by)]))
@@ -43,7 +43,9 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
         columns = _read_json_columns(file, lines, tags)
     else:
         what, wanted = "what `k6 run --out csv=FILE` or `--out json=FILE` writes", {_REQUEST, _DROPPED}
-        columns = texts.cells(file, lines, _REQUIRED_COLUMNS, tags, what=what, wanted=(wanted, _OTHER_METRICS))
+        columns = log_parsing.read_csv_columns(
+            file, lines, _REQUIRED_COLUMNS, tags, what=what, wanted=(wanted, _OTHER_METRICS)
+        )
     is_dropped = columns.matches("metric_name", f"(?i){_DROPPED}")
     dropped = int(np.nansum(columns.numbers("metric_value")[is_dropped]))
     columns = columns.drop_rows(is_dropped, _OTHER_METRICS)
@@ -54,7 +56,7 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     columns = columns.drop_rows(outside_load, "requests of setup and teardown, which are not part of the load")
     columns.check_not_empty(f"{_REQUEST} outside setup and teardown")
     times = columns.times_ns("timestamp"), columns.latencies_ns("metric_value")
-    log = over_http.log(
+    log = http_logs.build_log(
         columns,
         by,
         *times,
@@ -109,5 +111,5 @@ def _read_json_columns(file: Path, lines: Iterable[str], tags: list[str]) -> Log
             columns.add(row, number)
     if broken_line and (broken_line < number or text.endswith("\n")):
         raise BadInput(f"{file}, line {broken_line}: it is not a point of k6 in JSON")
-    columns.left_out[texts.CUT_OFF] += bool(broken_line)
+    columns.left_out[log_parsing.TRUNCATED_ROW] += bool(broken_line)
     return columns.finish([*_REQUIRED_COLUMNS, *seen_tags])

@@ -20,16 +20,16 @@ import pandas as pd
 
 from labkit._internal.units import count
 from labkit.errors import BadInput
-from labkit.experiments.imported import texts
+from labkit.experiments.imported import log_parsing
 from labkit.experiments.imported.recording import (
+    DEFAULT_WORKLOAD,
     SECOND_NS,
     UNKNOWN_NS,
-    WHOLE,
     Log,
     Recording,
-    as_name,
     check_size,
-    requests,
+    request_rows,
+    sanitize_name,
 )
 from labkit.results.schema import DROPPED, UNEXPLAINED
 
@@ -52,7 +52,7 @@ _UNLIKELY_GAPS = 15
 """With -R or --sampling-rate, a client's gaps are exponential: 3 in 10 million exceed this multiple of the mean."""
 
 
-class EmptyLog(texts.NotALog):
+class EmptyLog(log_parsing.NotALog):
     """A log without transactions, as from a thread whose clients were all aborted in their first transaction."""
 
 
@@ -74,7 +74,9 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     if not 0 < run_of_line.max() < _MAX_RUNS:
         raise BadInput(f"{file} has a client's transaction twice; give each run as a file of its own")
     runs = [_build_recording(file, lines[run_of_line == run], by) for run in range(run_of_line.max() + 1)]
-    return Log(runs, left_out, (f"{as_name(file.name)} holds {len(runs)} runs; the time between them is not counted.",))
+    return Log(
+        runs, left_out, (f"{sanitize_name(file.name)} holds {len(runs)} runs; the time between them is not counted.",)
+    )
 
 
 def _assign_runs(client: Numbers, number: Numbers, end_us: Numbers) -> Numbers:
@@ -109,17 +111,19 @@ def _build_recording(file: Path, lines: Numbers, by: str) -> Recording:
     if len(extra) > paced and extra[-1].any():
         remarks.append("Some transactions were retried (--max-tries): their latency includes all tries.")
     states, errors = (np.array(["", *column], object) for column in zip(*_FAILURES.values(), strict=True))
-    rows = requests(
+    rows = request_rows(
         second * SECOND_NS + us * 1000,
         np.where(succeeded, latency_us * 1000, UNKNOWN_NS),
         wait_ns=extra[0].clip(min=0) * 1000 if paced else UNKNOWN_NS,
-        workload=pd.Categorical(script).rename_categories(lambda n: f"script {n}") if by else WHOLE,
+        workload=pd.Categorical(script).rename_categories(lambda n: f"script {n}") if by else DEFAULT_WORKLOAD,
         state=states[failure],
         error=errors[failure],
     )
     one_in = _sampling_factor(file, client, number, skipped)
     clients = _client_summary(rows, client, number)
-    return Recording(rows, (as_name(file.name),), one_in=one_in, paced=paced, remarks=tuple(remarks), clients=clients)
+    return Recording(
+        rows, (sanitize_name(file.name),), one_in=one_in, paced=paced, remarks=tuple(remarks), clients=clients
+    )
 
 
 def _client_summary(rows: pd.DataFrame, client: Numbers, number: Numbers) -> pd.DataFrame:
@@ -131,7 +135,7 @@ def _client_summary(rows: pd.DataFrame, client: Numbers, number: Numbers) -> pd.
     return by_client[["number", "start", "end"]].max().assign(idle_ns=idle_ns.where(by_client.size() > 1))
 
 
-def with_aborted_clients(recording: Recording) -> Recording:
+def warn_of_aborted_clients(recording: Recording) -> Recording:
     """Add a warning if clients ended early, because pgbench does not log the SQL error that aborts a client.
 
     With -T all clients run until the end, and with -t all reach the same transaction number. An aborted client does
@@ -153,7 +157,7 @@ def _read_chunks(file: Path, text: TextIO, left_out: Counter[str]) -> Iterator[N
     """Yield the log's lines as integer arrays, in chunks. The words in `_FAILURES` become −1, −2 and so on."""
     invalid_line, lines_read = None, 0
     while part := text.read(_CHUNK_SIZE):
-        part = (part + text.readline(texts.LONGEST_LINE)).replace("\t", " ")
+        part = (part + text.readline(log_parsing.MAX_LINE_LENGTH)).replace("\t", " ")
         if invalid_line is None and part.strip():
             extra_columns = _count_columns(file, part.lstrip()) - 6
             invalid_line = re.compile(
@@ -164,7 +168,7 @@ def _read_chunks(file: Path, text: TextIO, left_out: Counter[str]) -> Iterator[N
                 line = lines_read + part.count("\n", 0, match.start()) + 1
                 raise BadInput(f"{file}, line {line}: {match[0]!r:.60} is not a transaction like the first line's")
             part = part[: match.start()]
-            left_out[texts.CUT_OFF] += 1
+            left_out[log_parsing.TRUNCATED_ROW] += 1
         check_size(lines_read := lines_read + part.count("\n"), file)
         for code, word in enumerate(_FAILURES, 1):
             part = part.replace(word, f"-{code}")
@@ -179,7 +183,7 @@ def _count_columns(file: Path, head: str) -> int:
             f"{file} is an aggregated log, without single transactions; run pgbench -l without --aggregate-interval"
         )
     if not re.fullmatch(rf"{_BASE_COLUMNS}(?:{_EXTRA_COLUMN}){{0,2}} *", first):
-        raise texts.refusal(file, head, f"is not a log of pgbench -l: it begins with {first!r:.60}")
+        raise log_parsing.not_a_log_error(file, head, f"is not a log of pgbench -l: it begins with {first!r:.60}")
     return len(first.split())
 
 

@@ -9,15 +9,15 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import pandas as pd
 
-from labkit._internal.wording import printable
+from labkit._internal.error_text import escape_controls
 from labkit.errors import BadInput
 
 SECOND_NS = 1_000_000_000
 UNKNOWN_NS = -1
-MOST_REQUESTS = 10_000_000
-WHOLE = "all"
+MAX_REQUESTS = 10_000_000
+DEFAULT_WORKLOAD = "all"
 """The workload name for requests that are not grouped by workload."""
-ONLY_SIDE = "measured"
+DEFAULT_SIDE = "measured"
 _MAX_NAME_LENGTH = 60
 
 
@@ -82,12 +82,12 @@ class Log:
         return replace(self, tests=[test.with_warning(warning, undecided) for test in self.tests])
 
 
-def requests(
+def request_rows(
     end_ns: object,
     latency_ns: object,
     *,
     wait_ns: object = UNKNOWN_NS,
-    workload: object = WHOLE,
+    workload: object = DEFAULT_WORKLOAD,
     state: object = "",
     error: object = "",
 ) -> pd.DataFrame:
@@ -96,16 +96,16 @@ def requests(
     rows = pd.DataFrame({name: np.asarray(column, dtype=np.int64) for name, column in numbers.items()})
     for name, given in {"workload": workload, "state": state, "error": error}.items():
         codes, words = (np.zeros(len(rows), int), [given]) if isinstance(given, str) else pd.factorize(pd.Series(given))
-        rows[name] = pd.Categorical([as_name(word) for word in words]).take(codes)
+        rows[name] = pd.Categorical([sanitize_name(word) for word in words]).take(codes)
     return rows
 
 
-def as_name(word: object) -> str:
+def sanitize_name(word: object) -> str:
     """Reduce untrusted text to one line of printable characters, which is safe to store in a run."""
-    return printable(" ".join(str(word).split()), keep="")
+    return escape_controls(" ".join(str(word).split()), keep="")
 
 
-def too_long(names: Sequence[str]) -> list[str]:
+def name_length_problems(names: Sequence[str]) -> list[str]:
     """Return a problem for the first name that is too long for the report's tables, if any."""
     long = [name for name in names if len(name) > _MAX_NAME_LENGTH]
     return [f"the name {long[0][:30]!r}… has more than {_MAX_NAME_LENGTH} characters; shorten it"] if long else []
@@ -120,11 +120,11 @@ def coarse_tick_ns(time_ns: np.typing.NDArray[np.int64]) -> int:
 
 def check_size(count: int, what: object) -> None:
     """Raise BadInput if `count` exceeds the maximum number of requests in an import."""
-    if count > MOST_REQUESTS:
-        raise BadInput(f"{what}: more than {MOST_REQUESTS:,} requests, the limit for an import; take a part of them")
+    if count > MAX_REQUESTS:
+        raise BadInput(f"{what}: more than {MAX_REQUESTS:,} requests, the limit for an import; take a part of them")
 
 
-def joined(recordings: Sequence[Recording]) -> Recording:
+def merge_concurrent(recordings: Sequence[Recording]) -> Recording:
     """Merge recordings that several threads or machines made at the same time."""
     if len(recordings) == 1:
         return recordings[0]

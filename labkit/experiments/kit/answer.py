@@ -4,49 +4,53 @@ from __future__ import annotations
 
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, digits, doubts, loads
-from labkit.analysis.charts import Changes, Chart
-from labkit.analysis.frames.rows import each
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.charts import ChangeChart, Chart
+from labkit.analysis.formatting import arm_label, arm_with_article, capitalize_first
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import arm_in_prose, arm_words, capital
-from labkit.results.schema.answer import Answer, Row
+from labkit.results.schema.answer import Answer, KeyFigure
 from labkit.results.store import Run
 
 _MAX_OPERATIONS = 3
 
 
 def answer(run: Run) -> Answer:
-    return loads.if_answered(_comparison_answer)(run) if compare.comparisons(run) else _single_target_answer(run)
+    return (
+        read_loads.inconclusive_on_failure(_comparison_answer)(run)
+        if compare.comparisons(run)
+        else _single_target_answer(run)
+    )
 
 
 def picture(run: Run) -> Chart | None:
     """Plot the changes with their confidence intervals. Return None for a single target, which is plotted over time."""
     run_answer = answer(run)
-    return Changes(changes.worth_drawing(run_answer.rows), run_answer.sides) if run_answer.sides[0] else None
+    return ChangeChart(paired_changes.rows_to_plot(run_answer.rows), run_answer.sides) if run_answer.sides[0] else None
 
 
 def _single_target_answer(run: Run) -> Answer:
-    load = next(iter(each(frames.headline(run))))
-    rate, p99 = f"{digits.figure(load.requests_per_s)} requests/s", digits.duration(load.p99_ms)
-    says = f"{rate}, with a median latency of {digits.duration(load.p50_ms)} and a p99 of {p99}."
+    load = next(iter(iter_rows(frames.headline(run))))
+    rate, p99 = f"{formatting.number(load.requests_per_s)} requests/s", formatting.duration(load.p99_ms)
+    says = f"{rate}, with a median latency of {formatting.duration(load.p50_ms)} and a p99 of {p99}."
     failed = f"{count(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
     if load.dropped:
         failed += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` were already waiting."
-    operations = [f"{row.what} at {row.second:.1f} s" for row in each(frames.faults(run))]
+    operations = [f"{row.what} at {row.second:.1f} s" for row in iter_rows(frames.faults(run))]
     more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
     during = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
     return Answer(
-        question=f"How does {load.workload} perform on {arm_in_prose(load.arm)}?",
+        question=f"How does {load.workload} perform on {arm_with_article(load.arm)}?",
         says=says if load.requests > load.errors else "No request succeeded.",
         adds=f"{during} {failed}".strip(),
-        short=f"{load.workload} on {arm_words(load.arm)}: {rate}, p99 {p99}",
-        setup=loads.setup(run),
+        short=f"{load.workload} on {arm_label(load.arm)}: {rate}, p99 {p99}",
+        setup=read_loads.describe_load(run),
         rows=tuple(
-            Row(label=load.workload, measure=measure, value=digits.known(getattr(load, metric)))
-            for metric, (measure, _) in changes.MEASURES.items()
+            KeyFigure(label=load.workload, measure=measure, value=formatting.finite_or_none(getattr(load, metric)))
+            for metric, (measure, _) in paired_changes.MEASURES.items()
         ),
         # A fault breaks the steady state that the other warnings assume.
-        doubts=tuple(doubts.generator_busy(run) if operations else doubts.of_the_load(run)),
+        doubts=tuple(caveats.generator_busy(run) if operations else caveats.load_warnings(run)),
     )
 
 
@@ -56,25 +60,25 @@ def _comparison_answer(run: Run) -> Answer:
     metric, noun = ("p99_ms", "p99 latency") if frames.is_open(run) else ("requests_per_s", "throughput")
     rows, results = [], []
     for pair in pairs:
-        for row in changes.of_arms(run, pair.arm, pair.against, metric):
-            rows.append(row.changed(label=arm_words(pair.arm)) if len(pairs) > 1 else row)
-            results.append(f"{arm_words(pair.arm)} against {arm_words(pair.against)}: {_describe_change(row, noun)}")
-    says, *adds = [f"{capital(result)}." for result in results] or ["Nothing was compared."]
+        for row in paired_changes.arm_rows(run, pair.arm, pair.against, metric):
+            rows.append(row.changed(label=arm_label(pair.arm)) if len(pairs) > 1 else row)
+            results.append(f"{arm_label(pair.arm)} against {arm_label(pair.against)}: {_describe_change(row, noun)}")
+    says, *adds = [f"{capitalize_first(result)}." for result in results] or ["Nothing was compared."]
     return Answer(
         question=f"Do the targets differ in the {noun} of {run.parameters['workload']}?",
         says=says,
         adds=" ".join(adds),
         short=results[0] if results else "nothing compared",
-        setup=loads.setup(run),
-        rows=tuple(rows[: changes.MOST_ROWS]),
-        sides=(arm_words(pairs[0].against), arm_words(pairs[0].arm) if len(pairs) == 1 else "other"),
-        doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
-        notes=tuple(loads.turns_skipped(run)),
+        setup=read_loads.describe_load(run),
+        rows=tuple(rows[: paired_changes.MAX_ROWS]),
+        sides=(arm_label(pairs[0].against), arm_label(pairs[0].arm) if len(pairs) == 1 else "other"),
+        doubts=(*caveats.confounded_arms(run), *caveats.load_warnings(run)),
+        notes=tuple(read_loads.skipped_turns_notes(run)),
     )
 
 
-def _describe_change(row: Row, noun: str) -> str:
+def _describe_change(row: KeyFigure, noun: str) -> str:
     if row.low is None:
         return f"inconclusive, as there is no confidence interval for the {noun}"
-    change = f"{digits.change(row.change)} {noun} (95 % CI {digits.range_of(row)} %)"
+    change = f"{formatting.change(row.change)} {noun} (95 % CI {formatting.row_interval(row)} %)"
     return change if row.shows != "nothing" else f"{change}, no significant difference"

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit.analysis import frames
-from labkit.analysis.frames.diagnosis import too_many_errors
+from labkit.analysis.formatting import OmittedTable, Table, number, placeholder_table
+from labkit.analysis.frames.diagnostics import error_rate_problems
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import Omitted, Table, instead, number
 from labkit.results.store import Run
 
 headline = frames.headline
@@ -25,11 +25,11 @@ def table(run: Run) -> pd.DataFrame:
 def operations(run: Run) -> pd.DataFrame:
     """Tabulate the cluster operations, such as a kill or a promotion, that happened during the load."""
     if (faults := frames.faults(run)).empty:
-        return Omitted(instead("operations", "none during the load"))
+        return OmittedTable(placeholder_table("operations", "none during the load"))
     return Table({"operation": faults["what"].to_numpy()}, index=pd.Index(faults["second"].map(number), name="second"))
 
 
 def validity(run: Run) -> list[str]:
     """List the problems that invalidate the run. Request errors after an injected fault are expected, so omitted."""
-    expected = () if frames.faults(run).empty else too_many_errors(run).values()
+    expected = () if frames.faults(run).empty else error_rate_problems(run).values()
     return [problem for problem in frames.validity(run) if problem not in expected]

@@ -14,26 +14,26 @@ from types import TracebackType
 from typing import Any, Self
 
 from labkit._internal import interrupts, names
-from labkit._internal.progress import Progress, notice
-from labkit.clusters import announcements, logins
+from labkit._internal.progress import Progress, print_notice
+from labkit.clusters import connection_reuse, operation_events
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declared import DECLARED
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
-from labkit.experiments import own_queries
-from labkit.experiments.kit.options import LoadRequest, On, check_request
+from labkit.experiments import user_scripts
+from labkit.experiments.interleaved_turns import compare_arms
+from labkit.experiments.kit.arguments import LoadRequest, Targets, check_request
 from labkit.experiments.kit.seeding import precompute
+from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.offered_load import arrivals_of
-from labkit.experiments.read_load import ReadLoad, measuring
-from labkit.experiments.rounds import measure, plan_rounds
-from labkit.experiments.run_setup import keep_logs, on_others
-from labkit.experiments.turns import compare_arms
+from labkit.experiments.read_load import ReadLoad, start_measurement
+from labkit.experiments.run_setup import run_on_existing_cluster, save_logs
 from labkit.loadgen.dataset import DatasetSpec
-from labkit.loadgen.generator import spare_generators, writing
-from labkit.loadgen.workloads import workload as read_workload
-from labkit.loadgen.workloads.append_rows import Inserts
+from labkit.loadgen.generator import generator_pool, write_load
+from labkit.loadgen.workloads import create_workload as read_workload
+from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
 from labkit.results import labels, layout
-from labkit.results.schema.events import Inserting, Operation
+from labkit.results.schema.events import InsertTarget, UserOperation
 from labkit.results.store import Run
 
 _LOG_LINES = 1000
@@ -42,7 +42,7 @@ _LOG_LINES = 1000
 def load_test(
     cluster: Cluster,
     workload: str | os.PathLike[str],
-    on: On = "primary",
+    on: Targets = "primary",
     *,
     vus: int | None = None,
     rate: float | None = None,
@@ -90,7 +90,7 @@ def load_test(
 def background_load(
     cluster: Cluster,
     workload: str | os.PathLike[str],
-    on: On = "primary",
+    on: Targets = "primary",
     *,
     vus: int | None = None,
     rate: float | None = None,
@@ -113,7 +113,7 @@ def background_load(
     The load is running when the block is entered. Operations on the cluster, such as a kill, are recorded as events of
     the run. An exception or Ctrl-C stops the load too; the run is then marked failed, and keeps what was measured.
     """
-    defaults = {"duration_s": writing.LONGEST_S, "warmup_s": 0.0}
+    defaults = {"duration_s": write_load.MAX_DURATION_S, "warmup_s": 0.0}
     arguments = {**defaults, "vus": vus, "rate": rate, "connections": connections, **options}
     return BackgroundLoad(check_request(cluster, workload, on, arguments, in_background=True))
 
@@ -171,7 +171,7 @@ class BackgroundLoad:
 def _measure(load: ReadLoad, request: LoadRequest) -> None:
     p = request.options
     plan = plan_rounds(load, p.rounds, arrivals_of(p), p.block_s)
-    measure(load, plan, p.repeat_disturbed)
+    measure_rounds(load, plan, p.repeat_disturbed)
     if len(load.serving) > 1:
         compare_arms(load, plan, p)
 
@@ -179,7 +179,7 @@ def _measure(load: ReadLoad, request: LoadRequest) -> None:
 @contextlib.contextmanager
 def _measure_in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
     """Run the load in a thread. Enter the with-block once it is being measured, and stop it on exit."""
-    started, ended, stop_file = Future[int](), Future[None](), layout.stop(load.run.path)
+    started, ended, stop_file = Future[int](), Future[None](), layout.new_stop_path(load.run.path)
     load = dataclasses.replace(load, stop_file=stop_file, on_start=started.set_result)
 
     def work() -> None:
@@ -203,7 +203,7 @@ def _measure_in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
 
 
 def _stop_and_wait(stop_file: Path, ended: Future[None]) -> None:
-    with interrupts.shielded():
+    with interrupts.defer_sigterm():
         stop_file.touch()
         ended.exception()
         stop_file.unlink(missing_ok=True)
@@ -214,23 +214,23 @@ def _load_session(request: LoadRequest, bar: Progress) -> Iterator[ReadLoad]:
     """Create the run, start generators and sampler, and record the operations on the cluster until the block ends."""
     cluster, p = request.cluster, request.options
     with contextlib.ExitStack() as stack:
-        stack.enter_context(interrupts.sigterm())
-        generators = stack.enter_context(spare_generators.borrowed(p.processes, request.executor))
-        with logins.shared(), labels.given(request.label, request.note):
-            run = stack.enter_context(on_others(p, cluster))
+        stack.enter_context(interrupts.raise_on_sigterm())
+        generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
+        with connection_reuse.reuse_connections(), labels.label_new_runs(request.label, request.note):
+            run = stack.enter_context(run_on_existing_cluster(p, cluster))
         stack.callback(_save_logs_if_eventful, run, cluster)
-        scripts, serving = own_queries.prepared(p, run, cluster, request.serving)
+        scripts, serving = user_scripts.prepare_workload(p, run, cluster, request.serving)
         data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
         loads: Mapping[str, Workload] = {p.asked[0]: scripts or _built_in_workload(request, run, data)}
         if request.seeded:
-            stack.enter_context(own_queries.users_in_use(p, cluster, data))
+            stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
 
         def record(operation: str, started_ns: int) -> None:
-            run.note(Operation(what=operation, at_ns=started_ns - run.epoch_ns))
+            run.note(UserOperation(what=operation, at_ns=started_ns - run.epoch_ns))
 
-        with logins.shared():
-            load = stack.enter_context(measuring(p, run, cluster, generators, bar, serving, data, loads))
-        stack.enter_context(announcements.listening(cluster.nodes, record))
+        with connection_reuse.reuse_connections():
+            load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, data, loads))
+        stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record))
         yield dataclasses.replace(load, live=None)
 
 
@@ -243,18 +243,20 @@ def _built_in_workload(request: LoadRequest, run: Run, data: DatasetSpec) -> Wor
         if request.executor is None:
             precompute(data, "ids" if p.workload == names.GET_USER else "names")
         return read_workload(p.workload, data, hit_ratio=p.hit_ratio)
-    inserts = Inserts(p.rows_per_tx, p.payload_bytes, load=run.path.name)
+    inserts = InsertWorkload(p.rows_per_tx, p.payload_bytes, load=run.path.name)
     (primary, *_), *_ = (each.nodes for each in request.serving.values())
-    if not DECLARED[p.provider].owns:
-        notice(f"writes on {primary.name}, to the table {inserts.table}, which is left there")
+    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        print_notice(f"writes on {primary.name}, to the table {inserts.table}, which is left there")
     run.note(
-        Inserting(table=inserts.table, load=inserts.load, system_identifier=writing.ensure_table(primary, inserts))
+        InsertTarget(
+            table=inserts.table, load=inserts.load, system_identifier=write_load.ensure_table(primary, inserts)
+        )
     )
     return inserts
 
 
 def _save_logs_if_eventful(run: Run, cluster: Cluster) -> None:
     """Save the server logs if the run saw a cluster operation or an SQL error."""
-    with interrupts.shielded(), contextlib.suppress(LabkitError):
-        if run.events_of(Operation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
-            keep_logs(run, cluster, lines=_LOG_LINES)
+    with interrupts.defer_sigterm(), contextlib.suppress(LabkitError):
+        if run.events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
+            save_logs(run, cluster, lines=_LOG_LINES)

@@ -16,9 +16,9 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover import readback
 from labkit.results import ledger
-from labkit.results.checkers.audit import Keys, judge
-from labkit.results.finding import Given, open_run
-from labkit.results.schema.events import Inserting
+from labkit.results.checkers.audit import Keys, audit_writes
+from labkit.results.run_selection import RunReference, open_run
+from labkit.results.schema.events import InsertTarget
 
 _REPLAY_TIMEOUT_S, _TORN_RECORD_WAIT_S = 10.0, 1.0
 _WAITS_FOR_WAL = """
@@ -61,7 +61,7 @@ class RowAudit:
         return f"{self.node} lacks {self.lost:,} of {rows}{unknown * bool(self.unknown)}."
 
 
-def audit(run: Given, on: Node | Cluster) -> RowAudit:
+def audit(run: RunReference, on: Node | Cluster) -> RowAudit:
     """Look up every acknowledged row of an insert load on a node, and return the counts and the keys.
 
         audit = labkit.audit(writes.run, on=cluster.primary())
@@ -75,7 +75,7 @@ def audit(run: Given, on: Node | Cluster) -> RowAudit:
     """
     run = open_run(run)
     node = on.primary() if isinstance(on, Cluster) else on
-    inserting = next(iter(run.events_of(Inserting)), None)
+    inserting = next(iter(run.events_of(InsertTarget)), None)
     problems = (
         [] if isinstance(node, Node) else [f"on: {on!r:.60} is not a node; use one such as `cluster.node('pg2')`"]
     )
@@ -91,8 +91,8 @@ def audit(run: Given, on: Node | Cluster) -> RowAudit:
         _wait_for_replay(node, connection)
         present: Keys = np.empty(0, np.int64)
         if connection.execute("SELECT to_regclass(%s)", [inserting.table]).fetchone() != (None,):
-            present, _ = readback.rows(connection, inserting.table, inserting.load)
-    result = judge(ledger.written(run), present)
+            present, _ = readback.read_rows(connection, inserting.table, inserting.load)
+    result = audit_writes(ledger.read_writes(run), present)
     acknowledged, unknown = np.union1d(result.kept, result.lost), np.union1d(result.recovered, result.gone)
     keys = (acknowledged, result.lost, unknown, result.recovered)
     return RowAudit(

@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 from labkit._internal.progress import Progress
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declared import DECLARED
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import DatasetSpec
-from labkit.loadgen.generator.spare_generators import start_spares
+from labkit.loadgen.generator.generator_pool import start_spares
 from labkit.results.schema import Seeding
 
 _MAX_PRECOMPUTED_USERS = 5_000_000
@@ -50,7 +50,9 @@ def seed(
     seeded = dataset.seed(cluster, data := DatasetSpec(int(rows), locale, seed), progress)
     start_spares()
     precompute(data, "ids", "names")
-    dataset.read_once([cluster.primary(), *cluster.replicas()], is_own=DECLARED[cluster.provider].owns)
+    dataset.warm_caches(
+        [cluster.primary(), *cluster.replicas()], is_own=PROVIDER_DECLARATIONS[cluster.provider].owns_servers
+    )
     return seeded
 
 

@@ -14,15 +14,21 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.units import count
-from labkit.analysis.answers import digits
-from labkit.analysis.charts import Bar, Bars, Beside, Chart, Part
-from labkit.analysis.frames.cells import waiting
-from labkit.analysis.frames.managed import FLOOR, trials, watched
-from labkit.analysis.frames.rows import each
-from labkit.analysis.statistics.intervals import share_at_most
-from labkit.experiments.managed_failover import yours
-from labkit.experiments.managed_failover.findings import SOONEST, UNDECIDED, arms, cells, choices
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.analysis.answers import formatting
+from labkit.analysis.charts import Bar, BarChart, Chart, Segment, SideBySide
+from labkit.analysis.frames.failover_trials import is_synchronous
+from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, manager_declarations, trials
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.experiments.managed_failover import own_cluster_summary
+from labkit.experiments.managed_failover.findings import (
+    SHORTEST_OUTAGE_GOAL,
+    UNDECIDED,
+    arms,
+    cells,
+    recommend_managers,
+)
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 QUESTION = "How long do writes stop after a fault, with each cluster manager?"
@@ -43,7 +49,7 @@ def answer(run: Run) -> Answer:
     first, managers = shown.iloc[0], _without_builtin(shown)
     fault = str(first["fault"]).replace("-", " ")
     stopped, short = _describe_outage(run, managers)
-    listed = list(each(shown))
+    listed = list(iter_rows(shown))
     summary = Answer(
         question=QUESTION,
         says=f"{fault[0].upper()}{fault[1:]}: {stopped}.",
@@ -56,7 +62,7 @@ def answer(run: Run) -> Answer:
         next=(_loss_follow_up(all_cells), _split_brain_follow_up(all_cells), _fastest_follow_up(run)),
         notes=tuple(_notes(run, all_cells, managers)),
     )
-    return yours.answer(run, summary) if yours.applies(run) else summary
+    return own_cluster_summary.answer(run, summary) if own_cluster_summary.uses_own_cluster(run) else summary
 
 
 def _shared_preset(run: Run) -> str:
@@ -69,12 +75,12 @@ def _shared_preset(run: Run) -> str:
 def _with_display_names(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
     """Drop the shared preset from the arm names: `Patroni fastest` next to the longest bar would mislead."""
     names = rows["arm"].str.removesuffix(f" {_shared_preset(run)}")
-    return rows.assign(arm=names.mask(rows["manager"] == FLOOR, "the built-in failover"))
+    return rows.assign(arm=names.mask(rows["manager"] == BUILTIN_MANAGER, "the built-in failover"))
 
 
 def _without_builtin(rows: pd.DataFrame) -> pd.DataFrame:
     """Drop the rows of the built-in failover, unless there are no other rows."""
-    managers = rows[rows["manager"] != FLOOR]
+    managers = rows[rows["manager"] != BUILTIN_MANAGER]
     return managers if len(managers) else rows
 
 
@@ -84,15 +90,17 @@ def _panels(all_cells: pd.DataFrame) -> list[pd.DataFrame]:
     The fault and the first mode are those with the most timed managers. Ties go to `node-killed` and to synchronous
     replication.
     """
-    has_managers = (all_cells["manager"] != FLOOR).any()
+    has_managers = (all_cells["manager"] != BUILTIN_MANAGER).any()
 
     def rank(group: pd.DataFrame) -> tuple[int, ...]:
-        managers, first = group[(group["manager"] != FLOOR) | (not has_managers)], group.iloc[0]
+        managers, first = group[(group["manager"] != BUILTIN_MANAGER) | (not has_managers)], group.iloc[0]
         timed = managers.loc[managers["timed"] > 0, "manager"].nunique()
-        kind = first["fatal"], first["fault"] == _PREFERRED_FAULT, managers["stopped"].any(), waiting(group)[0]
+        kind = first["fatal"], first["fault"] == _PREFERRED_FAULT, managers["stopped"].any(), is_synchronous(group)[0]
         return timed, len(managers) > 0, *map(int, kind)
 
-    ordered = all_cells.assign(floor=all_cells["manager"] == FLOOR).sort_values(["floor", "net_p50_ms"], kind="stable")
+    ordered = all_cells.assign(floor=all_cells["manager"] == BUILTIN_MANAGER).sort_values(
+        ["floor", "net_p50_ms"], kind="stable"
+    )
     groups = sorted((group for _, group in ordered.groupby(["fault", "mode", "level"])), key=rank, reverse=True)
     return [group for group in groups if group["fault"].iloc[0] == groups[0]["fault"].iloc[0]]
 
@@ -133,12 +141,12 @@ def _group_by_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.DataFrame
         rows = shared
     if len(rows) <= _MAX_NAMED_ARMS or rows["manager"].is_unique:
         return [(str(arm), group) for arm, group in rows.groupby("arm", sort=False)]
-    titles = {name: known.title for (name, _), known in watched(run).items()}
+    titles = {name: known.title for (name, _), known in manager_declarations(run).items()}
     return [(titles.get(str(name), str(name)), group) for name, group in rows.groupby("manager", sort=False)]
 
 
 def _format_span(times: pd.Series[float]) -> str:
-    return digits.span(times.tolist(), digits.duration)
+    return formatting.min_to_max(times.tolist(), formatting.duration)
 
 
 def _describe_worst_effect(all_cells: pd.DataFrame, shown: pd.DataFrame) -> str:
@@ -165,45 +173,45 @@ def _describe_worst_effect(all_cells: pd.DataFrame, shown: pd.DataFrame) -> str:
 
 
 def _label(row: Any) -> str:
-    return "labkit (lower bound)" if row.manager == FLOOR else str(row.arm)
+    return "labkit (lower bound)" if row.manager == BUILTIN_MANAGER else str(row.arm)
 
 
-def _row(row: Any) -> Row:
-    value, low, high = (digits.known(ms / 1e3) for ms in (row.net_p50_ms, row.net_low_ms, row.net_high_ms))
+def _row(row: Any) -> KeyFigure:
+    value, low, high = (formatting.finite_or_none(ms / 1e3) for ms in (row.net_p50_ms, row.net_low_ms, row.net_high_ms))
     remarks = [f"{row.timed} of {count(row.trials, 'trial')} timed"]
     remarks += [f"{row.endless} without an end"] * bool(row.endless)
     remarks += [f"{row.losing} with lost rows"] * bool(row.losing)
     low = None if high is None else low
-    return Row(
+    return KeyFigure(
         label=_label(row), measure="median outage, s", value=value, low=low, high=high, remark=", ".join(remarks)
     )
 
 
-def _warnings(run: Run, shown: pd.DataFrame) -> list[Doubt]:
+def _warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
     all_trials, timed, warnings = trials(run), shown[shown["timed"] > 0], []
     if len(endless := all_trials[np.isinf(all_trials["rto_ms"])]):
-        least = digits.duration(float(endless["watched_ms"].min()), math.floor)
+        least = formatting.duration(float(endless["watched_ms"].min()), math.floor)
         phrase = f"In {len(endless)} of {count(len(all_trials), 'trial')} writes were not back after {least}"
-        warnings.append(Doubt(phrase=phrase, tag="no end"))
-    if (shown["manager"] == FLOOR).all():
+        warnings.append(Caveat(phrase=phrase, tag="no end"))
+    if (shown["manager"] == BUILTIN_MANAGER).all():
         warnings.append(
-            Doubt(phrase="No manager was tried: the built-in failover is only a lower bound", tag="no manager")
+            Caveat(phrase="No manager was tried: the built-in failover is only a lower bound", tag="no manager")
         )
     if (timed["stopped"] & timed["fault"].isin(_UNRESPONSIVE_FAULTS) & timed["writable_ms"].isna()).any():
         phrase = "These times include the writers' own timeouts; how much they add is unknown"
-        warnings.append(Doubt(phrase=phrase, tag="with timeouts"))
+        warnings.append(Caveat(phrase=phrase, tag="with timeouts"))
     if (timed["client_ms"] >= _CLIENT_DELAY_MS).any():
-        later = digits.duration(float(timed["client_ms"].max()))
+        later = formatting.duration(float(timed["client_ms"].max()))
         phrase = f"Writers needed up to {later} more to find the new primary: these times leave that out"
-        warnings.append(Doubt(phrase=phrase, tag="writers later"))
+        warnings.append(Caveat(phrase=phrase, tag="writers later"))
     if timed["net_low_ms"].isna().any():
         few = count(int(timed["timed"].min()), "timed trial")
-        warnings.append(Doubt(phrase=f"Only {few} of a manager: a confidence interval needs 6", tag="few trials"))
+        warnings.append(Caveat(phrase=f"Only {few} of a manager: a confidence interval needs 6", tag="few trials"))
     if without_writes := int(all_trials["rto_ms"].isna().sum()):
         phrase = (
             f"No row was acknowledged before the fault in {count(without_writes, 'trial')}: no outage is known there"
         )
-        warnings.append(Doubt(phrase=phrase, tag="no writes"))
+        warnings.append(Caveat(phrase=phrase, tag="no writes"))
     return warnings
 
 
@@ -214,18 +222,18 @@ def _worst_arm_and_fault(rows: pd.DataFrame, column: str) -> str:
     return f"{most['arm']}, {most['fault']}" + ", and elsewhere" * (len(summed) > 1)
 
 
-def _loss_follow_up(all_cells: pd.DataFrame) -> Next:
-    waits, clauses = waiting(all_cells), []
+def _loss_follow_up(all_cells: pd.DataFrame) -> FollowUp:
+    waits, clauses = is_synchronous(all_cells), []
     for group, kind in ((all_cells[waits], "waited for a replica"), (all_cells[~waits], "did not wait")):
         if judged := int(group["judged"].sum()):
             losing = int(group["losing"].sum())
             # Name the arm and fault of a loss that synchronous replication should have prevented.
-            place = f" ({_worst_arm_and_fault(group, 'losing')})" if losing and waiting(group).all() else ""
+            place = f" ({_worst_arm_and_fault(group, 'losing')})" if losing and is_synchronous(group).all() else ""
             clauses.append(f"in {losing} of {count(judged, 'trial')} where commits {kind}{place}")
     words = f"I{'; '.join(clauses)[1:]}." if clauses else "Unknown: no trial has a verdict."
     if clauses and not all_cells["losing"].any():
         words += f" {_describe_loss_bound(all_cells)}"
-    return Next(question="Were acknowledged rows lost?", answer=words, section="What was lost?")
+    return FollowUp(question="Were acknowledged rows lost?", answer=words, section="What was lost?")
 
 
 def _describe_loss_bound(all_cells: pd.DataFrame) -> str:
@@ -233,11 +241,11 @@ def _describe_loss_bound(all_cells: pd.DataFrame) -> str:
     if not all_cells["failovers"].any():
         return "None of them had a failover."
     fewest = int(all_cells.loc[all_cells["failovers"] > 0, "failovers"].min())
-    bound = digits.percent(share_at_most(0, fewest), math.ceil)
+    bound = formatting.percent(proportion_upper_bound(0, fewest), math.ceil)
     return f"With {count(fewest, 'failover')} per setting, up to {bound} could still lose rows."
 
 
-def _split_brain_follow_up(all_cells: pd.DataFrame) -> Next:
+def _split_brain_follow_up(all_cells: pd.DataFrame) -> FollowUp:
     tried, split_brains = count(int(all_cells["trials"].sum()), "trial"), all_cells[all_cells["divided"] > 0]
     text = f"In none of {tried} did two nodes acknowledge rows at the same time."
     if len(split_brains):
@@ -248,27 +256,27 @@ def _split_brain_follow_up(all_cells: pd.DataFrame) -> Next:
             f"In {split_brains['divided'].sum()} of {tried}{place}. They acknowledged "
             f"{count(int(split_brains['by_two'].sum()), 'row')} meanwhile; {kept}."
         )
-    return Next(question="Did writers reach two primaries?", answer=text, section="Were there two primaries?")
+    return FollowUp(question="Did writers reach two primaries?", answer=text, section="Were there two primaries?")
 
 
-def _fastest_follow_up(run: Run) -> Next:
+def _fastest_follow_up(run: Run) -> FollowUp:
     question, all_arms = "Which one is back first?", _with_display_names(run, arms(run))
-    soonest = [choice for choice in choices(all_arms) if choice.want == SOONEST]
+    soonest = [choice for choice in recommend_managers(all_arms) if choice.want == SHORTEST_OUTAGE_GOAL]
     if not soonest:
         text = "That needs two managers, timed after the same loss of the primary."
-        return Next(question=question, answer=text, command="labkit run managed-failover -p trials=6")
+        return FollowUp(question=question, answer=text, command="labkit run managed-failover -p trials=6")
     text = f"After the worst fault of each: {soonest[0].take}."
     if soonest[0].take == UNDECIDED:
         worst = _without_builtin(all_arms[all_arms["timed"] > 0]).sort_values("net_p50_ms").iloc[[0, -1]]
-        ends = " to ".join(f"{_format_outage(row.net_p50_ms)} ({row.arm})" for row in each(worst))
+        ends = " to ".join(f"{_format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(worst))
         few = _without_builtin(all_arms[all_arms["timed"] > 0])["net_low_ms"].isna().any()
         why = "there are too few trials to rank them" if few else "their confidence intervals overlap"
         text = f"No clear winner: {why}. Their worst faults took from {ends}."
-    return Next(question=question, answer=text, section="Which one to choose?")
+    return FollowUp(question=question, answer=text, section="Which one to choose?")
 
 
 def _format_outage(ms: float) -> str:
-    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else digits.duration(ms)
+    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.duration(ms)
 
 
 def _notes(run: Run, all_cells: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
@@ -278,13 +286,13 @@ def _notes(run: Run, all_cells: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
     if (
         all_cells["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS
     ):  # else a warning says so
-        later = digits.duration(float(all_cells["client_ms"].max()))
+        later = formatting.duration(float(all_cells["client_ms"].max()))
         notes.append(f"Writers found the new primary up to {later} later (a median). The times here leave that out.")
     could_serve = all_cells[all_cells["able"]]
     if needless := int(could_serve["false_failovers"].sum()):
         tried = count(int(could_serve["watched_over"].sum()), "trial")
         notes.append(f"Another node took over in {needless} of the {tried} in which the old primary could still serve.")
-    if (all_cells["manager"] == FLOOR).any():
+    if (all_cells["manager"] == BUILTIN_MANAGER).any():
         notes.append(
             "The built-in failover is a lower bound, not a manager to choose: one watcher without a quorum, which can "
             "kill the old primary only because both are on one machine."
@@ -296,19 +304,19 @@ def _notes(run: Run, all_cells: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
 
 def picture(run: Run) -> Chart | None:
     """Chart each manager's outage after the heading's fault, next to the same chart for a second mode."""
-    if yours.applies(run):
-        return yours.picture(run)
-    panels = [list(each(panel)) for panel in _panels(_with_display_names(run, cells(run)))[:2]]
+    if own_cluster_summary.uses_own_cluster(run):
+        return own_cluster_summary.picture(run)
+    panels = [list(iter_rows(panel)) for panel in _panels(_with_display_names(run, cells(run)))[:2]]
     times = [ms for rows in panels for row in rows for ms in (row.net_p50_ms, row.net_high_ms) if np.isfinite(ms)]
-    return Beside([_outage_bars(rows, max(times), _shared_preset(run)) for rows in panels]) if times else None
+    return SideBySide([_outage_bars(rows, max(times), _shared_preset(run)) for rows in panels]) if times else None
 
 
-def _outage_bars(rows: Sequence[Any], most: float, preset: str) -> Bars:
+def _outage_bars(rows: Sequence[Any], most: float, preset: str) -> BarChart:
     # Split the bars only if all trials were failovers (a restart has other phases) with a logged detection time.
     split = all(
         row.fatal and row.failovers == row.trials and np.isfinite([row.detected_ms, row.net_p50_ms]).all()
         for row in rows
-        if row.manager != FLOOR
+        if row.manager != BUILTIN_MANAGER
     )
     bars = [
         Bar(
@@ -317,22 +325,22 @@ def _outage_bars(rows: Sequence[Any], most: float, preset: str) -> Bars:
             _format_outage(row.net_p50_ms),
             low=row.net_low_ms,
             high=row.net_high_ms,
-            tone="grey" if row.manager == FLOOR else "blue",
-            parts=_bar_parts(row) if split and row.manager != FLOOR else (),
+            tone="grey" if row.manager == BUILTIN_MANAGER else "blue",
+            parts=_bar_parts(row) if split and row.manager != BUILTIN_MANAGER else (),
         )
         for row in rows
     ]
-    waits = "a replica" if waiting(pd.DataFrame(rows))[0] else "no replica"
+    waits = "a replica" if is_synchronous(pd.DataFrame(rows))[0] else "no replica"
     timed = [int(row.timed) for row in rows if row.timed] or [0]
-    of = f"{digits.span(timed)} {'trial' if max(timed) == 1 else 'trials'}"
+    of = f"{formatting.min_to_max(timed)} {'trial' if max(timed) == 1 else 'trials'}"
     hint = f"time until a primary takes writes, median of {of}; {rows[0].mode}" + f"; preset {preset}" * bool(preset)
-    return Bars(f"Commits wait for {waits}", bars, hint, most)
+    return BarChart(f"Commits wait for {waits}", bars, hint, most)
 
 
-def _bar_parts(row: Any) -> list[Part]:
+def _bar_parts(row: Any) -> list[Segment]:
     noticed = float(np.clip(row.detected_ms - row.silent_ms, 0, row.net_p50_ms))
     rest = row.net_p50_ms - noticed
     return [
-        Part("until the loss is noticed", noticed, digits.duration(noticed), "blue"),
-        Part("until a new primary takes writes", rest, digits.duration(rest), "sky"),
+        Segment("until the loss is noticed", noticed, formatting.duration(noticed), "blue"),
+        Segment("until a new primary takes writes", rest, formatting.duration(rest), "sky"),
     ]

@@ -16,30 +16,30 @@ from functools import partial
 
 from labkit._internal import interrupts, paths
 from labkit._internal.names import Manager
-from labkit._internal.progress import Progress, notice
+from labkit._internal.progress import Progress, print_notice
 from labkit._internal.units import count
 from labkit.clusters import providers
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.system import processes
 from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
-from labkit.experiments.managed_failover.external import watch_external
+from labkit.experiments.managed_failover.attached_trials import run_attached_trials
 from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover, TrialKind
 from labkit.experiments.managed_failover.trial import ManagedTrial
-from labkit.experiments.run_sampling import accounted
-from labkit.experiments.run_setup import cut_off, keep_logs, made_clusters, recorded
+from labkit.experiments.run_sampling import sample_host_cpu
+from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_custom_clusters, save_logs
 from labkit.ha import managers
-from labkit.ha.managers.declared import DECLARED
+from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
-from labkit.loadgen.generator.shards import Generators
-from labkit.results.places import place
-from labkit.results.schema import FaultKind, LeftOut, Watched, events
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.results.sanitize import anonymize_paths
+from labkit.results.schema import FaultKind, ManagerPreset, SkippedCase, events
 from labkit.results.store import Run
 
 _MAX_ATTEMPTS = 3
 _CPU_SAMPLE_INTERVAL_S = 1.0
 _TRIAL_S, _BUILTIN_TRIAL_S = 50.0, 10.0
 """Approximate duration of a trial with a manager's fastest preset, and with the built-in failover."""
-Recreate = Callable[[TrialKind, str], ManagedCluster]
+RecreateCluster = Callable[[TrialKind, str], ManagedCluster]
 Arm = tuple[Manager, str]
 """A manager and its preset. Each cluster is created for one arm."""
 Plan = Sequence[tuple[int, TrialKind]]
@@ -54,21 +54,21 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
-    resumed = cut_off(p.resume, p.experiment) if p.resume else None
+        return open_recorded_run(p)
+    resumed = open_interrupted_run(p.resume, p.experiment) if p.resume else None
     if resumed is not None:
         if resumed.parameters.get("manager") == EXTERNAL:
             raise BadInput(f"resume: {resumed.id} watched attached servers, and their fault cannot be resumed")
         p = ManagedFailover.build(resumed.parameters)
     elif EXTERNAL in p.manager:
-        return watch_external(p)
+        return run_attached_trials(p)
     versions, missing = _check_installed(p)
     plan = [(number, cell) for number, cell in enumerate(p.cells * p.trials) if cell.manager in versions]
     names = cluster_names(p)
     doing = f"{count(len(plan), 'trial')}: a fault, then waiting for the manager"
     about_s = sum(_BUILTIN_TRIAL_S if cell.manager == "labkit" else _TRIAL_S for _, cell in plan) / len(names)
     with (
-        made_clusters(p, partial(_start_cluster, p), resumed, names[1:]) as (run, recreate),
+        run_on_custom_clusters(p, partial(_start_cluster, p), resumed, names[1:]) as (run, recreate),
         contextlib.ExitStack() as workers,
         Progress(doing, len(plan), "trials", about_s=about_s) as bar,
     ):
@@ -76,17 +76,17 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         _record_plan(run, p, plan, versions, missing)
         done = {block.block for block in run.blocks}
         bar.update(len(done))
-        queue = Queue([(number, cell) for number, cell in plan if number not in done], len(p.cells), len(names))
+        queue = TrialQueue([(number, cell) for number, cell in plan if number not in done], len(p.cells), len(names))
 
         def work(lane: Lane) -> None:
             while trials := queue.take(lane.arm):
                 for number, cell in trials:
                     if queue.closed:
                         return
-                    _try(p, number, cell, run, lane, recreate)
+                    _run_trial(p, number, cell, run, lane, recreate)
                     bar.update(len(run.blocks))
 
-        run_lanes([Lane(name, workers.enter_context(Generators())) for name in names], work, queue)
+        run_lanes([Lane(name, workers.enter_context(GeneratorPool())) for name in names], work, queue)
     return run
 
 
@@ -94,10 +94,12 @@ def _start_cluster(p: ManagedFailover, name: str, cell: TrialKind) -> ManagedClu
     """Start a healthy cluster under the cell's manager and preset."""
     links = any(other.fault.kind.links for other in p.cells if other.manager == cell.manager)
     stores = p.stores if cell.manager == "patroni" else 1
-    return managers.manager(cell.manager).up(ManagedSpec(name, p.replicas, cell.preset, stores=stores, links=links))
+    return managers.get_manager(cell.manager).up(ManagedSpec(name, p.replicas, cell.preset, stores=stores, links=links))
 
 
-def _try(p: ManagedFailover, number: int, cell: TrialKind, run: Run, lane: Lane, recreate: Recreate) -> None:
+def _run_trial(
+    p: ManagedFailover, number: int, cell: TrialKind, run: Run, lane: Lane, recreate: RecreateCluster
+) -> None:
     """Run a trial and record it. Retry on a new cluster if the cluster or the trial fails before the fault."""
     for attempt in range(1, _MAX_ATTEMPTS + 1):
         began = time.monotonic()
@@ -106,69 +108,80 @@ def _try(p: ManagedFailover, number: int, cell: TrialKind, run: Run, lane: Lane,
             if lane.cluster is None or lane.arm != cell.arm:
                 lane.cluster, lane.arm = recreate(cell, lane.name), cell.arm
             cluster = lane.cluster
-            with accounted(
+            with sample_host_cpu(
                 run,
                 cluster,
                 lane.generators.pids,
                 interval_s=_CPU_SAMPLE_INTERVAL_S,
-                beside=OtherLanes(lane),
+                beside=OtherLanePids(lane),
                 block=number,
             ) as sampler:
                 trial = ManagedTrial(p, run, number, cell, cluster)
-                block = trial.drive(lane.generators, sampler)
+                block = trial.execute(lane.generators, sampler)
                 run.note_block(block.changed(took_s=time.monotonic() - began))
         except (ClusterError, LoadError) as error:
             if lane.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.done):
                 raise
-            run.note(events.TrialBroken(block=number, reason=str(error)))
+            run.note(events.TrialSetupFailed(block=number, reason=str(error)))
             run.drop_unfinished(number)
             lane.cluster = None
             continue
-        if block.split_brain or not trial.healthy or (block.verdict == "false" and cell.replication.promises):
-            keep_logs(run, cluster, f"trial-{number}-")
+        if (
+            block.split_brain
+            or not trial.healthy
+            or (block.verdict == "false" and cell.replication.guaranteed_replicas)
+        ):
+            save_logs(run, cluster, f"trial-{number}-")
         if not trial.healthy:
             lane.cluster = None
         return
 
 
-def _check_installed(p: ManagedFailover) -> tuple[dict[Manager, str], list[LeftOut]]:
+def _check_installed(p: ManagedFailover) -> tuple[dict[Manager, str], list[SkippedCase]]:
     """Return the installed managers' versions, and the missing ones. Raises ProviderUnavailable if all are missing."""
     versions: dict[Manager, str] = {}
     missing: dict[Manager, ProviderUnavailable] = {}
     for name in p.manager:
         try:
-            versions[name] = managers.manager(name).check()
+            versions[name] = managers.get_manager(name).check()
         except ProviderUnavailable as error:
             missing[name] = error
     if not versions:
         raise next(iter(missing.values()))
-    return versions, [LeftOut(what=DECLARED[name].title, reason=error.reason) for name, error in missing.items()]
+    return versions, [
+        SkippedCase(what=MANAGER_DECLARATIONS[name].title, reason=error.reason) for name, error in missing.items()
+    ]
 
 
 def _record_plan(
-    run: Run, p: ManagedFailover, plan: Plan, versions: Mapping[Manager, str], missing: Sequence[LeftOut]
+    run: Run, p: ManagedFailover, plan: Plan, versions: Mapping[Manager, str], missing: Sequence[SkippedCase]
 ) -> None:
     """Record the planned trials and the skipped combinations in the run, and print the skipped ones."""
     left_out = [*missing, *p.left_out]
     for skipped in left_out:
-        notice(f"not tried: {skipped.what} ({skipped.reason})")
+        print_notice(f"not tried: {skipped.what} ({skipped.reason})")
     run.update(
         planned=Counter(str(cell) for _, cell in plan),
-        managers=[_watched(*arm, versions[arm[0]]) for arm in dict.fromkeys(cell.arm for _, cell in plan)],
-        faults=[FaultKind(fault=str(f), does=f.kind.does, serves=f.kind.serves) for f in p.faults],
+        managers=[_describe_manager(*arm, versions[arm[0]]) for arm in dict.fromkeys(cell.arm for _, cell in plan)],
+        faults=[FaultKind(fault=str(f), does=f.kind.does, serves=f.kind.keeps_serving) for f in p.faults],
         left_out=left_out,
     )
 
 
-def _watched(manager: Manager, preset: str, version: str) -> Watched:
-    declared = DECLARED[manager]
+def _describe_manager(manager: Manager, preset: str, version: str) -> ManagerPreset:
+    declared = MANAGER_DECLARATIONS[manager]
     known = asdict(declared.presets[preset])
-    return Watched(
-        manager=manager, preset=preset, title=declared.title, store=declared.store, version=place(version), **known
+    return ManagerPreset(
+        manager=manager,
+        preset=preset,
+        title=declared.title,
+        store=declared.store,
+        version=anonymize_paths(version),
+        **known,
     )
 
 
-class Queue:
+class TrialQueue:
     """The remaining trials, handed out round by round. Within a round, all cells of an arm go to one cluster.
 
     If there is a lane for every arm, each cluster stays with its arm across rounds. Slow periods of the machine then
@@ -204,7 +217,7 @@ class Lane:
     """A worker that runs trials on one cluster at a time. The cluster is recreated if a trial leaves it unhealthy."""
 
     name: str
-    generators: Generators
+    generators: GeneratorPool
     cluster: ManagedCluster | None = None  # None: the next trial creates a new cluster
     arm: Arm | None = None
     others: list[Lane] = field(default_factory=list)
@@ -212,7 +225,7 @@ class Lane:
     """True once another lane has failed or the run was interrupted. The cluster is then removed and not recreated."""
 
 
-class OtherLanes(Sequence[int]):
+class OtherLanePids(Sequence[int]):
     """The postmaster PIDs of the other lanes' clusters, including those still starting. Read anew on every access."""
 
     def __init__(self, lane: Lane) -> None:
@@ -222,7 +235,7 @@ class OtherLanes(Sequence[int]):
         for other in self._lane.others:
             known = state.read(paths.clusters(), other.name)
             for node in known.nodes if known else ():
-                if running := processes.postmaster(node.data):
+                if running := processes.find_postmaster(node.data):
                     yield running.pid
 
     def __getitem__(self, index: int) -> int:  # type: ignore[override]
@@ -240,7 +253,7 @@ def cluster_names(p: ManagedFailover) -> list[str]:
     return [p.cluster, *(f"{p.cluster}-{number}" for number in range(2, p.at_once + 1))]
 
 
-def run_lanes(lanes: Sequence[Lane], work: Callable[[Lane], None], queue: Queue) -> None:
+def run_lanes(lanes: Sequence[Lane], work: Callable[[Lane], None], queue: TrialQueue) -> None:
     """Call `work` for all lanes in parallel. If one fails, stop the others, wait for them, and re-raise its error."""
     if len(lanes) == 1:
         work(lanes[0])
@@ -254,11 +267,11 @@ def run_lanes(lanes: Sequence[Lane], work: Callable[[Lane], None], queue: Queue)
                 future.result()
         except BaseException:
             queue.close()
-            with interrupts.shielded():  # unblock the lanes that still wait for a cluster or a writer
+            with interrupts.defer_sigterm():  # unblock the lanes that still wait for a cluster or a writer
                 for lane in lanes:
                     lane.ended = True
                     lane.generators.kill()
                 for lane in lanes:
                     with contextlib.suppress(ClusterError):  # still starting; removed at the end of the run
-                        providers.provider("embedded").down(lane.name, purge=True)
+                        providers.get_provider("embedded").down(lane.name, purge=True)
             raise

@@ -12,8 +12,9 @@ from matplotlib.patches import Patch
 
 from labkit._internal.replication import ASYNC
 from labkit._internal.units import count
-from labkit.analysis.frames.managed import FLOOR, PHASES, overlap_ns
-from labkit.analysis.frames.rows import each
+from labkit.analysis.formatting import SMALL_FONT_PT, UNKNOWN, format_integer, number
+from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, PHASES, longest_overlap_ns
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
     BLUE,
@@ -23,15 +24,14 @@ from labkit.analysis.plots.style import (
     VERMILLION,
     WIDTH_IN,
     Sheet,
-    drawing,
+    draw_message,
     mode_colour,
     node_style,
-    say,
-    wrapped,
+    style_context,
+    wrap_text,
 )
-from labkit.analysis.words import SMALL_PT, UNKNOWN, number, whole
-from labkit.experiments.managed_failover.findings import in_words, outcomes
-from labkit.results.schema import Acknowledged, Claim, ManagedBlock, SplitBrain
+from labkit.experiments.managed_failover.findings import format_seconds_with_unit, outcomes
+from labkit.results.schema import AcknowledgementSpan, ManagedBlock, PrimaryClaim, SplitBrain
 
 _ROW_HEIGHT_IN = 0.28
 _PALE_ALPHA = 0.35
@@ -61,7 +61,7 @@ def outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) ->
         str(fault): sorted((lane for _, lane in group.groupby(["arm", "note"], sort=False)), key=_sort_key)
         for fault, group in timed.groupby("fault", sort=False)
     }
-    with drawing():
+    with style_context():
         if not panels:
             of_kind = cells[cells["fatal"] == fatal]
             if of_kind.empty:
@@ -94,11 +94,13 @@ def outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) ->
 
 def _arm_label(row: Any) -> str:
     """Return the axis label of a manager and preset."""
-    return f"{row.arm}{' (lower bound)' * (row.manager == FLOOR)}"
+    return f"{row.arm}{' (lower bound)' * (row.manager == BUILTIN_MANAGER)}"
 
 
 def _sort_key(trials: pd.DataFrame) -> tuple[bool, float]:
-    return trials["manager"].iloc[0] == FLOOR, float((trials["rto_ms"] - trials["client_ms"].fillna(0)).median())
+    return trials["manager"].iloc[0] == BUILTIN_MANAGER, float(
+        (trials["rto_ms"] - trials["client_ms"].fillna(0)).median()
+    )
 
 
 def _axis_end_s(timed: pd.DataFrame) -> float:
@@ -119,8 +121,8 @@ def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
         ax.plot(rto_s[ends], np.full(ends.sum(), lane), "o", color=BLACK, markersize=3, alpha=0.45, markeredgewidth=0)
         ax.plot(np.full((~ends).sum(), end_s), np.full((~ends).sum(), lane), ">", color=BLACK, markersize=4)
         farthest = end_s if (~ends).any() else float(rto_s.max())
-        words = in_words(float(np.median(rto_s)) * 1e3) + trials["note"].iloc[0]
-        ax.annotate(words, (farthest, lane), (5, 0), textcoords="offset points", va="center", fontsize=SMALL_PT)
+        words = format_seconds_with_unit(float(np.median(rto_s)) * 1e3) + trials["note"].iloc[0]
+        ax.annotate(words, (farthest, lane), (5, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
     ax.set_yticks(range(len(arms)), [_arm_label(trials.iloc[0]) for trials in arms])
     ax.set_ylim(len(arms) - 0.4, -0.6)
     ax.grid(visible=False, axis="y")
@@ -139,7 +141,7 @@ def _phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
 def _draw_documented_ranges(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFrame, end_s: float) -> None:
     """Draw each arm's documented range as a bracket, or as an arrow if the range extends beyond the axis."""
     lanes = {trials["arm"].iloc[0]: lane for lane, trials in enumerate(arms)}
-    for row in each(cells[cells["promised_high_s"].notna()].drop_duplicates("arm")):
+    for row in iter_rows(cells[cells["promised_high_s"].notna()].drop_duplicates("arm")):
         at = lanes[row.arm] + 0.4
         low, high = row.promised_low_s, row.promised_high_s
         ax.plot([low], [at], "|", color=BLACK, markersize=5)
@@ -154,18 +156,20 @@ def price(arms: pd.DataFrame) -> Sheet:
 
     `arms` comes from `findings.arms`. The arms are sorted by outage.
     """
-    ordered = arms.assign(floor=arms["manager"] == FLOOR).sort_values(["floor", "net_p50_ms"], ignore_index=True)
-    with drawing():
+    ordered = arms.assign(floor=arms["manager"] == BUILTIN_MANAGER).sort_values(
+        ["floor", "net_p50_ms"], ignore_index=True
+    )
+    with style_context():
         sheet = Sheet(figsize=(WIDTH_IN, _ROW_HEIGHT_IN * len(ordered) + 1.35), layout="constrained")
         outage, false, lost = sheet.subplots(1, 3, sharey=True, width_ratios=[1.1, 1, 1])
-        for lane, row in enumerate(each(ordered)):
+        for lane, row in enumerate(iter_rows(ordered)):
             _draw_median_outage(outage, lane, row)
             _draw_share(false, lane, row.false_failovers, row.watched_over, GREY)
             if row.judged:
                 _draw_share(lost, lane - 0.2, row.losing, row.judged, mode_colour(ASYNC), 0.36)
             if row.judged_waiting:
                 _draw_share(lost, lane + 0.2, row.losing_waiting, row.judged_waiting, mode_colour("ANY 1"), 0.36)
-        outage.set_yticks(range(len(ordered)), [_arm_label(row) for row in each(ordered)])
+        outage.set_yticks(range(len(ordered)), [_arm_label(row) for row in iter_rows(ordered)])
         outage.set_ylim(len(ordered) - 0.4, -0.6)
         outage.set_xlim(0, None)
         if not np.isfinite(ordered["net_p50_ms"]).any():
@@ -189,8 +193,8 @@ def _draw_median_outage(ax: Axes, lane: int, row: Any) -> None:
     if np.isfinite(row.net_p50_ms):
         ax.barh(lane, row.net_p50_ms / 1e3, 0.62, color=BLUE)
     at = row.net_p50_ms / 1e3 if np.isfinite(row.net_p50_ms) else 0
-    words = in_words(row.net_p50_ms).removesuffix(" s")
-    ax.annotate(words, (at, lane), (3, 0), textcoords="offset points", va="center", fontsize=SMALL_PT)
+    words = format_seconds_with_unit(row.net_p50_ms).removesuffix(" s")
+    ax.annotate(words, (at, lane), (3, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
 
 
 def _draw_share(ax: Axes, lane: float, hits: int, total: int, colour: str, height: float = 0.62) -> None:
@@ -203,7 +207,7 @@ def _draw_share(ax: Axes, lane: float, hits: int, total: int, colour: str, heigh
         (3, 0),
         textcoords="offset points",
         va="center",
-        fontsize=SMALL_PT,
+        fontsize=SMALL_FONT_PT,
         color=BLACK if colour == GREY else colour,
     )
 
@@ -214,7 +218,7 @@ def primaries(block: ManagedBlock) -> Sheet:
     `block` is usually `findings.most_divided(run)`.
     """
     nodes = sorted({claim.node for claim in block.claims} | {span.node for span in block.acknowledged})
-    with drawing():
+    with style_context():
         if not nodes:
             return _placeholder_sheet("The primary is unknown: no node reported that role or acknowledged a row.")
         sheet = Sheet(figsize=(WIDTH_IN, 0.62 * len(nodes) + 1.55), layout="constrained")
@@ -239,7 +243,7 @@ def primaries(block: ManagedBlock) -> Sheet:
         ax.set_xlim(_seconds_since_fault(block, block))
         ax.grid(visible=False, axis="y")
         ax.set_xlabel(f"time since {block.fault}, s")
-        sheet.suptitle(f"{wrapped(_describe_primaries(block), 66)}\n{block.cell}", x=0.01, ha="left", fontsize=10)
+        sheet.suptitle(f"{wrap_text(_describe_primaries(block), 66)}\n{block.cell}", x=0.01, ha="left", fontsize=10)
         sheet.legend(handles=marks, loc="outside lower right", ncols=3, handlelength=1.2)
     sheet.alt = f"When each node claimed to be primary, and when it acknowledged rows. {_describe_primaries(block)}"
     return sheet
@@ -253,7 +257,7 @@ def _draw_spans(
 
 
 def _seconds_since_fault(
-    block: ManagedBlock, span: Claim | Acknowledged | SplitBrain | ManagedBlock
+    block: ManagedBlock, span: PrimaryClaim | AcknowledgementSpan | SplitBrain | ManagedBlock
 ) -> tuple[float, float]:
     """Return the start and end of a span, in seconds since the fault."""
     return (span.from_ns - block.fault_ns) / 1e9, (span.to_ns - block.fault_ns) / 1e9
@@ -263,7 +267,7 @@ def _node_label(block: ManagedBlock, node: str) -> str:
     spans = [span for span in block.acknowledged if span.node == node]
     rows, survived = sum(span.rows for span in spans), [span.survived for span in spans]
     lost = None if None in survived else rows - sum(rows_kept or 0 for rows_kept in survived)
-    return f"{node}: {count(rows, 'row')}" + (f"\n{whole(lost)} lost" if rows and lost is not None else "")
+    return f"{node}: {count(rows, 'row')}" + (f"\n{format_integer(lost)} lost" if rows and lost is not None else "")
 
 
 def _describe_primaries(block: ManagedBlock) -> str:
@@ -271,7 +275,7 @@ def _describe_primaries(block: ManagedBlock) -> str:
     if both := block.split_brain:
         rows = sum(both.acknowledged.values())
         return f"Two nodes acknowledged {count(rows, 'row')} at the same time"
-    if (together := overlap_ns(block.claims)) > 0:
+    if (together := longest_overlap_ns(block.claims)) > 0:
         seconds = number(together / 1e9)
         return f"Two nodes claimed to be primary for {seconds} s, but never both acknowledged rows"
     return "One primary at a time"
@@ -279,6 +283,6 @@ def _describe_primaries(block: ManagedBlock) -> str:
 
 def _placeholder_sheet(words: str) -> Sheet:
     sheet = Sheet(figsize=(WIDTH_IN, 0.8), layout="constrained")
-    say(sheet.subplots(), words)
+    draw_message(sheet.subplots(), words)
     sheet.alt = words
     return sheet

@@ -11,14 +11,26 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit._internal.units import count
-from labkit.analysis.frames.cells import as_headline, by_cell, losses, problems, waiting
-from labkit.analysis.frames.managed import FLOOR, PHASES, overlap_ns, trials, watched
+from labkit.analysis.formatting import UNKNOWN, TextTable, number, percent
+from labkit.analysis.frames.failover_trials import (
+    is_synchronous,
+    loss_statistics,
+    summarize_by_cell,
+    trial_problems,
+    with_headline_columns,
+)
+from labkit.analysis.frames.managed_trials import (
+    BUILTIN_MANAGER,
+    PHASES,
+    longest_overlap_ns,
+    manager_declarations,
+    trials,
+)
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.rows import each
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import intervals
-from labkit.analysis.statistics.intervals import share_at_most
-from labkit.analysis.words import UNKNOWN, Words, number, percent
-from labkit.results.schema import ManagedBlock, Watched
+from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.results.schema import ManagedBlock, ManagerPreset
 from labkit.results.store import Run
 
 deprecation.names(__name__)
@@ -32,10 +44,10 @@ _MIN_OUTAGE_MS = 1000.0
 _SINCE_FAULT = ("silent", *PHASES, "writable", "written", "back")
 _RTO_COLUMNS = ("rto_p50_ms", "rto_low_ms", "rto_high_ms")
 _NET_COLUMNS = ("net_p50_ms", "net_low_ms", "net_high_ms")
-_NOT_RECOMMENDED = (FLOOR, "external")
+_NOT_RECOMMENDED = (BUILTIN_MANAGER, "external")
 """Never recommended: the built-in failover is only a lower bound, and an attached cluster's manager is given."""
 
-SOONEST = "Writes back soonest"
+SHORTEST_OUTAGE_GOAL = "Writes back soonest"
 UNDECIDED = "these trials cannot tell"
 _NOTABLE_DELAY_MS = 50.0
 
@@ -44,7 +56,7 @@ _NOTABLE_DELAY_MS = 50.0
 def cells(run: Run) -> pd.DataFrame:
     """Return one row per manager, preset, fault, mode and level, in the order of the plan.
 
-    It has the columns of `labkit.analysis.frames.cells.losses`, and the following.
+    It has the columns of `labkit.analysis.frames.failover_trials.loss_statistics`, and the following.
 
     Flags: fatal (the fault left the old primary unable to serve), stopped (fatal, or the median pause exceeded one
     second), able (the old primary could still acknowledge commits).
@@ -68,8 +80,8 @@ def cells(run: Run) -> pd.DataFrame:
 
     Rows in the divided trials: by_two, and by_two_survived (NaN if they were not read back).
     """
-    known = watched(run)
-    return by_cell(
+    known = manager_declarations(run)
+    return summarize_by_cell(
         trials(run).sort_values("block"),
         _CELL_COLUMNS,
         lambda group: _count_columns(group) | _time_columns(group, known),
@@ -77,7 +89,7 @@ def cells(run: Run) -> pd.DataFrame:
 
 
 def _count_columns(group: pd.DataFrame) -> dict[str, Any]:
-    failover_losses = losses(group[group["failed_over"]])
+    failover_losses = loss_statistics(group[group["failed_over"]])
     return {
         "fatal": bool(group["fatal"].iloc[0]),
         "able": bool(group["able"].iloc[0]),
@@ -97,7 +109,7 @@ def _count_columns(group: pd.DataFrame) -> dict[str, Any]:
     }
 
 
-def _time_columns(group: pd.DataFrame, managers: dict[tuple[str, str], Watched]) -> dict[str, Any]:
+def _time_columns(group: pd.DataFrame, managers: dict[tuple[str, str], ManagerPreset]) -> dict[str, Any]:
     declaration = managers.get((group["manager"].iloc[0], group["preset"].iloc[0]))
     timed = group[~group["disturbed"] & group["rto_ms"].notna()]
     rto = timed["rto_ms"].to_numpy(dtype=float)
@@ -139,7 +151,7 @@ def arms(run: Run) -> pd.DataFrame:
     """
     groups = [group for _, group in cells(run).groupby(["manager", "preset"], sort=False)]
     common = set.intersection(*(_tested_settings(group[group["fatal"]]) for group in groups))
-    managers = [group for group in groups if group["manager"].iloc[0] != FLOOR] or groups
+    managers = [group for group in groups if group["manager"].iloc[0] != BUILTIN_MANAGER] or groups
     survived = set.intersection(*(_tested_settings(group[group["able"]]) for group in managers))
     return pd.DataFrame([_summarize_arm(group, common, survived) for group in groups])
 
@@ -147,7 +159,10 @@ def arms(run: Run) -> pd.DataFrame:
 def _summarize_arm(
     group: pd.DataFrame, common: set[tuple[str, str, str]], survived: set[tuple[str, str, str]]
 ) -> dict[str, Any]:
-    able, waits = group[[(row.fault, row.mode, row.level) in survived for row in each(group)]], waiting(group)
+    able, waits = (
+        group[[(row.fault, row.mode, row.level) in survived for row in iter_rows(group)]],
+        is_synchronous(group),
+    )
     return {
         "manager": group["manager"].iloc[0],
         "arm": group["arm"].iloc[0],
@@ -163,12 +178,12 @@ def _summarize_arm(
 
 
 def _tested_settings(group: pd.DataFrame) -> set[tuple[str, str, str]]:
-    return {(row.fault, row.mode, row.level) for row in each(group)}
+    return {(row.fault, row.mode, row.level) for row in iter_rows(group)}
 
 
 def _worst_cell(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
     """Return the cell in `common` with the longest median outage. An unknown outage counts as the longest."""
-    candidates = [row for row in each(group) if (row.fault, row.mode, row.level) in common]
+    candidates = [row for row in iter_rows(group) if (row.fault, row.mode, row.level) in common]
     if not candidates:
         return {"fault": "", "mode": "", "level": "", "timed": 0} | dict.fromkeys(
             (*_RTO_COLUMNS, *_NET_COLUMNS), np.nan
@@ -180,7 +195,7 @@ def _worst_cell(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[
 def outcomes(rows: pd.DataFrame) -> list[str]:
     """Return, for each trial, whether the manager restarted the old primary, promoted a replica, both, or neither."""
     words = {(True, True): "restart, then promotion", (True, False): "restart", (False, True): "promotion"}
-    return [words.get((row.restarted, row.failed_over), "neither") for row in each(rows)]
+    return [words.get((row.restarted, row.failed_over), "neither") for row in iter_rows(rows)]
 
 
 @once_a_run
@@ -217,7 +232,7 @@ def most_divided(run: Run) -> ManagedBlock:
 
     def divided(block: ManagedBlock) -> tuple[int, int]:
         both = block.split_brain.acknowledged.values() if block.split_brain else ()
-        return sum(both), overlap_ns(block.claims)
+        return sum(both), longest_overlap_ns(block.claims)
 
     trials(run)
     return max(run.blocks_of(ManagedBlock), key=divided)
@@ -225,41 +240,41 @@ def most_divided(run: Run) -> ManagedBlock:
 
 def table(run: Run) -> pd.DataFrame:
     """Return each cell's outage, and the number of trials that lost acknowledged rows."""
-    return as_table(
+    return build_cell_table(
         run,
         lambda row: {
             "trials": f"{row.trials}",
-            "outage median, s": median_outage(row),
-            "writers add, s": seconds(row.client_ms),
-            "longest, s": seconds(row.rto_max_ms),
-            "that lost rows": so_many(row.losing, row.judged),
-            "two primaries": so_many(row.divided, row.trials),
+            "outage median, s": format_median_outage(row),
+            "writers add, s": format_seconds(row.client_ms),
+            "longest, s": format_seconds(row.rto_max_ms),
+            "that lost rows": format_count_of_total(row.losing, row.judged),
+            "two primaries": format_count_of_total(row.divided, row.trials),
         },
     )
 
 
-def as_table(run: Run, words: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
+def build_cell_table(run: Run, words: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
     """Build a table by formatting each row of `cells` with the function `words`."""
-    rows = {(row.arm, row.fault, f"{row.mode}/{row.level}"): words(row) for row in each(cells(run))}
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    rows = {(row.arm, row.fault, f"{row.mode}/{row.level}"): words(row) for row in iter_rows(cells(run))}
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def seconds(ms: float) -> str:
+def format_seconds(ms: float) -> str:
     """Format milliseconds as seconds, with a dash for NaN and `no end` for infinity."""
     return "no end" if np.isinf(ms) else number(ms / 1e3)
 
 
-def in_words(ms: float) -> str:
+def format_seconds_with_unit(ms: float) -> str:
     """Format milliseconds like `format_seconds`, and append the unit."""
-    return seconds(ms) if np.isinf(ms) or np.isnan(ms) else f"{seconds(ms)} s"
+    return format_seconds(ms) if np.isinf(ms) or np.isnan(ms) else f"{format_seconds(ms)} s"
 
 
-def median_outage(row: Any) -> str:
+def format_median_outage(row: Any) -> str:
     """Format a cell's median outage, or return `disturbed` if other programs disturbed all its trials."""
-    return "disturbed" if row.disturbed == row.trials else seconds(row.rto_p50_ms)
+    return "disturbed" if row.disturbed == row.trials else format_seconds(row.rto_p50_ms)
 
 
-def so_many(hits: int, total: int) -> str:
+def format_count_of_total(hits: int, total: int) -> str:
     """Format a count as `2 of 5`, or as a dash if the total is 0."""
     return f"{hits} of {total}" if total else UNKNOWN
 
@@ -271,16 +286,16 @@ def headline(run: Run) -> pd.DataFrame:
     """
     frame = cells(run)
     labels = frame["arm"] + " " + frame["fault"] + " " + frame["mode"] + "/" + frame["level"]
-    return as_headline(frame, labels).replace(np.inf, np.nan)
+    return with_headline_columns(frame, labels).replace(np.inf, np.nan)
 
 
 def validity(run: Run) -> list[str]:
     """Return the problems that invalidate the run: rows that were never written, or trials without a verdict."""
-    return problems(trials(run))
+    return trial_problems(trials(run))
 
 
 @dataclass(frozen=True)
-class ManagerChoice:
+class ManagerRecommendation:
     """A recommendation: a goal (`want`), the managers and presets that meet it (`take`), and the evidence."""
 
     want: str
@@ -288,7 +303,7 @@ class ManagerChoice:
     because: str
 
 
-def choices(arms: pd.DataFrame) -> list[ManagerChoice]:
+def recommend_managers(arms: pd.DataFrame) -> list[ManagerRecommendation]:
     """Recommend managers for each goal, given the result of `arms`. Return none if fewer than two arms compete."""
     candidates = arms[~arms["manager"].isin(_NOT_RECOMMENDED)]
     if len(candidates) < 2:
@@ -296,58 +311,60 @@ def choices(arms: pd.DataFrame) -> list[ManagerChoice]:
     return [*_recommend_fastest(candidates), *_recommend_lossless(candidates), *_recommend_stable(candidates)]
 
 
-def _recommend_fastest(candidates: pd.DataFrame) -> list[ManagerChoice]:
+def _recommend_fastest(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
     """Recommend by the median outage after each arm's worst fault, among the faults that all were tested with."""
-    timed = list(each(candidates[candidates["timed"] > 0].sort_values("net_p50_ms", kind="stable")))
+    timed = list(iter_rows(candidates[candidates["timed"] > 0].sort_values("net_p50_ms", kind="stable")))
     if len(timed) < 2:
         return []
     best, worst = timed[0], timed[-1]
     tied = [row for row in timed if not best.net_high_ms < row.net_low_ms]
     because = (
-        f"median outage after its worst fault: {in_words(best.net_p50_ms)} with {best.arm} "
-        f"({best.fault}), {in_words(worst.net_p50_ms)} with {worst.arm} ({worst.fault})"
+        f"median outage after its worst fault: {format_seconds_with_unit(best.net_p50_ms)} with {best.arm} "
+        f"({best.fault}), {format_seconds_with_unit(worst.net_p50_ms)} with {worst.arm} ({worst.fault})"
     )
     if any(row.rto_p50_ms - row.net_p50_ms >= _NOTABLE_DELAY_MS for row in (best, worst)):
         because += ", without the time that writers took to find the new primary"
-    return [ManagerChoice(SOONEST, _name_best_arms(tied, timed, candidates), because)]
+    return [ManagerRecommendation(SHORTEST_OUTAGE_GOAL, _name_best_arms(tied, timed, candidates), because)]
 
 
-def _recommend_lossless(candidates: pd.DataFrame) -> list[ManagerChoice]:
+def _recommend_lossless(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
     """Recommend the arms that lost no acknowledged row under synchronous replication."""
-    tried = list(each(candidates[(candidates["failovers_waiting"] > 0) | (candidates["losing_waiting"] > 0)]))
+    tried = list(iter_rows(candidates[(candidates["failovers_waiting"] > 0) | (candidates["losing_waiting"] > 0)]))
     safe = [row for row in tried if not row.losing_waiting]
     want = "No acknowledged row lost"
     if not tried:
         return []
     if not safe:
-        return [ManagerChoice(want, "none of them", "each lost some, although commits waited for a replica")]
+        return [ManagerRecommendation(want, "none of them", "each lost some, although commits waited for a replica")]
     fewest = min(row.failovers_waiting for row in safe)
-    bound = percent(share_at_most(0, fewest), signed=False)
+    bound = percent(proportion_upper_bound(0, fewest), signed=False)
     because = (
         f"where commits waited for a replica, in {count(fewest, 'failover')} or more of each: at most {bound} lose any"
     )
-    return [ManagerChoice(want, "any of them" if len(safe) == len(candidates) else _join_arm_names(safe), because)]
+    return [
+        ManagerRecommendation(want, "any of them" if len(safe) == len(candidates) else _join_arm_names(safe), because)
+    ]
 
 
-def _recommend_stable(candidates: pd.DataFrame) -> list[ManagerChoice]:
+def _recommend_stable(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
     """Recommend by the share of trials that failed over although the old primary could still serve."""
-    tried = [row for row in each(candidates) if row.watched_over]
+    tried = [row for row in iter_rows(candidates) if row.watched_over]
     if len(tried) < 2:
         return []
     ordered = sorted(tried, key=lambda row: row.false_failovers / row.watched_over)
     best, worst = ordered[0], ordered[-1]
-    at_most = share_at_most(best.false_failovers, best.watched_over)
+    at_most = proportion_upper_bound(best.false_failovers, best.watched_over)
     tied = [row for row in ordered if at_most >= _share_at_least(row.false_failovers, row.watched_over)]
     because = (
         f"of trials in which the old primary could serve: {best.false_failovers} of {best.watched_over} with "
         f"{best.arm}, {worst.false_failovers} of {worst.watched_over} with {worst.arm}"
     )
-    return [ManagerChoice("No needless failover", _name_best_arms(tied, ordered, candidates), because)]
+    return [ManagerRecommendation("No needless failover", _name_best_arms(tied, ordered, candidates), because)]
 
 
 def _share_at_least(hits: int, total: int) -> float:
     """Return the lower confidence bound of a proportion, the counterpart of `share_at_most`."""
-    return 1 - share_at_most(total - hits, total)
+    return 1 - proportion_upper_bound(total - hits, total)
 
 
 def _name_best_arms(tied: Sequence[Any], tried: Sequence[Any], candidates: pd.DataFrame) -> str:

@@ -13,25 +13,25 @@ from pydantic import Field, PlainSerializer
 from labkit._internal import names
 from labkit._internal.replication import Level, Replication
 from labkit._internal.units import count
-from labkit.experiments import from_caller
-from labkit.experiments.declared import Experiment
-from labkit.experiments.failover.parameters import LosesPrimary
-from labkit.experiments.parameters import like, param
-from labkit.experiments.server_parameters import Mode, OnServers, impossible_modes
-from labkit.experiments.values import Several, TextForm, joined, one_of
-from labkit.ha.managers.declared import DECLARED, FASTEST, FENCED
-from labkit.ha.managers.fault import KINDS, ManagedFault
-from labkit.results.schema import LeftOut, ManagedBlock
+from labkit.experiments import sensitive_parameters
+from labkit.experiments.failover.parameters import PrimaryLossParameters
+from labkit.experiments.parameter_types import OneOrMore, TextForm, join_list, one_of
+from labkit.experiments.parameters import param, param_like
+from labkit.experiments.server_parameters import ServerParameters, SyncMode, sync_mode_problems
+from labkit.experiments.spec import Experiment
+from labkit.ha.managers.declarations import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
+from labkit.ha.managers.fault import FAULT_TYPES, ManagedFault
+from labkit.results.schema import ManagedBlock, SkippedCase
 
 EXTERNAL: names.Manager = "external"
-BY_COMMAND = "your-command"
+COMMAND_FAULT_NAME = "your-command"
 """The name under which a run records the fault that `fault_command` causes."""
-_PRESETS = tuple(dict.fromkeys(preset for each in DECLARED.values() for preset in each.presets))
+_PRESETS = tuple(dict.fromkeys(preset for each in MANAGER_DECLARATIONS.values() for preset in each.presets))
 _DEFAULT_WATCH_S, _EXTERNAL_WATCH_S = 45.0, 180.0
 
 
 AnyFault = Annotated[
-    ManagedFault, TextForm(ManagedFault.parse, choices=tuple(str(ManagedFault.parse(name)) for name in KINDS))
+    ManagedFault, TextForm(ManagedFault.parse, choices=tuple(str(ManagedFault.parse(name)) for name in FAULT_TYPES))
 ]
 Preset = Annotated[str, one_of(*_PRESETS)]
 _NOT_FROM_FILE_HINT = "not from a file or a cell"
@@ -44,8 +44,10 @@ def _strip_secrets(uri: str) -> str:
     return re.sub(r"(://[^:@/]*):[^@/]*@", r"\1@", uri).partition("?")[0]
 
 
-Unrecorded = Annotated[str, Field(repr=False), PlainSerializer(lambda text: text and from_caller.NOT_RECORDED)]
-Through = Annotated[str, Field(repr=False), PlainSerializer(_strip_secrets)]
+UnrecordedCommand = Annotated[
+    str, Field(repr=False), PlainSerializer(lambda text: text and sensitive_parameters.NOT_RECORDED)
+]
+ProxyUri = Annotated[str, Field(repr=False), PlainSerializer(_strip_secrets)]
 
 
 @dataclass(frozen=True)
@@ -66,7 +68,7 @@ class TrialKind:
         return f"{self.manager} {self.preset} {self.fault} {self.replication}/{self.replication.level}"
 
 
-class ManagedFailover(OnServers):
+class ManagedFailover(ServerParameters):
     """Test cluster managers under write load and faults, for outages, lost rows and split brain.
 
     With manager=external and provider=attach, run labkit's writers and audit against existing servers.
@@ -76,25 +78,25 @@ class ManagedFailover(OnServers):
 
     resume: str = param("", "an interrupted run to continue; its own parameters apply")
     cluster: str = param("managed", "name of the cluster that is created for the run and removed afterwards")
-    manager: Several[names.Manager] = param(
+    manager: OneOrMore[names.Manager] = param(
         "labkit,patroni,pg_auto_failover,repmgr",
         "HA managers to test; external: whatever manages the servers that LABKIT_ATTACH names",
     )
-    presets: Several[Preset] = param(FASTEST, "timing presets; each manager is tested with those that it has")
-    faults: Several[AnyFault] = param(
+    presets: OneOrMore[Preset] = param(FASTEST_PRESET, "timing presets; each manager is tested with those that it has")
+    faults: OneOrMore[AnyFault] = param(
         "postgres-killed,node-killed",
         "faults to inject; their amounts can be changed",
     )
-    modes: Several[Mode] = param("async,ANY 1", "which replicas commits wait for")
+    modes: OneOrMore[SyncMode] = param("async,ANY 1", "which replicas commits wait for")
     level: Level = param("on", "synchronous_commit: what a commit waits for")
     trials: int = param(1, "trials of every manager, preset, fault and mode", low=1, high=10_000)
     at_once: int = param(1, "clusters to test in parallel; a trial mostly waits", low=1, high=32)
-    replicas: int = like(LosesPrimary, "replicas", 2)
+    replicas: int = param_like(PrimaryLossParameters, "replicas", 2)
     stores: int = param(1, "members of the etcd that Patroni uses: 1 or 3", low=1, high=3)
     writers: int = param(10, "writers, each waiting for a response before it writes again", low=1, high=200)
     think_s: float = param(0.01, "seconds that a writer waits after each response; 0: none", low=0, high=60)
     lifetime_s: float = param(5.0, "seconds until a writer's connection is replaced, as pools do", low=0.1, high=3600)
-    timeout_s: float = like(LosesPrimary, "timeout_s", 5.0)
+    timeout_s: float = param_like(PrimaryLossParameters, "timeout_s", 5.0)
     before_s: float = param(2.0, "seconds of writing before the fault, plus a random delay", low=0.1, high=600)
     watch_s: float = param(
         0.0,
@@ -106,14 +108,16 @@ class ManagedFailover(OnServers):
     outage_s: float = param(120.0, "seconds within which writes must be back after any other fault", low=1, high=3600)
     after_s: float = param(2.0, "seconds of writing after writes resume", low=0.1, high=600)
     return_s: float = param(60.0, "seconds within which the old primary may come back by itself", low=1, high=3600)
-    fault_command: Unrecorded = param(
+    fault_command: UnrecordedCommand = param(
         "", f"with external: your shell command that causes the fault; {_NOT_FROM_FILE_HINT}"
     )
-    repair_command: Unrecorded = param("", f"with external: your shell command that undoes it; {_NOT_FROM_FILE_HINT}")
+    repair_command: UnrecordedCommand = param(
+        "", f"with external: your shell command that undoes it; {_NOT_FROM_FILE_HINT}"
+    )
     command_s: float = param(
         60.0, "seconds within which your command must finish, and its fault take effect", low=0.1, high=3600
     )
-    through: Through = param("", f"with external: URI of the pooler or proxy that writers use; {_NOT_FROM_FILE_HINT}")
+    through: ProxyUri = param("", f"with external: URI of the pooler or proxy that writers use; {_NOT_FROM_FILE_HINT}")
     seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1)
 
     def conflicts(self) -> list[str]:
@@ -126,28 +130,34 @@ class ManagedFailover(OnServers):
             if self.provider != "attach":
                 problems.append(f"manager: external needs provider attach, not {self.provider}")
             return problems + self._external_conflicts()
-        problems += [f"{name}: it needs manager=external" for name in from_caller.NAMES if getattr(self, name)]
+        problems += [
+            f"{name}: it needs manager=external"
+            for name in sensitive_parameters.CALLER_ONLY_PARAMETERS
+            if getattr(self, name)
+        ]
         if self.provider != "embedded":
-            problems.append(f"provider: {joined(self.manager)} take over embedded servers; provider is {self.provider}")
+            problems.append(
+                f"provider: {join_list(self.manager)} take over embedded servers; provider is {self.provider}"
+            )
         if self.stores == 2:
             problems.append("stores: an etcd of 2 members survives no more losses than one of 1; use 1 or 3")
         problems += [
-            f"presets: {preset!r} is none of {joined(self.manager)}; there are: {joined(self._available_presets())}"
+            f"presets: {preset!r} is none of {join_list(self.manager)}; there are: {join_list(self._available_presets())}"
             for preset in self.presets
             if preset not in self._available_presets()
         ]
-        problems += impossible_modes("modes", self.modes, self.replicas)
+        problems += sync_mode_problems("modes", self.modes, self.replicas)
         if not problems and not self.cells:
             problems += [f"{skipped.what}: {skipped.reason}" for skipped in self.left_out]
         return problems
 
     def _external_conflicts(self) -> list[str]:
-        texts = {name: getattr(self, name) for name in from_caller.COMMANDS}
+        texts = {name: getattr(self, name) for name in sensitive_parameters.COMMAND_PARAMETERS}
         problems = [f"{name}: it contains only whitespace" for name, text in texts.items() if text.isspace()]
         problems += [
             f"{name}: runs do not record commands; give yours again"
             for name, text in texts.items()
-            if text == from_caller.NOT_RECORDED and not self.run_id
+            if text == sensitive_parameters.NOT_RECORDED and not self.run_id
         ]
         if self.repair_command and not self.fault_command:
             problems.append("repair_command: it needs a fault_command")
@@ -166,7 +176,7 @@ class ManagedFailover(OnServers):
         return f"Next: write to your servers, say when to cause the fault, and watch for {self.watched_s:g} s."
 
     def _available_presets(self) -> list[str]:
-        return list(dict.fromkeys(preset for name in self.manager for preset in DECLARED[name].presets))
+        return list(dict.fromkeys(preset for name in self.manager for preset in MANAGER_DECLARATIONS[name].presets))
 
     @property
     def watched_s(self) -> float:
@@ -177,44 +187,44 @@ class ManagedFailover(OnServers):
         """Return the random values of trial `number`: the seconds of writing before its fault, and its seed."""
         rng = random.Random(f"{self.seed}:{number}")
         # The manager has just acted, so a fixed delay would always hit the same point of its check cycle.
-        spread_s = max(self.before_s / 2, DECLARED[cell.manager].presets[cell.preset].cycle_s)
+        spread_s = max(self.before_s / 2, MANAGER_DECLARATIONS[cell.manager].presets[cell.preset].check_interval_s)
         return self.before_s + spread_s * rng.random(), rng.randrange(2**31)
 
     @property
     def cells(self) -> list[TrialKind]:
         """All supported combinations of manager, preset, mode and fault, ordered by manager and preset."""
         return [
-            TrialKind(manager, preset, fault, mode.at(self.level))
+            TrialKind(manager, preset, fault, mode.with_level(self.level))
             for manager, preset in itertools.product(self.manager, self.presets)
-            if preset in DECLARED[manager].presets
+            if preset in MANAGER_DECLARATIONS[manager].presets
             for mode in self.modes
-            if not DECLARED[manager].waits(mode, self.replicas)
+            if not MANAGER_DECLARATIONS[manager].waits(mode, self.replicas)
             for fault in self.faults
-            if not fault.why_not(manager)
+            if not fault.why_unsupported(manager)
         ]
 
     @property
-    def left_out(self) -> list[LeftOut]:
+    def left_out(self) -> list[SkippedCase]:
         """The requested presets, modes and faults that a manager does not support, each with the reason."""
         skipped = []
         for manager in self.manager:
-            declared = DECLARED[manager]
+            declared = MANAGER_DECLARATIONS[manager]
             skipped += [
-                LeftOut(what=f"{declared.title} {preset}", reason="it has no preset of that name")
+                SkippedCase(what=f"{declared.title} {preset}", reason="it has no preset of that name")
                 for preset in self.presets
                 # Managers without a fenced preset always fence, so the preset with the same timings covers it.
                 if preset not in declared.presets
-                and preset.removesuffix(FENCED) not in declared.presets.keys() & set(self.presets)
+                and preset.removesuffix(FENCED_SUFFIX) not in declared.presets.keys() & set(self.presets)
             ]
             skipped += [
-                LeftOut(what=f"{declared.title} {mode}", reason=reason)
+                SkippedCase(what=f"{declared.title} {mode}", reason=reason)
                 for mode in self.modes
                 if (reason := declared.waits(mode, self.replicas))
             ]
             skipped += [
-                LeftOut(what=f"{fault} of {declared.title}", reason=why_not)
+                SkippedCase(what=f"{fault} of {declared.title}", reason=why_not)
                 for fault in self.faults
-                if (why_not := fault.why_not(manager))
+                if (why_not := fault.why_unsupported(manager))
             ]
         return skipped
 

@@ -7,27 +7,34 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.frames.managed import PHASES, trials, watched
-from labkit.analysis.frames.rows import each
-from labkit.analysis.statistics.intervals import share_at_most
-from labkit.analysis.words import UNKNOWN, Words, number, percent, whole
-from labkit.experiments.managed_failover.findings import arms, as_table, choices, median_outage, seconds, so_many
+from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, number, percent
+from labkit.analysis.frames.managed_trials import PHASES, manager_declarations, trials
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.experiments.managed_failover.findings import (
+    arms,
+    build_cell_table,
+    format_count_of_total,
+    format_median_outage,
+    format_seconds,
+    recommend_managers,
+)
 from labkit.experiments.managed_failover.findings import restarts as restarted
 from labkit.results.store import Run
 
 
 def outages(run: Run) -> pd.DataFrame:
     """Return each cell's outage, next to the range that the manager documents."""
-    return as_table(
+    return build_cell_table(
         run,
         lambda row: {
             "trials": f"{row.trials}",
             "timed": f"{row.timed}",
-            "outage median, s": median_outage(row),
-            "95 % interval": _format_range(seconds(row.rto_low_ms), seconds(row.rto_high_ms)),
-            "longest, s": seconds(row.rto_max_ms),
+            "outage median, s": format_median_outage(row),
+            "95 % interval": _format_range(format_seconds(row.rto_low_ms), format_seconds(row.rto_high_ms)),
+            "longest, s": format_seconds(row.rto_max_ms),
             "without an end": f"{row.endless}" if row.timed else UNKNOWN,
-            "writers add, s": seconds(row.client_ms),
+            "writers add, s": format_seconds(row.client_ms),
             "promised, s": _format_range(number(row.promised_low_s), number(row.promised_high_s)),
             "outside": _describe_outliers(row) or "none" if _has_documented_range(row) else UNKNOWN,
         },
@@ -36,14 +43,14 @@ def outages(run: Run) -> pd.DataFrame:
 
 def losses(run: Run) -> pd.DataFrame:
     """Return how many trials lost acknowledged rows, the largest loss, and the upper bound of the loss rate."""
-    return as_table(
+    return build_cell_table(
         run,
         lambda row: {
-            "that lost rows": so_many(row.losing, row.judged),
-            "failovers that did": so_many(row.failovers_losing, row.failovers),
+            "that lost rows": format_count_of_total(row.losing, row.judged),
+            "failovers that did": format_count_of_total(row.failovers_losing, row.failovers),
             "rate at most": _format_upper_bound(row.failovers_losing, row.failovers),
-            "most lost": whole(row.lost_max) if row.judged else UNKNOWN,
-            "of rows": whole(row.acknowledged) if row.judged else UNKNOWN,
+            "most lost": format_integer(row.lost_max) if row.judged else UNKNOWN,
+            "of rows": format_integer(row.acknowledged) if row.judged else UNKNOWN,
         },
     )
 
@@ -53,15 +60,15 @@ def restarts(run: Run) -> pd.DataFrame:
     rows = {
         (row.arm, row.fault, row.outcome): {
             "trials": f"{row.trials}",
-            "outage, s": _format_range(seconds(row.rto_min_ms), seconds(row.rto_max_ms)),
-            "that lost rows": so_many(row.losing, row.judged),
-            "most lost": whole(row.lost_max) if row.judged else UNKNOWN,
+            "outage, s": _format_range(format_seconds(row.rto_min_ms), format_seconds(row.rto_max_ms)),
+            "that lost rows": format_count_of_total(row.losing, row.judged),
+            "most lost": format_integer(row.lost_max) if row.judged else UNKNOWN,
         }
-        for row in each(restarted(run))
+        for row in iter_rows(restarted(run))
     }
     if not rows:
-        return Words(pd.DataFrame({"trials": ["0"]}, index=["with a restart of the old primary"]))
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+        return TextTable(pd.DataFrame({"trials": ["0"]}, index=["with a restart of the old primary"]))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def phases(run: Run) -> pd.DataFrame:
@@ -69,57 +76,57 @@ def phases(run: Run) -> pd.DataFrame:
 
     Times are medians in seconds since the fault, with the documented range in brackets.
     """
-    known = watched(run)
+    known = manager_declarations(run)
 
     def of_cell(row: Any) -> dict[str, str]:
         declaration = known.get((row.manager, row.preset))
         promised = declaration.phases.get(row.fault, {}) if declaration else {}
-        reached: dict[str, str] = {phase: seconds(getattr(row, f"{phase}_ms")) for phase in PHASES}
+        reached: dict[str, str] = {phase: format_seconds(getattr(row, f"{phase}_ms")) for phase in PHASES}
         for phase, (low, high) in promised.items():
             reached[phase] += f" ({number(low)} … {number(high)})"
-        reached["takes writes"] = seconds(row.writable_ms)
+        reached["takes writes"] = format_seconds(row.writable_ms)
         if row.timed and not row.stopped:
             return {"writes stopped": "never", **reached, "first write": ""}
         return {
-            "writes stopped": seconds(float(np.maximum(0, row.silent_ms))),
+            "writes stopped": format_seconds(float(np.maximum(0, row.silent_ms))),
             **reached,
-            "first write": seconds(row.written_ms),
+            "first write": format_seconds(row.written_ms),
         }
 
-    return as_table(run, of_cell)
+    return build_cell_table(run, of_cell)
 
 
 def primaries(run: Run) -> pd.DataFrame:
     """Count the trials in which two nodes claimed to be primary, and those in which both acknowledged rows."""
-    return as_table(
+    return build_cell_table(
         run,
         lambda row: {
-            "two said so": so_many(row.claimed_by_two, row.claims),
-            "two acknowledged rows": so_many(row.divided, row.trials),
-            "rows then": whole(row.by_two) if row.divided else "",
-            "of them survived": whole(row.by_two_survived) if row.divided else "",
+            "two said so": format_count_of_total(row.claimed_by_two, row.claims),
+            "two acknowledged rows": format_count_of_total(row.divided, row.trials),
+            "rows then": format_integer(row.by_two) if row.divided else "",
+            "of them survived": format_integer(row.by_two_survived) if row.divided else "",
         },
     )
 
 
 def returns(run: Run) -> pd.DataFrame:
     """Count needless failovers, and the trials in which the old primary came back by itself."""
-    return as_table(
+    return build_cell_table(
         run,
         lambda row: {
-            "needless failover": so_many(row.false_failovers, row.watched_over) if row.able else UNKNOWN,
+            "needless failover": format_count_of_total(row.false_failovers, row.watched_over) if row.able else UNKNOWN,
             "rate at most": _format_upper_bound(row.false_failovers, row.watched_over if row.able else 0),
-            "old primary back by itself": so_many(row.returned, row.awaited),
-            "after, s": seconds(row.back_ms),
+            "old primary back by itself": format_count_of_total(row.returned, row.awaited),
+            "after, s": format_seconds(row.back_ms),
         },
     )
 
 
 def decision(run: Run) -> pd.DataFrame:
     """Return the recommended manager and preset for each goal, or one row saying that there is nothing to compare."""
-    rows = {choice.want: {"take": choice.take, "because": choice.because} for choice in choices(arms(run))}
+    rows = {choice.want: {"take": choice.take, "because": choice.because} for choice in recommend_managers(arms(run))}
     nothing = {"nothing to choose": {"take": UNKNOWN, "because": "fewer than two managers or presets were tried"}}
-    return Words(pd.DataFrame.from_dict(rows or nothing, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows or nothing, orient="index"))
 
 
 def managers(run: Run) -> pd.DataFrame:
@@ -133,7 +140,7 @@ def managers(run: Run) -> pd.DataFrame:
         }
         for manager in run.record.managers
     }
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def faults(run: Run) -> pd.DataFrame:
@@ -143,7 +150,7 @@ def faults(run: Run) -> pd.DataFrame:
     not_tried = {
         skipped.what: {"what": f"not tried: {skipped.reason}", "trials": "0"} for skipped in run.record.left_out
     }
-    return Words(pd.DataFrame.from_dict(done | not_tried, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(done | not_tried, orient="index"))
 
 
 def _has_documented_range(row: Any) -> bool:
@@ -157,7 +164,7 @@ def _describe_outliers(row: Any) -> str:
 
 
 def _format_upper_bound(hits: int, total: int) -> str:
-    return percent(share_at_most(hits, total), signed=False) if total else UNKNOWN
+    return percent(proportion_upper_bound(hits, total), signed=False) if total else UNKNOWN
 
 
 def _format_range(low: str, high: str) -> str:

@@ -13,17 +13,17 @@ from labkit.clusters.node import Node
 from labkit.errors import ClusterError, LoadError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialKind
 from labkit.ha.failover import readback
-from labkit.ha.managers import front
-from labkit.ha.managers.claims import Claims
-from labkit.ha.managers.declared import DECLARED
-from labkit.ha.managers.managed_cluster import ManagedCluster, streaming_from
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.shards import Generators
-from labkit.loadgen.generator.spec import Clients
+from labkit.ha.managers import client_endpoint
+from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
+from labkit.ha.managers.managed_cluster import ManagedCluster, streaming_replicas
+from labkit.ha.managers.role_monitor import RoleMonitor
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.spec import ClientSpec
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.metrics.positions import PositionRecorder
 from labkit.metrics.sampler import Sampler
-from labkit.results.checkers import acknowledged
+from labkit.metrics.wal_positions import WalPositionRecorder
+from labkit.results.checkers import outages
 from labkit.results.schema import ManagedBlock, PhaseReached, events
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
@@ -34,7 +34,7 @@ _RECONNECT_S = 10.0
 """The time within which a writer finds the primary, if there is one, after a transaction has timed out."""
 
 
-class Observed(readback.TrialRecord):
+class TrialObserver(readback.TrialRecorder):
     """The write load, role monitoring and audit of a trial in which a manager or an operator performs the failover.
 
     `old`, `load` and `claims` are set once `writing` has been entered.
@@ -47,20 +47,22 @@ class Observed(readback.TrialRecord):
         self.p = p
 
     @contextlib.contextmanager
-    def writing(self, cluster: Cluster, generators: Generators, workload: AppendRows) -> Iterator[None]:
+    def writing(self, cluster: Cluster, generators: GeneratorPool, workload: AppendRows) -> Iterator[None]:
         """Run the writers for the duration of the with-block. Their table must already exist."""
         p, self.old = self.p, cluster.primary()
         self._table, self._version = workload.table, cluster.version
         with (
-            PositionRecorder(cluster.nodes, self.run, self.block),
-            Claims(cluster.nodes, workload.table, self.run.epoch_ns) as self.claims,
+            WalPositionRecorder(cluster.nodes, self.run, self.block),
+            RoleMonitor(cluster.nodes, workload.table, self.run.epoch_ns) as self.claims,
         ):
-            self.load = writing.begin(
+            self.load = write_load.start_writers(
                 cluster,
                 self.run,
                 generators,
                 workload,
-                writers=Clients(p.writers, p.lifetime_s, through=p.through and front.conninfo(p.through)),
+                writers=ClientSpec(
+                    p.writers, p.lifetime_s, through=p.through and client_endpoint.writer_conninfo(p.through)
+                ),
                 think_s=p.think_s,
                 timeout_s=p.timeout_s,
                 seed=self.seed,
@@ -68,12 +70,12 @@ class Observed(readback.TrialRecord):
             )
             try:
                 self.load.wait_acknowledged(deadline_s=_FIRST_WRITE_TIMEOUT_S)
-                self.note(happened.Writing, node=self.old.name, writers=p.writers)
+                self.record_step(happened.WritersStarted, node=self.old.name, writers=p.writers)
                 yield
             finally:
                 self.load.abandon()
 
-    def go_on(self, duration_s: float, show: Callable[[float], None] = lambda _: None) -> None:
+    def keep_writing(self, duration_s: float, show: Callable[[float], None] = lambda _: None) -> None:
         """Keep writing for `duration_s`, passing the elapsed time to `show`. Raises LoadError if the load ends."""
         deadline = time.monotonic() + duration_s
         while (left_s := deadline - time.monotonic()) > 0:
@@ -83,10 +85,10 @@ class Observed(readback.TrialRecord):
                 raise LoadError("the write load ended early")
             time.sleep(min(left_s, 0.25))
 
-    def read_second(self, node: Node) -> None:
+    def read_other_primary(self, node: Node) -> None:
         """Read the rows of a second primary before its manager rewinds it. Do nothing if it is unreachable."""
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
-            self.views["old"] = (node.name, *readback.rows(connection, self._table))
+            self.views["old"] = (node.name, *readback.read_rows(connection, self._table))
 
     def read_back(self, last: Node | None, why_none: str, **more: Any) -> ManagedBlock:
         """Audit the rows after `stop_writers`, and return the trial's block with the extra fields `more`.
@@ -100,16 +102,16 @@ class Observed(readback.TrialRecord):
             except ClusterError as error:
                 why_none = f"{last.name} could not be read: {error.reason}"
         return ManagedBlock(
-            **self.facts(self.load, self.old, last, read_ns, why_none),
+            **self.audit_block(self.load, self.old, last, read_ns, why_none),
             postgresql=self._version,
-            claims=self.claims.found(),
-            acknowledged=acknowledged.spans(self.writes, self.present),
-            split_brain=acknowledged.split_brain(self.writes, self.present),
+            claims=self.claims.list_claims(),
+            acknowledged=outages.acknowledgement_spans(self.writes, self.primary_keys),
+            split_brain=outages.split_brain(self.writes, self.primary_keys),
             **more,
         )
 
 
-class ManagedTrial(Observed):
+class ManagedTrial(TrialObserver):
     """One trial on a healthy managed cluster. `healthy` says whether the cluster is healthy again at the end.
 
     The trial can safely be restarted until its fault is injected, which sets `done`.
@@ -120,7 +122,7 @@ class ManagedTrial(Observed):
         super().__init__(p, run, block, cell.replication, str(cell.fault), seed)
         self.cell, self.cluster, self.healthy = cell, cluster, False
 
-    def drive(self, generators: Generators, sampler: Sampler) -> ManagedBlock:
+    def execute(self, generators: GeneratorPool, sampler: Sampler) -> ManagedBlock:
         """Run the trial and return its block.
 
         Raises ClusterError or LoadError before the fault. After the fault, raises only LoadError, if the load ends.
@@ -128,11 +130,11 @@ class ManagedTrial(Observed):
         cell, cluster, workload = self.cell, self.cluster, AppendRows()
         self.prepare(cluster, workload, _SETUP_TIMEOUT_S)
         with self.writing(cluster, generators, workload):
-            self.go_on(self._before_s)
-            old, node = self.old, cluster.concerned(cell.fault)
+            self.keep_writing(self._before_s)
+            old, node = self.old, cluster.fault_target(cell.fault)
             sampler.sample_now()  # a server's resource usage cannot be read after it is killed
             began_s = time.time()
-            self.note_fault(node, cluster.inject(cell.fault, node))
+            self.record_fault(node, cluster.inject(cell.fault, node))
             self._wait_out_fault()
             self._read_second_primary(old)
             problem, healed_ns = self._heal(node)
@@ -140,22 +142,24 @@ class ManagedTrial(Observed):
             back_ns, returned = self.run.now_ns(), not problem or self._is_streaming(old)
             self._wait_for_writes(self.p.timeout_s + _RECONNECT_S)
             self._read_second_primary(old)
-            self.end(self.load)
+            self.stop_writers(self.load)
         if problem:
-            self.run.note(events.Whole(block=self.block, lacks=problem))
+            self.run.note(events.ClusterHealthy(block=self.block, lacks=problem))
             self._rejoin_manually(old)
         last, why_none = self._final_primary()
         failed_over = last is not None and last is not old
-        others = [claim for claim in self.claims.found() if claim.node != old.name and claim.to_ns > self.fault_ns]
+        others = [
+            claim for claim in self.claims.list_claims() if claim.node != old.name and claim.to_ns > self.fault_ns
+        ]
         return self.read_back(
             last,
             why_none,
             manager=cell.manager,
             preset=cell.preset,
-            timings=DECLARED[cell.manager].timings(cell.preset),
+            timings=MANAGER_DECLARATIONS[cell.manager].timings(cell.preset),
             healed_ns=healed_ns,
             phases=self._logged_phases(began_s),
-            false_failover=cell.fault.kind.serves and bool(others),
+            false_failover=cell.fault.kind.keeps_serving and bool(others),
             by_itself=returned if failed_over else None,
             back_ns=back_ns if failed_over and not problem else None,
         )
@@ -165,10 +169,10 @@ class ManagedTrial(Observed):
     def _wait_out_fault(self) -> None:
         """Keep writing for a fixed time if the primary survives the fault, and otherwise until writes resume."""
         fault = self.cell.fault
-        if fault.kind.serves:
-            self.go_on(fault.amount if fault.kind.unit == "s" else self.p.watched_s)
+        if fault.kind.keeps_serving:
+            self.keep_writing(fault.amount if fault.kind.unit == "s" else self.p.watched_s)
         elif self._wait_for_writes(self.p.outage_s):
-            self.go_on(self.p.after_s)
+            self.keep_writing(self.p.after_s)
 
     def _wait_for_writes(self, deadline_s: float) -> bool:
         """Wait for more acknowledgements than there were writes in flight, and return whether they arrived."""
@@ -179,9 +183,9 @@ class ManagedTrial(Observed):
 
     def _read_second_primary(self, old: Node) -> None:
         """Read the old primary's rows if it is one of two primaries: its manager may rewind it at any moment."""
-        claiming = self.claims.now()
+        claiming = self.claims.current_primaries()
         if old.name in claiming and len(claiming) > 1:
-            self.read_second(old)
+            self.read_other_primary(old)
 
     def _heal(self, node: Node) -> tuple[str, int | None]:
         """Undo the fault. Return the error text (empty on success) and the time, None if nothing was undone."""
@@ -192,7 +196,7 @@ class ManagedTrial(Observed):
             self.cluster.heal(fault, node)
         except ClusterError as error:
             return error.reason, None
-        self.run.note(events.Healed(block=self.block, node=node.name))
+        self.run.note(events.FaultRemoved(block=self.block, node=node.name))
         return "", self.run.now_ns()
 
     def _wait_until_healthy(self, old: Node) -> str:
@@ -201,20 +205,20 @@ class ManagedTrial(Observed):
         while True:
             left_s = deadline - time.monotonic()
             try:
-                self.cluster.wait_whole(max(0.0, min(left_s, _WAIT_SLICE_S)))
+                self.cluster.wait_healthy(max(0.0, min(left_s, _WAIT_SLICE_S)))
             except ClusterError as error:
                 if left_s <= _WAIT_SLICE_S or is_abandoned(self.cluster, old):
                     return error.reason
                 time.sleep(_RETRY_PAUSE_S)  # some errors are raised immediately, so avoid a busy loop
             else:
                 self.healthy = True
-                self.run.note(events.Whole(block=self.block))
+                self.run.note(events.ClusterHealthy(block=self.block))
                 return ""
 
     def _is_streaming(self, node: Node) -> bool:
         """Return whether `node` streams from the primary, even if the cluster has other problems."""
         with contextlib.suppress(ClusterError):
-            return node.application_name in streaming_from(self.cluster.primary())
+            return node.application_name in streaming_replicas(self.cluster.primary())
         return False
 
     # --- afterwards ---------------------------------------------------------------------------------------------------
@@ -223,9 +227,9 @@ class ManagedTrial(Observed):
         """Rejoin the old primary as the manager's operator would."""
         try:
             self.cluster.rejoin(old.name, _SETUP_TIMEOUT_S)
-            self.cluster.wait_whole(_SETUP_TIMEOUT_S / 2)
+            self.cluster.wait_healthy(_SETUP_TIMEOUT_S / 2)
         except ClusterError as error:
-            self.run.note(events.Whole(block=self.block, lacks=error.reason))
+            self.run.note(events.ClusterHealthy(block=self.block, lacks=error.reason))
         else:
             self.healthy = True
 
@@ -246,7 +250,7 @@ class ManagedTrial(Observed):
         ahead_ns = time.time_ns() - self.run.now_ns()
         return [
             PhaseReached(phase=entry.phase, at_ns=int(entry.at_s * 1e9) - ahead_ns, node=entry.node, text=entry.text)
-            for entry in self.cluster.said(since_s)
+            for entry in self.cluster.read_failover_log(since_s)
         ]
 
 

@@ -8,18 +8,18 @@ import pandas as pd
 
 from labkit._internal.names import SEARCH_USERS
 from labkit._internal.units import count
-from labkit.analysis.answers import digits, doubts
-from labkit.analysis.charts import Axis, Chart, Mark, Plot, Series, Tone
-from labkit.analysis.frames import searches
-from labkit.analysis.frames.rows import each
-from labkit.analysis.frames.single_blocks import blocks
-from labkit.analysis.words import arm_in_prose
+from labkit.analysis.answers import caveats, formatting
+from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, Tone
+from labkit.analysis.formatting import arm_with_article
+from labkit.analysis.frames import search_hit_ratio
+from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.experiments.max_throughput import findings
-from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 _TRIALS_SECTION = "Which rates held the limit?"
-_HIGHER_RATE_QUESTION = Next(
+_HIGHER_RATE_QUESTION = FollowUp(
     question="Would a higher rate hold?", answer="To find out, raise `rate_high`.", section=_TRIALS_SECTION
 )
 _DOMINANT_SHARE = 0.6  # service time or queueing counts as the main part of a latency above this share
@@ -33,7 +33,7 @@ def answer(run: Run) -> Answer:
     """Summarize the confirmed rate, and the lowest rate above it at which a trial failed."""
     rate, trials = _confirmed_rate(run), blocks(run)
     failing = _lowest_failing_trials(trials, rate)
-    failed = next(each(failing[~failing["holds"]]), None)
+    failed = next(iter_rows(failing[~failing["holds"]]), None)
     says, adds, short = (
         _heading_without_rate(run, trials) if rate is None else _heading_with_rate(run, trials, rate, failed)
     )
@@ -44,7 +44,7 @@ def answer(run: Run) -> Answer:
     )
     if failed is not None:
         rows += _rate_rows("lowest that failed", failing, failed.p99_ms)
-    seconds = digits.duration(1e3 * run.parameter("trial_s", float))
+    seconds = formatting.duration(1e3 * run.parameter("trial_s", float))
     caveat = f"Each trial lasted {seconds}. A longer one would hit more rare delays, so leave a margin."
     workload = _describe_workload(run, trials["workload"].iloc[0])
     return Answer(
@@ -52,11 +52,11 @@ def answer(run: Run) -> Answer:
         says=says,
         adds=adds,
         short=short,
-        setup=f"{workload}, sent to {arm_in_prose(run.parameter('arm', str))}",
+        setup=f"{workload}, sent to {arm_with_article(run.parameter('arm', str))}",
         rows=tuple(rows),
-        doubts=tuple(doubts.generator_busy(run)),
+        doubts=tuple(caveats.generator_busy(run)),
         next=(
-            Next(question="How sure is this?", answer=caveat, section=_TRIALS_SECTION),
+            FollowUp(question="How sure is this?", answer=caveat, section=_TRIALS_SECTION),
             *(
                 [_failure_question(failed)]
                 if failed is not None
@@ -64,7 +64,7 @@ def answer(run: Run) -> Answer:
                 if rate is not None
                 else []
             ),
-            Next(
+            FollowUp(
                 question="What if users wait for each response?",
                 answer="Then they slow down with the server, and no queue grows without end.",
                 command="labkit run concurrency-sweep",
@@ -83,9 +83,9 @@ def picture(run: Run) -> Chart | None:
         for holds, name, tone in _TRIAL_SERIES
         if len(subset := trials[trials["holds"] == holds])
     ]
-    marks = [Mark(f"limit: {_format_limit(run)}", y=run.parameter("p99_limit_ms", float), tone="red")]
+    marks = [Annotation(f"limit: {_format_limit(run)}", y=run.parameter("p99_limit_ms", float), tone="red")]
     if rate is not None:
-        marks.append(Mark(f"{digits.figure(rate)}/s", x=rate, tone="blue"))
+        marks.append(Annotation(f"{formatting.number(rate)}/s", x=rate, tone="blue"))
     x, y = Axis("offered rate", "requests/s"), Axis("p99", "ms", log=True)
     return Plot("Latency of the slowest 1 % (p99), ms", series, x, y, marks, hint="logarithmic")
 
@@ -93,8 +93,8 @@ def picture(run: Run) -> Chart | None:
 def _describe_workload(run: Run, workload: str) -> str:
     if not workload.startswith(SEARCH_USERS):
         return workload
-    hits = searches.hit_ratio(run)
-    return f"searches of which {digits.percent(hits)} find a user" if hits else "searches that find no user"
+    hits = search_hit_ratio.hit_ratio(run)
+    return f"searches of which {formatting.percent(hits)} find a user" if hits else "searches that find no user"
 
 
 def _format_limit(run: Run) -> str:
@@ -107,7 +107,7 @@ def _confirmed_rate(run: Run) -> float | None:
 
 
 def _trials_at_rate(trials: pd.DataFrame, rate: float) -> pd.DataFrame:
-    return trials[pd.Series(findings.asked_for(trials["offered_per_s"], rate), trials.index, dtype=bool)]
+    return trials[pd.Series(findings.is_at_rate(trials["offered_per_s"], rate), trials.index, dtype=bool)]
 
 
 def _lowest_failing_trials(trials: pd.DataFrame, above: float | None) -> pd.DataFrame:
@@ -122,47 +122,51 @@ def _describe_pass_count(trials: pd.DataFrame) -> str:
     return f"held in {int(trials['holds'].sum())} of {count(len(trials), 'trial')}"
 
 
-def _rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Row]:
+def _rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[KeyFigure]:
     rate = float(trials["offered_per_s"].iloc[0])
     return [
-        Row(label=label, measure="requests/s", value=rate, better="more", remark=_describe_pass_count(trials)),
-        Row(label=label, measure="p99, ms", value=digits.known(p99_ms), better="less"),
+        KeyFigure(label=label, measure="requests/s", value=rate, better="more", remark=_describe_pass_count(trials)),
+        KeyFigure(label=label, measure="p99, ms", value=formatting.finite_or_none(p99_ms), better="less"),
     ]
 
 
 def _heading_with_rate(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
     """Return the summary's `says`, `adds` and `short` for a search that confirmed a rate."""
-    rate_text, held = digits.figure(rate), _describe_pass_count(_trials_at_rate(trials, rate))
+    rate_text, held = formatting.number(rate), _describe_pass_count(_trials_at_rate(trials, rate))
     short = f"{rate_text}/s with a p99 within {_format_limit(run)}"
     if failed is None:
         return f"At least {rate_text} requests/s.", f"That {held}; no higher rate failed.", f"at least {short}"
     how = "failed at times" if _trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
-    return f"Up to {rate_text} requests/s.", f"That {held}; {digits.figure(failed.offered_per_s)}/s {how}.", short
+    return f"Up to {rate_text} requests/s.", f"That {held}; {formatting.number(failed.offered_per_s)}/s {how}.", short
 
 
 def _heading_without_rate(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
     """Return the summary's `says`, `adds` and `short` for a search that confirmed no rate."""
     held = trials.loc[trials["holds"], "offered_per_s"]
     if run.status not in ("measured", "complete"):
-        so_far = f"{digits.figure(held.max())} requests/s held, but was not confirmed" if len(held) else "no rate held"
+        so_far = (
+            f"{formatting.number(held.max())} requests/s held, but was not confirmed" if len(held) else "no rate held"
+        )
         return (
             "Unknown: the search was interrupted.",
             f"In {count(len(trials), 'trial')}, {so_far}.",
             "interrupted: no result",
         )
-    lowest = digits.figure(run.parameter("rate_low", float))
+    lowest = formatting.number(run.parameter("rate_low", float))
     if not len(held):
         return f"Not even {lowest} requests/s held.", "No lower rate was tried.", f"not even {lowest}/s held"
     return "No rate held reliably.", f"From {lowest} requests/s up, none passed its repeat trials.", "no rate confirmed"
 
 
-def _failure_question(failed: Any) -> Next:
+def _failure_question(failed: Any) -> FollowUp:
     text = f"The reason: {failed.reasons or 'unknown'}."
     if failed.p99_ms > 0 and failed.reasons.startswith("p99"):
         text = f"Its {failed.reasons.replace('p99', 'p99 was', 1)}."
         share = failed.service_p99_ms / failed.p99_ms
         if share < 1 - _DOMINANT_SHARE:
-            text += f" Requests waited to be sent; once sent, 99 % took {digits.duration(failed.service_p99_ms)}."
+            text += f" Requests waited to be sent; once sent, 99 % took {formatting.duration(failed.service_p99_ms)}."
         elif share > _DOMINANT_SHARE:
             text += " Most of that time passed after a request was sent."
-    return Next(question=f"Why did {digits.figure(failed.offered_per_s)}/s fail?", answer=text, section=_TRIALS_SECTION)
+    return FollowUp(
+        question=f"Why did {formatting.number(failed.offered_per_s)}/s fail?", answer=text, section=_TRIALS_SECTION
+    )

@@ -10,11 +10,11 @@ from dataclasses import replace
 from labkit._internal.percentiles import percentile
 from labkit._internal.units import number
 from labkit.experiments.max_throughput.parameters import MaxThroughput
-from labkit.experiments.read_load import reading
-from labkit.experiments.run_setup import on_cluster, recorded
-from labkit.loadgen.generator.arrivals import Open
-from labkit.loadgen.generator.blocks import Planned, latencies_ms
-from labkit.results.checkers import offered
+from labkit.experiments.read_load import prepare_read_load
+from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.loadgen.generator.arrivals import OpenLoop
+from labkit.loadgen.generator.blocks import PlannedBlock, read_latencies_ms
+from labkit.results.checkers import offered_load
 from labkit.results.schema import DROPPED, Cell, LoadBlock
 from labkit.results.store import Run
 
@@ -28,21 +28,24 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
+        return open_recorded_run(p)
     halvings = math.log2(math.log(2) / math.log1p(p.precision))
     trials = math.log2(p.rate_high / p.rate_low) / 2 + halvings + p.confirm
     # The warm-up lasts until the first responses arrive. At a sustainable rate they arrive within the limit.
     warmup_s = max(p.warmup_s, p.p99_limit_ms / 1e3)
     seconds = trials * (warmup_s + p.trial_s)
     doing = "raising the rate until trials fail"
-    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=doing) as reads:
+    with (
+        run_on_cluster(p) as (run, cluster),
+        prepare_read_load(p, run, cluster, seconds, executor, doing=doing) as reads,
+    ):
         ((name, load),) = reads.loads.items()
         blocks = replace(reads, warmup_s=warmup_s)
 
         def holds(rate: float, phase: str) -> bool:
             cell = Cell(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
-            arrivals = Open(rate, p.arrival, p.max_in_flight)
-            block = blocks.drive(Planned(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
+            arrivals = OpenLoop(rate, p.arrival, p.max_in_flight)
+            block = blocks.run_block(PlannedBlock(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
             reasons = _failure_reasons(run, block, p.p99_limit_ms)
             run.note_block(block.changed(holds=not reasons, reasons=reasons))
             return not reasons
@@ -53,7 +56,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
 
 def _failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[str]:
     """Return the reasons why a trial did not sustain its rate; empty if it did."""
-    latency, offered_per_s = latencies_ms(run, block), block.offered_per_s
+    latency, offered_per_s = read_latencies_ms(run, block), block.offered_per_s
     assert offered_per_s is not None
     reasons = []
     if not len(latency):
@@ -65,7 +68,7 @@ def _failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[str]:
     failed = sum(count for state, count in block.sqlstates.items() if state != DROPPED)
     if failed:
         reasons.append(f"{failed:,} failed")
-    if not offered.met(block.measured, offered_per_s, block.measured_s):
+    if not offered_load.kept_up_with_rate(block.measured, offered_per_s, block.measured_s):
         reasons.append(f"answered {block.measured / block.measured_s:,.0f}/s of {offered_per_s:,.0f}/s")
     return reasons
 

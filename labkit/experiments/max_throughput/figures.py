@@ -5,19 +5,19 @@ from __future__ import annotations
 import pandas as pd
 from matplotlib.ticker import MaxNLocator
 
+from labkit.analysis.formatting import number
 from labkit.analysis.plots.style import (
     BLACK,
     BLUE,
     GREEN,
     GREY,
-    PLAIN,
+    PLAIN_FORMATTER,
     VERMILLION,
     Sheet,
-    counts,
-    logarithmic,
+    count_formatter,
     new_sheet,
+    set_log_axis,
 )
-from labkit.analysis.words import number
 
 
 def search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> Sheet:
@@ -29,14 +29,14 @@ def search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> 
             above.plot(subset["offered_per_s"], subset["p99_ms"], marker, color=colour, label=label)
             below.plot(subset.index + 1, subset["offered_per_s"], marker, color=colour)
         above.axhline(limit_ms, color=BLACK, linestyle="--", linewidth=1, label=f"limit, {limit_ms:g} ms")
-        logarithmic(above, "x", counts())
-        logarithmic(above, "y", PLAIN)
+        set_log_axis(above, "x", count_formatter())
+        set_log_axis(above, "y", PLAIN_FORMATTER)
         above.set_xlabel("offered requests/s (logarithmic)")
         above.set_ylabel("p99 latency, ms (logarithmic)")
         below.plot(trials.index + 1, trials["offered_per_s"], color=GREY, linewidth=0.8, zorder=1)
         below.set_xlabel("trial")
         below.set_ylabel("offered requests/s")
-        logarithmic(below, "y", counts())
+        set_log_axis(below, "y", count_formatter())
         below.xaxis.set_major_locator(MaxNLocator(integer=True))
         if found_per_s is not None:
             label = f"found, {number(found_per_s)}/s"

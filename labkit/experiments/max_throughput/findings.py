@@ -9,15 +9,15 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.frames.recorded import groups
-from labkit.analysis.frames.requests import figures
-from labkit.analysis.frames.single_blocks import blocks
+from labkit.analysis.formatting import Table, number
+from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.frames.measured_blocks import groups
+from labkit.analysis.frames.request_stats import figures
 from labkit.analysis.report import tables
-from labkit.analysis.words import Table, number
 from labkit.results.store import Run
 
 
-def asked_for(offered_per_s: Any, rate: float) -> Any:
+def is_at_rate(offered_per_s: Any, rate: float) -> Any:
     """Return a mask of the trials whose offered rate is `rate`. Older runs recorded it with a rounding error."""
     return np.isclose(offered_per_s, rate, rtol=1e-9, atol=0.0)
 
@@ -38,7 +38,7 @@ def headline(run: Run) -> pd.DataFrame:
     rate = run.record.found_per_s
     rows = []
     for workload, arm, measured in groups(run):
-        held = [b for b in measured if rate is not None and asked_for(b.facts.offered_per_s, rate)]
+        held = [b for b in measured if rate is not None and is_at_rate(b.facts.offered_per_s, rate)]
         if held:
             rows.append({"workload": workload, "arm": arm, **figures(held)})
     return pd.DataFrame(rows)

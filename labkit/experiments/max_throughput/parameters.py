@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import (
-    InProcesses,
-    OneWorkload,
+    MultiProcessParameters,
     ReadArm,
-    too_many_processes,
+    SingleWorkloadParameters,
+    process_count_problems,
 )
-from labkit.experiments.parameters import Fit, param
-from labkit.experiments.values import Parsed
+from labkit.experiments.parameter_types import Parsed
+from labkit.experiments.parameters import Adjustment, param
+from labkit.experiments.spec import Experiment
 from labkit.loadgen.generator.arrivals import ArrivalKind
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, Arm
 
 
-class MaxThroughput(InProcesses, OneWorkload):
+class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
     """The highest rate that keeps the p99 latency under a limit, found by bisection."""
 
     experiment = "max-throughput"
@@ -36,7 +36,7 @@ class MaxThroughput(InProcesses, OneWorkload):
         1000, "most requests in flight; more are dropped, which fails the trial", low=1, high=1e6
     )
 
-    def fitting(self) -> Iterator[Fit]:
+    def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.rate_low >= self.rate_high:
             yield "rate_low", max(1.0, self.rate_high / 4), "as the search begins below rate_high"
@@ -46,7 +46,7 @@ class MaxThroughput(InProcesses, OneWorkload):
         problems = super().conflicts()
         if self.rate_low >= self.rate_high:
             problems.append(f"rate_low: {self.rate_low:g} must be below rate_high, which is {self.rate_high:g}")
-        return problems + too_many_processes(self.processes, max_in_flight=self.max_in_flight)
+        return problems + process_count_problems(self.processes, max_in_flight=self.max_in_flight)
 
     @property
     def measured(self) -> tuple[Arm, ...]:

@@ -7,16 +7,16 @@ from typing import Any
 
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import digits
-from labkit.analysis.charts import Axis, Beside, Chart, Mark, Plot, Series, Tone
-from labkit.analysis.frames.rows import each
-from labkit.analysis.statistics.intervals import most_by_chance
+from labkit.analysis.answers import formatting
+from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySide, Tone
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.statistics.intervals import max_count_by_chance
 from labkit.experiments.measuring_honestly import findings
 from labkit.results.checkers.comparisons import CLOSED, OPEN
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
-SLOW = 0.1
+SLOW_SHARE_OF_STALL = 0.1
 """A request counts as affected by a stall if its latency exceeds this share of the stall's duration."""
 _ARM_LABELS = {CLOSED: "closed loop", OPEN: "constant rate"}
 _TITLES: dict[str, tuple[str, Tone]] = {
@@ -43,31 +43,33 @@ def answer(run: Run) -> Answer:
             notes=notes,
         )
     stall_ms = [1e3 * (end - begin) for begin, end in stalls.values()]
-    slow_ms = SLOW * min(stall_ms)
-    slow = [findings.slower(run, arm, slow_ms) for arm in _ARM_LABELS]
+    slow_ms = SLOW_SHARE_OF_STALL * min(stall_ms)
+    slow = [findings.count_slower_than(run, arm, slow_ms) for arm in _ARM_LABELS]
     closed, open_load = loads[CLOSED], loads[OPEN]
-    p99 = [digits.duration(load.p99_ms) for load in (closed, open_load)]
+    p99 = [formatting.duration(load.p99_ms) for load in (closed, open_load)]
     says, adds = _stall_heading(closed.p99_ms, open_load.p99_ms, slow_ms)
     slow_counts = (
         f"{slow[0]:,} of the loop's {closed.requests:,} requests were slow, and {slow[1]:,} of {open_load.requests:,} "
         "at a constant rate. Waiting users send no requests."
     )
     return Answer(
-        question=f"Does a load test show that the server stalled for {digits.duration(min(stall_ms))}?",
+        question=f"Does a load test show that the server stalled for {formatting.duration(min(stall_ms))}?",
         says=says,
         adds=adds,
         short=f"p99 of a stall: closed loop {p99[0]}, constant rate {p99[1]}",
         rows=(
             _comparison_row("latency", "p99, ms", closed.p99_ms, open_load.p99_ms),
             _comparison_row("service time", "p99, ms", closed.service_p99_ms, open_load.service_p99_ms),
-            Row(label=f"slower than {digits.duration(slow_ms)}", measure="requests", before=slow[0], value=slow[1]),
-            Row(label="all", measure="requests", before=int(closed.requests), value=int(open_load.requests)),
+            KeyFigure(
+                label=f"slower than {formatting.duration(slow_ms)}", measure="requests", before=slow[0], value=slow[1]
+            ),
+            KeyFigure(label="all", measure="requests", before=int(closed.requests), value=int(open_load.requests)),
             _comparison_row("stall", "ms", *stall_ms),
         ),
         sides=(_ARM_LABELS[CLOSED], _ARM_LABELS[OPEN]),
         doubts=_littles_law_warnings(run),
         next=(
-            Next(question="How many requests hit the stall?", answer=slow_counts, section="Coordinated omission"),
+            FollowUp(question="How many requests hit the stall?", answer=slow_counts, section="Coordinated omission"),
             *others,
         ),
         notes=notes,
@@ -83,17 +85,17 @@ def picture(run: Run) -> Chart | None:
         title, tone = _TITLES[arm]
         spans = findings.moments(run, arm, load.measured_s / _CHART_COLUMNS)
         series = Series("slowest request", spans["second"].tolist(), spans["max_ms"].tolist(), tone, "columns")
-        marks = [Mark(f"p99: {digits.duration(load.p99_ms)}", y=load.p99_ms, tone=tone)]
+        marks = [Annotation(f"p99: {formatting.duration(load.p99_ms)}", y=load.p99_ms, tone=tone)]
         if when := findings.stall(run, arm):
-            marks.append(Mark("stall", x=when[0], until=when[1]))
+            marks.append(Annotation("stall", x=when[0], until=when[1]))
         x = Axis("when the request was due", "s", high=load.measured_s)
         plots.append(Plot(title, [series], x, y, marks, hint="slowest request, ms", height=12))
-    return Beside(plots) if plots else None
+    return SideBySide(plots) if plots else None
 
 
 def _headline_by_arm(run: Run) -> dict[str, Any]:
     """Return the `frames.headline` rows of the closed and the open workload by arm, omitting any not measured."""
-    by_arm = {row.arm: row for row in each(frames.headline(run))}
+    by_arm = {row.arm: row for row in iter_rows(frames.headline(run))}
     return {arm: by_arm[arm] for arm in _ARM_LABELS if arm in by_arm}
 
 
@@ -107,7 +109,7 @@ def _why_incomparable(loads: dict[str, Any], stalls: dict[str, tuple[float, floa
 
 
 def _stall_heading(closed_ms: float, open_ms: float, slow_ms: float) -> tuple[str, str]:
-    closed, opened = digits.duration(closed_ms), digits.duration(open_ms)
+    closed, opened = formatting.duration(closed_ms), formatting.duration(open_ms)
     if max(closed_ms, open_ms) <= slow_ms:
         return "Neither p99 shows it.", f"It was {closed} in a closed loop and {opened} at a constant rate."
     if closed_ms <= slow_ms:
@@ -117,35 +119,39 @@ def _stall_heading(closed_ms: float, open_ms: float, slow_ms: float) -> tuple[st
     return f"Here the closed loop did not hide it: its p99 was {closed}.", f"At a constant rate it was {opened}."
 
 
-def _comparison_row(label: str, measure: str, closed: float, opened: float) -> Row:
-    return Row(label=label, measure=measure, before=digits.known(closed), value=digits.known(opened))
+def _comparison_row(label: str, measure: str, closed: float, opened: float) -> KeyFigure:
+    return KeyFigure(
+        label=label, measure=measure, before=formatting.finite_or_none(closed), value=formatting.finite_or_none(opened)
+    )
 
 
-def _averaging_questions(run: Run, loads: dict[str, Any]) -> list[Next]:
+def _averaging_questions(run: Run, loads: dict[str, Any]) -> list[FollowUp]:
     if OPEN not in loads or not loads[OPEN].requests:
         return []
-    worst = max(each(findings.averaged(run, OPEN)), key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)))
+    worst = max(iter_rows(findings.averaged(run, OPEN)), key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)))
     text = (
-        f"No. The mean p99 of {worst.span_s:g} s spans was {digits.duration(worst.averaged_ms)}; "
-        f"the p99 of all requests was {digits.duration(worst.pooled_ms)}."
+        f"No. The mean p99 of {worst.span_s:g} s spans was {formatting.duration(worst.averaged_ms)}; "
+        f"the p99 of all requests was {formatting.duration(worst.pooled_ms)}."
     )
-    return [Next(question="Can I average percentiles?", answer=text, section="Percentiles are not averaged")]
+    return [FollowUp(question="Can I average percentiles?", answer=text, section="Percentiles are not averaged")]
 
 
-def _littles_law_warnings(run: Run) -> tuple[Doubt, ...]:
+def _littles_law_warnings(run: Run) -> tuple[Caveat, ...]:
     """Warn if Little's law does not hold in the blocks that check it, whose arms are named like `16 users`."""
     checks = frames.littles_law(run)
     deviations = checks.loc[checks["arm"].str.fullmatch(r"[0-9,]+ users?") & ~checks["ok"], "deviation_percent"].abs()
     if deviations.empty:
         return ()
-    size = digits.percent(deviations.max() / 100)
-    return (Doubt(phrase=f"Little's law is off by up to {size}: requests may be lost or mistimed", tag="Little's law"),)
+    size = formatting.percent(deviations.max() / 100)
+    return (
+        Caveat(phrase=f"Little's law is off by up to {size}: requests may be lost or mistimed", tag="Little's law"),
+    )
 
 
-def _noise_question(run: Run) -> tuple[Next, tuple[str, ...]]:
+def _noise_question(run: Run) -> tuple[FollowUp, tuple[str, ...]]:
     """Return a follow-up question on false positives in the self-comparisons, and a note on the detectable effect."""
     comparisons, notes = findings.self_comparisons(run), []
-    false_positives, max_by_chance = int(comparisons["differs"].sum()), most_by_chance(len(comparisons))
+    false_positives, max_by_chance = int(comparisons["differs"].sum()), max_count_by_chance(len(comparisons))
     text = f"In {false_positives} of {count(len(comparisons), 'comparison')} the server seemed to differ from itself. "
     if comparisons.empty:
         text = "No comparison of the server with itself was finished."
@@ -154,7 +160,7 @@ def _noise_question(run: Run) -> tuple[Next, tuple[str, ...]]:
     else:
         text += f"Chance explains only {max_by_chance}: the confidence intervals are too narrow here."
     if len(widths := (comparisons["relative_high"] - comparisons["relative_low"]).dropna()):
-        pairs, half = count(int(comparisons["n"].iloc[0]), "pair"), digits.points(float(widths.median()) / 2)
+        pairs, half = count(int(comparisons["n"].iloc[0]), "pair"), formatting.abs_percent(float(widths.median()) / 2)
         notes.append(f"With {pairs} of rounds, a real difference of {half} % would be missed about half of the time.")
-    question = Next(question="Can noise look like a result?", answer=text, section="Noise: a server against itself")
+    question = FollowUp(question="Can noise look like a result?", answer=text, section="Noise: a server against itself")
     return question, tuple(notes)

@@ -9,17 +9,17 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from labkit._internal.units import count
+from labkit.clusters.capabilities import Killable
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Killable
 from labkit.errors import BadInput
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
-from labkit.experiments.paired import in_round
-from labkit.experiments.read_load import reading
-from labkit.experiments.run_setup import on_cluster, recorded
-from labkit.loadgen.generator.arrivals import Arrivals, Closed, Open
-from labkit.loadgen.generator.blocks import Planned
+from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.read_load import prepare_read_load
+from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
+from labkit.loadgen.generator.blocks import PlannedBlock
 from labkit.loadgen.routing.arms import PRIMARY_ONLY
-from labkit.results.checkers.comparisons import CLOSED, OPEN, SELF
+from labkit.results.checkers.comparisons import CLOSED, OPEN, SELF_COMPARISON
 from labkit.results.schema import Cell
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run
@@ -35,36 +35,36 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
+        return open_recorded_run(p)
     seconds = (3 + len(p.little_levels) / 2) * p.block_s + p.comparisons * p.pairs * 2 * (p.pair_block_s + 0.1)
     doing = "freezing the server under two tests, then comparing it with itself"
-    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, doing=doing) as reads:
+    with run_on_cluster(p) as (run, cluster), prepare_read_load(p, run, cluster, seconds, doing=doing) as reads:
         ((name, load),) = reads.loads.items()
 
         def run_block(
             arm: str, arrivals: Arrivals, duration_s: float, r: int = 0, warmup_s: float = p.warmup_s
         ) -> None:
             cell, alone = Cell(workload=name, arm=arm, round=r), reads.serving[PRIMARY_ONLY]
-            replace(reads, warmup_s=warmup_s).drive(Planned(cell, load, alone, arrivals, duration_s))
+            replace(reads, warmup_s=warmup_s).run_block(PlannedBlock(cell, load, alone, arrivals, duration_s))
 
         single_block_arms = ("cold start", CLOSED, OPEN, *(count(users, "user") for users in p.little_levels))
-        block_counts = dict.fromkeys(single_block_arms, 1) | dict.fromkeys(SELF, p.comparisons * p.pairs)
+        block_counts = dict.fromkeys(single_block_arms, 1) | dict.fromkeys(SELF_COMPARISON, p.comparisons * p.pairs)
         run.update(planned={Cell(workload=name, arm=arm, round=0).name: blocks for arm, blocks in block_counts.items()})
-        primary, paced = cluster.primary(), Open(p.rate, "constant")
+        primary, paced = cluster.primary(), OpenLoop(p.rate, "constant")
         primary.control.stop()
         primary.control.start()
         primary.wait_ready(_READY_TIMEOUT_S)
         run_block("cold start", paced, p.block_s, warmup_s=0.0)
         # Match the open workload's rate, so that the only difference is that users wait for their responses.
-        loop = Closed(p.vus, think_s=p.vus / p.rate)
+        loop = ClosedLoop(p.vus, think_s=p.vus / p.rate)
         for arm, arrivals in ((CLOSED, loop), (OPEN, paced)):
             with _scheduled_stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):
                 run_block(arm, arrivals, p.block_s)
         for users in p.little_levels:
-            run_block(count(users, "user"), Closed(users, think_s=0.01), p.block_s / 2)
+            run_block(count(users, "user"), ClosedLoop(users, think_s=0.01), p.block_s / 2)
         for r in range(p.comparisons * p.pairs):
-            for arm in in_round(r, SELF):
-                run_block(arm, Closed(p.vus), p.pair_block_s, r, min(p.warmup_s, 0.1))
+            for arm in order_in_round(r, SELF_COMPARISON):
+                run_block(arm, ClosedLoop(p.vus), p.pair_block_s, r, min(p.warmup_s, 0.1))
     return run
 
 

@@ -7,8 +7,8 @@ import pandas as pd
 
 from labkit._internal.percentiles import percentile
 from labkit._internal.units import count
-from labkit.analysis.frames.rows import each
-from labkit.analysis.plots.style import BLACK, BLUE, ORANGE, PLAIN, VERMILLION, Sheet, logarithmic, new_sheet
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.plots.style import BLACK, BLUE, ORANGE, PLAIN_FORMATTER, VERMILLION, Sheet, new_sheet, set_log_axis
 
 
 def moments(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = None) -> Sheet:
@@ -19,7 +19,7 @@ def moments(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = 
             ax.plot(frame["second"], frame["max_ms"], ".-", color=VERMILLION, markersize=3, label="slowest request")
             ax.plot(frame["second"], frame["p50_ms"], ".-", color=BLUE, markersize=3, label="median")
             ax.set_title(arm)
-            logarithmic(ax, "y", PLAIN, (1,))
+            set_log_axis(ax, "y", PLAIN_FORMATTER, (1,))
             ax.set_ylabel("latency, ms")
             if stall:
                 ax.axvspan(*stall, color=ORANGE, alpha=0.25, linewidth=0, label="server stalls")
@@ -33,7 +33,7 @@ def self_comparisons(frame: pd.DataFrame) -> Sheet:
     """Plot each comparison of the server with itself, with its 95 % CI. Intervals that exclude zero are red."""
     with new_sheet(0.095 * len(frame) + 1.3) as sheet:
         ax = sheet.subplots()
-        for place, row in enumerate(each(frame)):
+        for place, row in enumerate(iter_rows(frame)):
             colour = VERMILLION if row.differs else BLUE
             low, high, middle = (100 * value for value in (row.relative_low, row.relative_high, row.relative))
             ax.plot([low, high], [place, place], color=colour, linewidth=2.2 if row.differs else 1.2)

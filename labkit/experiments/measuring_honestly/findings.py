@@ -9,13 +9,13 @@ from labkit._internal import deprecation
 from labkit._internal.percentiles import percentile
 from labkit._internal.percentiles import percentiles as of_values
 from labkit.analysis import frames
-from labkit.analysis.frames.recorded import MeasuredBlock, groups, measured, percentiles
+from labkit.analysis.formatting import number
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, groups, pooled_percentiles, read_measured_blocks
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import number
 from labkit.errors import RunUnreadable
 from labkit.results.checkers.comparisons import CLOSED as CLOSED
-from labkit.results.checkers.comparisons import OPEN, SELF
+from labkit.results.checkers.comparisons import OPEN, SELF_COMPARISON
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run
 
@@ -26,7 +26,7 @@ validity = frames.validity
 def table(run: Run) -> pd.DataFrame:
     """Tabulate throughput, latency and errors of every arm, except the arms of the self-comparisons."""
     frame = headline(run)
-    frame = frame[~frame["arm"].isin(SELF)]
+    frame = frame[~frame["arm"].isin(SELF_COMPARISON)]
     return pd.DataFrame(
         {
             "arm": frame["arm"],
@@ -42,8 +42,8 @@ WARM_AFTER_S = 1.0
 def cold_table(run: Run) -> pd.DataFrame:
     """Tabulate the latencies of the first second after the restart, and of the rest of that block."""
     parts = list(_block_of_arm(run, COLD).rows())
-    latency = np.concatenate([rows.right("latency") for rows in parts])
-    due_s = np.concatenate([rows.asked_s[rows.ok] for rows in parts])
+    latency = np.concatenate([rows.successful_ms("latency") for rows in parts])
+    due_s = np.concatenate([rows.due_s[rows.ok] for rows in parts])
     rows = {}
     for name, latencies in (
         (f"first {WARM_AFTER_S:g} s", latency[due_s < WARM_AFTER_S]),
@@ -70,7 +70,7 @@ COLD = "cold start"
 
 
 def _block_of_arm(run: Run, arm: str) -> MeasuredBlock:
-    for block in measured(run):
+    for block in read_measured_blocks(run):
         if block.facts.arm == arm:
             return block
     raise RunUnreadable(f"{run.id} was interrupted before its {arm} was measured")
@@ -84,7 +84,7 @@ def moments(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFrame:
     """
     records = []
     for span, rows in _block_of_arm(run, arm).spans(width_s, asked=True):
-        latency, service = rows.right("latency"), rows.right("service")
+        latency, service = rows.successful_ms("latency"), rows.successful_ms("service")
         if len(latency):
             figures = (float(np.median(latency)), float(latency.max()), float(service.max()))
             records.append((span, len(latency), *figures))
@@ -95,9 +95,9 @@ def moments(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFrame:
     return frame.reset_index(drop=True)
 
 
-def slower(run: Run, arm: str, than_ms: float) -> int:
+def count_slower_than(run: Run, arm: str, than_ms: float) -> int:
     """Count the correct responses in an arm's block whose latency exceeded `than_ms`."""
-    return sum(int((rows.right("latency") > than_ms).sum()) for rows in _block_of_arm(run, arm).rows())
+    return sum(int((rows.successful_ms("latency") > than_ms).sum()) for rows in _block_of_arm(run, arm).rows())
 
 
 def averaged(run: Run, arm: str) -> pd.DataFrame:
@@ -107,9 +107,9 @@ def averaged(run: Run, arm: str) -> pd.DataFrame:
     all requests, the same in every row.
     """
     block, rows = _block_of_arm(run, arm), []
-    (pooled_ms,) = percentiles([block], {"latency": [99]})["latency"]
+    (pooled_ms,) = pooled_percentiles([block], {"latency": [99]})["latency"]
     for width_s in (0.1, 0.25, 0.5, 1.0):
-        spans = (span.right("latency") for _, span in block.spans(width_s, asked=True) if span.ok.any())
+        spans = (span.successful_ms("latency") for _, span in block.spans(width_s, asked=True) if span.ok.any())
         averaged_ms = float(np.mean([percentile(latency, 99) for latency in spans]))
         rows.append({"span_s": width_s, "averaged_ms": averaged_ms, "pooled_ms": pooled_ms})
     return pd.DataFrame(rows)
@@ -132,7 +132,7 @@ def self_comparisons(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
     float, its 95 % confidence interval. n: int, pairs. differs: bool, whether the interval excludes zero, which is a
     false positive because the arms are identical.
     """
-    sides = {arm: blocks for _, arm, blocks in groups(run) if arm in SELF}
+    sides = {arm: blocks for _, arm, blocks in groups(run) if arm in SELF_COMPARISON}
     size = run.parameter("pairs", int)
     comparisons = min(len(blocks) for blocks in sides.values()) // size if len(sides) == 2 else 0
     rows = []

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from labkit.clusters.powers import Killable
-from labkit.experiments.declared import Experiment
-from labkit.experiments.load_parameters import OneWorkload, Users
-from labkit.experiments.parameters import Fit, like, param
-from labkit.experiments.values import Several
+from labkit.clusters.capabilities import Killable
+from labkit.experiments.load_parameters import SingleWorkloadParameters, UserCount
+from labkit.experiments.parameter_types import OneOrMore
+from labkit.experiments.parameters import Adjustment, param, param_like
+from labkit.experiments.spec import Experiment
 
 
-class MeasuringHonestly(OneWorkload):
+class MeasuringHonestly(SingleWorkloadParameters):
     """Coordinated omission in a closed loop, and the false positive rate of a comparison."""
 
     experiment = "measuring-honestly"
 
-    users: int = like(OneWorkload, "users", 100_000)
+    users: int = param_like(SingleWorkloadParameters, "users", 100_000)
     vus: int = param(
         16,
         "users of the closed loop; their think time is set to give about `rate` requests per second",
@@ -26,12 +26,12 @@ class MeasuringHonestly(OneWorkload):
     rate: float = param(1500.0, "requests per second of the open workload", low=1, high=1e6)
     block_s: float = param(5.0, "measured seconds of the blocks in which the server stalls", low=2, high=600)
     stall_s: float = param(0.5, "how long the server stalls in the middle of a block", low=0.05, high=60)
-    little_levels: Several[Users] = param("1,4,16,64", "numbers of users for which Little's law is checked")
+    little_levels: OneOrMore[UserCount] = param("1,4,16,64", "numbers of users for which Little's law is checked")
     comparisons: int = param(40, "comparisons of the server with itself", low=2, high=1000)
     pairs: int = param(5, "paired rounds in each comparison", low=3, high=100)
     pair_block_s: float = param(0.25, "measured seconds of each arm in a paired round", low=0.1, high=60)
 
-    def fitting(self) -> Iterator[Fit]:
+    def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.timeout_s <= self.stall_s:
             yield "stall_s", max(0.05, self.timeout_s / 2), "as requests have to outlast a stall"

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from labkit._internal.units import count
-from labkit.analysis.charts import Chart, Grid, GridCell, Tone
-from labkit.analysis.words import UNKNOWN
+from labkit.analysis.charts import Chart, GridCell, GridChart, Tone
+from labkit.analysis.formatting import UNKNOWN
 from labkit.experiments.promotion_crash import findings
-from labkit.results.schema import AttemptBlock, Cause
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.schema import AttemptBlock, TamperingCause
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 QUESTION = "Why does pg_promote() say that another server process crashed?"
-_CAUSE_LABELS: dict[Cause, str] = {
+_CAUSE_LABELS: dict[TamperingCause, str] = {
     "deleted": "file deleted by hand",
     "mounted": "file bind-mounted",
     "immutable": "file immutable",
@@ -19,7 +19,7 @@ _CAUSE_LABELS: dict[Cause, str] = {
     "unwritable": "directory not writable",
     "foreign": "file of another user",
 }
-_AVOIDANCE_FOLLOW_UP = Next(
+_AVOIDANCE_FOLLOW_UP = FollowUp(
     question="How do I avoid it?",
     answer="Mount whole directories, never a single file. Do not delete `standby.signal` by hand.",
     section="How to avoid it",
@@ -28,7 +28,7 @@ _AVOIDANCE_FOLLOW_UP = Next(
 
 def answer(run: Run) -> Answer:
     """Summarize the crashes. Blame standby.signal only if the server log names it for every crash."""
-    attempts, tried = run.blocks_of(AttemptBlock), findings.tried(run)
+    attempts, tried = run.blocks_of(AttemptBlock), findings.tried_setups(run)
     crashed, left_out = [block for block in tried if block.crashed], [block for block in attempts if not block.tried]
     how_often = f"crashed in {len(crashed) or 'none'} of {count(len(tried), 'set-up')}"
     says, adds, short = f"pg_promote() {how_often}.", "", how_often
@@ -47,7 +47,7 @@ def answer(run: Run) -> Answer:
         short=short,
         setup=count(len(attempts), "state of standby.signal", "states of standby.signal"),
         rows=tuple(_row(block) for block in attempts),
-        doubts=(Doubt(phrase=skipped, tag=f"{len(left_out)} not tried"),) if left_out else (),
+        doubts=(Caveat(phrase=skipped, tag=f"{len(left_out)} not tried"),) if left_out else (),
         next=(_client_message_follow_up(crashed), _preflight_follow_up(tried), _AVOIDANCE_FOLLOW_UP)
         if tried
         else (_AVOIDANCE_FOLLOW_UP,),
@@ -55,29 +55,29 @@ def answer(run: Run) -> Answer:
     )
 
 
-def _row(block: AttemptBlock) -> Row:
-    crashes, remark = (int(block.crashed), findings.outcome(block)) if block.tried else (None, "not tried")
-    return Row(label=_CAUSE_LABELS[block.cause], measure="crashes", value=crashes, remark=remark)
+def _row(block: AttemptBlock) -> KeyFigure:
+    crashes, remark = (int(block.crashed), findings.describe_outcome(block)) if block.tried else (None, "not tried")
+    return KeyFigure(label=_CAUSE_LABELS[block.cause], measure="crashes", value=crashes, remark=remark)
 
 
-def _client_message_follow_up(crashed: list[AttemptBlock]) -> Next:
-    same = sum(findings.ORIGINAL in block.client for block in crashed)
-    text = f"In {same} of {count(len(crashed), 'crash', 'crashes')}: “{findings.ORIGINAL}”."
-    return Next(
+def _client_message_follow_up(crashed: list[AttemptBlock]) -> FollowUp:
+    same = sum(findings.ORIGINAL_REPORT_ERROR in block.client for block in crashed)
+    text = f"In {same} of {count(len(crashed), 'crash', 'crashes')}: “{findings.ORIGINAL_REPORT_ERROR}”."
+    return FollowUp(
         question="What does the client see?",
         answer=text if same else "The message of the original report did not appear.",
         section="What the client sees, and what the log says",
     )
 
 
-def _preflight_follow_up(tried: list[AttemptBlock]) -> Next:
+def _preflight_follow_up(tried: list[AttemptBlock]) -> FollowUp:
     failed = [block for block in tried if not block.promoted]
     warned, repaired = sum(bool(b.preflight) for b in failed), sum(b.repaired == "primary" for b in failed)
     text = (
         f"labkit's preflight warned of {warned} of {count(len(failed), 'failure')}. "
         f"After a repair, {count(repaired, 'replica was', 'replicas were')} promoted."
     )
-    return Next(
+    return FollowUp(
         question="Can I know beforehand?",
         answer=text if failed else "No promotion failed here, so this run does not show it.",
         section="How to know beforehand",
@@ -87,7 +87,7 @@ def _preflight_follow_up(tried: list[AttemptBlock]) -> Next:
 def picture(run: Run) -> Chart | None:
     """Return a grid with the outcome of each set-up."""
     rows = {_CAUSE_LABELS[block.cause]: _grid_cells(block) for block in run.blocks_of(AttemptBlock)}
-    return Grid(
+    return GridChart(
         "What was done to standby.signal, and what happened", ["pg_promote()", "preflight", "after a repair"], rows
     )
 
@@ -97,4 +97,8 @@ def _grid_cells(block: AttemptBlock) -> list[GridCell]:
         return [GridCell("not tried"), GridCell(UNKNOWN), GridCell(UNKNOWN)]
     tone: Tone = "green" if block.promoted else "red" if block.crashed else "yellow"
     warned = "warned" if block.preflight else "no objection"
-    return [GridCell(findings.outcome(block), tone=tone), GridCell(warned), GridCell(block.repaired or UNKNOWN)]
+    return [
+        GridCell(findings.describe_outcome(block), tone=tone),
+        GridCell(warned),
+        GridCell(block.repaired or UNKNOWN),
+    ]

@@ -17,17 +17,17 @@ from labkit._internal.progress import Progress
 from labkit._internal.remedies import advice
 from labkit._internal.units import count
 from labkit.clusters import promotion, sql
+from labkit.clusters.capabilities import Damageable, Repairable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Damageable, Repairable
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
-from labkit.experiments.run_setup import fresh_clusters, recorded
-from labkit.results.schema import AttemptBlock, Cause
+from labkit.experiments.run_setup import open_recorded_run, run_on_fresh_clusters
+from labkit.results.schema import AttemptBlock, TamperingCause
 from labkit.results.store import Run
 
-_DAMAGE_COMMANDS: dict[Cause, tuple[str, str]] = {
+_DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
     # cause -> (command that does the damage, command that undoes it whether or not the server has crashed)
     "deleted": ("rm standby.signal", ""),
     "mounted": (
@@ -52,10 +52,10 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
+        return open_recorded_run(p)
     doing = f"promoting in {count(len(p.causes), 'set-up')}, each on new servers"
     bar = Progress(doing, len(p.causes), "set-ups", about_s=3 * len(p.causes))
-    with fresh_clusters(p) as (run, recreate), bar:
+    with run_on_fresh_clusters(p) as (run, recreate), bar:
         run.update(planned=dict.fromkeys(p.causes, 1))
         for number, cause in enumerate(p.causes):
             run.note_block(_test_cause(number, cause, recreate(1)))
@@ -63,17 +63,17 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
     return run
 
 
-def _test_cause(number: int, cause: Cause, cluster: Cluster) -> AttemptBlock:
+def _test_cause(number: int, cause: TamperingCause, cluster: Cluster) -> AttemptBlock:
     replica = cluster.replicas()[0]
     try:
-        with damaged(replica, cause):
+        with damaged_standby_signal(replica, cause):
             with replica.session() as connection:
-                warnings = [f"{replica.name}: {problem}" for problem in promotion.preflight(connection)]
+                warnings = [f"{replica.name}: {problem}" for problem in promotion.preflight_problems(connection)]
             if not warnings:  # the preflight has replaced the damaged file with an ordinary one
-                damage(replica, cause)
-            result = attempt(replica)
+                damage_standby_signal(replica, cause)
+            result = attempt_promotion(replica)
             alive = replica.control.running()
-    except NotAllowed as reason:
+    except DamageNotPermitted as reason:
         return AttemptBlock(block=number, cause=cause, tried=False, reason=str(reason))
     block = AttemptBlock(
         block=number,
@@ -103,12 +103,12 @@ def start_as_replica(replica: Node) -> None:
     replica.wait_ready(60)
 
 
-class NotAllowed(Exception):
+class DamageNotPermitted(Exception):
     """This machine or user is not permitted to damage standby.signal in the requested way."""
 
 
 @contextlib.contextmanager
-def damaged(replica: Node, cause: Cause) -> Iterator[None]:
+def damaged_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[None]:
     """Damage the replica's standby.signal as `cause` says, and undo the damage when the with-block ends.
 
     Raises NotAllowed or BadInput, and ClusterError if the damage cannot be undone.
@@ -119,30 +119,30 @@ def damaged(replica: Node, cause: Cause) -> Iterator[None]:
         remedy = advice("use provider embedded or docker")
         raise BadInput(f"{replica.name}: labkit cannot access its data directory", remedy=remedy)
     try:
-        damage(replica, cause)
+        damage_standby_signal(replica, cause)
     except ClusterError as error:
         with contextlib.suppress(ClusterError):  # the damage may have been applied in part
             _undo_damage(replica, cause)
-        raise NotAllowed(error.reason) from error
+        raise DamageNotPermitted(error.reason) from error
     try:
         yield
     finally:
         _undo_damage(replica, cause)
 
 
-def damage(replica: Node, cause: Cause) -> None:
+def damage_standby_signal(replica: Node, cause: TamperingCause) -> None:
     """Put standby.signal into the state that `cause` names. Raises ClusterError."""
     assert isinstance(replica.control, Damageable)
-    replica.control.as_root(_DAMAGE_COMMANDS[cause][0].format(owner=replica.control.owner))
+    replica.control.run_as_root(_DAMAGE_COMMANDS[cause][0].format(owner=replica.control.owner))
 
 
-def _undo_damage(replica: Node, cause: Cause) -> None:
+def _undo_damage(replica: Node, cause: TamperingCause) -> None:
     assert isinstance(replica.control, Damageable)
-    replica.control.as_root(_DAMAGE_COMMANDS[cause][1].format(owner=replica.control.owner))
+    replica.control.run_as_root(_DAMAGE_COMMANDS[cause][1].format(owner=replica.control.owner))
 
 
 @dataclass(frozen=True)
-class SeenPromotion:
+class PromotionResult:
     """The result of one pg_promote(): the output that psql would print, and the relevant server log lines."""
 
     promoted: bool
@@ -150,7 +150,7 @@ class SeenPromotion:
     log: tuple[str, ...]
 
 
-def attempt(node: Node, deadline_s: float = 30.0) -> SeenPromotion:
+def attempt_promotion(node: Node, deadline_s: float = 30.0) -> PromotionResult:
     """Run SELECT pg_promote() without any checks, and return the result even if it crashes. Raises WaitTimeout."""
     output: list[str] = []
     before = node.control.log_tail(5000).splitlines()
@@ -171,7 +171,7 @@ def attempt(node: Node, deadline_s: float = 30.0) -> SeenPromotion:
         wait_until(lambda: not node.control.running(), deadline_s, "the server to end after the crash", node)
     new_lines = node.control.log_tail(5000).splitlines()[len(before) :]
     relevant = tuple(line for line in new_lines if re.search(r"FATAL|ERROR|PANIC|standby\.signal|promot", line))
-    return SeenPromotion(promoted, "\n".join(output), relevant)
+    return PromotionResult(promoted, "\n".join(output), relevant)
 
 
 def _format_like_psql(notice: psycopg.errors.Diagnostic) -> str:

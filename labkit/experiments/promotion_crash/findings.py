@@ -5,13 +5,13 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit.analysis.words import UNKNOWN, Words
-from labkit.results.schema import AttemptBlock, Cause
+from labkit.analysis.formatting import UNKNOWN, TextTable
+from labkit.results.schema import AttemptBlock, TamperingCause
 from labkit.results.store import Run
 
 deprecation.names(__name__)
 
-MEANING: dict[Cause, str] = {
+CAUSE_DESCRIPTIONS: dict[TamperingCause, str] = {
     "deleted": "standby.signal was deleted by hand",
     "mounted": "standby.signal is bind-mounted as a single file",
     "immutable": "standby.signal is immutable (chattr +i)",
@@ -19,16 +19,16 @@ MEANING: dict[Cause, str] = {
     "unwritable": "the data directory is not writable for the server",
     "foreign": "standby.signal belongs to another user, its directory to the server",
 }
-ORIGINAL = "terminating connection because of crash of another server process"
+ORIGINAL_REPORT_ERROR = "terminating connection because of crash of another server process"
 """The first line of the error that the original report's author saw and could not explain."""
 
 
-def tried(run: Run) -> list[AttemptBlock]:
+def tried_setups(run: Run) -> list[AttemptBlock]:
     """Return the set-ups that this machine allowed."""
     return [block for block in run.blocks_of(AttemptBlock) if block.tried]
 
 
-def outcome(block: AttemptBlock) -> str:
+def describe_outcome(block: AttemptBlock) -> str:
     """Describe the result of pg_promote(): promoted, crashed or refused."""
     return "promoted" if block.promoted else "crashed" if block.crashed else "refused; it stays a replica"
 
@@ -38,33 +38,35 @@ def table(run: Run) -> pd.DataFrame:
     rows = {}
     for block in run.blocks_of(AttemptBlock):
         if not block.tried:
-            rows[MEANING[block.cause]] = {"pg_promote()": f"not tried: {block.reason}"}
+            rows[CAUSE_DESCRIPTIONS[block.cause]] = {"pg_promote()": f"not tried: {block.reason}"}
             continue
-        rows[MEANING[block.cause]] = {
+        rows[CAUSE_DESCRIPTIONS[block.cause]] = {
             "preflight": "warned" if block.preflight else "no objection",
-            "pg_promote()": outcome(block),
-            "the original's message": "yes" if ORIGINAL in block.client else "no",
+            "pg_promote()": describe_outcome(block),
+            "the original's message": "yes" if ORIGINAL_REPORT_ERROR in block.client else "no",
             "after the repair": block.repaired or UNKNOWN,
         }
-    return Words(pd.DataFrame.from_dict(rows, orient="index").fillna(UNKNOWN))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index").fillna(UNKNOWN))
 
 
 def messages(run: Run) -> pd.DataFrame:
     """Return the psql output of each set-up, next to the server log line that explains it."""
     rows = {}
-    for block in tried(run):
+    for block in tried_setups(run):
         reason = [line for line in block.log if "standby.signal" in line or "ERROR" in line]
-        rows[MEANING[block.cause]] = {
+        rows[CAUSE_DESCRIPTIONS[block.cause]] = {
             "the client sees": block.client.replace("\t", "").replace("\n", " ⏎ "),
             "the server's log": reason[0].split("  ")[-1] if reason else UNKNOWN,
         }
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def warnings(run: Run) -> pd.DataFrame:
     """Return the preflight's warnings for each set-up."""
-    rows = {MEANING[block.cause]: "; ".join(block.preflight) or "no objection" for block in tried(run)}
-    return Words(pd.DataFrame({"preflight": rows}))
+    rows = {
+        CAUSE_DESCRIPTIONS[block.cause]: "; ".join(block.preflight) or "no objection" for block in tried_setups(run)
+    }
+    return TextTable(pd.DataFrame({"preflight": rows}))
 
 
 def headline(run: Run) -> pd.DataFrame:
@@ -72,7 +74,7 @@ def headline(run: Run) -> pd.DataFrame:
 
     The counts are tried, crashes, warned and repaired.
     """
-    blocks = tried(run)
+    blocks = tried_setups(run)
     row = {"workload": "pg_promote", "arm": "set-ups", "requests_per_s": float("nan"), "p99_ms": float("nan")}
     row |= {
         "tried": len(blocks),
@@ -86,9 +88,9 @@ def headline(run: Run) -> pd.DataFrame:
 def validity(run: Run) -> list[str]:
     """Return a problem for each crash that the preflight missed, and each replica that could not be repaired."""
     problems = []
-    for block in tried(run):
+    for block in tried_setups(run):
         if block.crashed and not block.preflight:
-            problems.append(f"the preflight did not see that {MEANING[block.cause]}")
+            problems.append(f"the preflight did not see that {CAUSE_DESCRIPTIONS[block.cause]}")
         if not block.promoted and block.repaired != "primary":
-            problems.append(f"the replica could not be repaired where {MEANING[block.cause]}")
+            problems.append(f"the replica could not be repaired where {CAUSE_DESCRIPTIONS[block.cause]}")
     return problems

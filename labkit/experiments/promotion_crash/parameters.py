@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import get_args
 
-from labkit.clusters.powers import Damageable
-from labkit.experiments.declared import Experiment
+from labkit.clusters.capabilities import Damageable
+from labkit.experiments.parameter_types import OneOrMore
 from labkit.experiments.parameters import param
-from labkit.experiments.server_parameters import OnServers
-from labkit.experiments.values import Several
-from labkit.results.schema import AttemptBlock, Cause
+from labkit.experiments.server_parameters import ServerParameters
+from labkit.experiments.spec import Experiment
+from labkit.results.schema import AttemptBlock, TamperingCause
 
-CAUSES: tuple[Cause, ...] = get_args(Cause)
+CAUSES: tuple[TamperingCause, ...] = get_args(TamperingCause)
 
 
-class PromotionCrash(OnServers):
+class PromotionCrash(ServerParameters):
     """Run pg_promote() in every set-up that makes it crash, and in two similar ones that do not."""
 
     experiment = "promotion-crash"
 
     cluster: str = param("crash", "name of the cluster that is recreated for every set-up")
-    causes: Several[Cause] = param(",".join(CAUSES), "which set-ups to try")
+    causes: OneOrMore[TamperingCause] = param(",".join(CAUSES), "which set-ups to try")
 
     def needs(self) -> Mapping[type, str]:
         return {Damageable: "causes: damage to a data directory"}

@@ -9,20 +9,20 @@ import numpy as np
 from labkit._internal.replication import ASYNC
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, digits, doubts
-from labkit.analysis.answers.changes import MOST_ROWS
-from labkit.analysis.answers.wal_flush import unflushed_commits
-from labkit.analysis.charts import Bar, Bars, Chart
-from labkit.analysis.frames.rows import each
+from labkit.analysis.answers import caveats, formatting, paired_changes
+from labkit.analysis.answers.caveats import unflushed_commits
+from labkit.analysis.answers.paired_changes import MAX_ROWS
+from labkit.analysis.charts import Bar, BarChart, Chart
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import intervals
 from labkit.experiments.quorum_commit import findings
-from labkit.experiments.quorum_commit.findings import ALONE
-from labkit.results.schema.answer import Answer, Next, Row
+from labkit.experiments.quorum_commit.findings import BASELINE_SETTING
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 QUESTION = "What does it cost to wait for a replica?"
 _MEASURE = "commit p50, ms"
-_BENEFIT_FOLLOW_UP = Next(
+_BENEFIT_FOLLOW_UP = FollowUp(
     question="What does waiting buy?",
     answer="The commit is on a second server, so it can survive a failover.",
     section="What can each level lose?",
@@ -31,11 +31,14 @@ _BENEFIT_FOLLOW_UP = Next(
 
 def answer(run: Run) -> Answer:
     """Compare each synchronous setting with `async/local`, paired by round."""
-    wide, waiting = findings.paired(run), _synchronous_rows(run)
-    rows = waiting or [Row(label=name, measure=_MEASURE, value=changes.typical(wide[name])) for name in wide.columns]
+    wide, waiting = findings.latency_by_round(run), _synchronous_rows(run)
+    rows = waiting or [
+        KeyFigure(label=name, measure=_MEASURE, value=paired_changes.geometric_mean(wide[name]))
+        for name in wide.columns
+    ]
     rows = sorted(rows, key=lambda row: row.value or 0.0)
-    says, adds, short = cost(rows) if waiting else _describe_latency_only(rows)
-    few_rounds = [doubts.no_range(len(wide))] if len(wide) < intervals.FEWEST and not waiting else []
+    says, adds, short = describe_cost(rows) if waiting else _describe_latency_only(rows)
+    few_rounds = [caveats.too_few_rounds(len(wide))] if len(wide) < intervals.MIN_ROUNDS and not waiting else []
     return Answer(
         question=QUESTION,
         says=says,
@@ -50,65 +53,69 @@ def answer(run: Run) -> Answer:
     )
 
 
-def _synchronous_rows(run: Run) -> list[Row]:
-    wide = findings.paired(run)
-    names = [name for name in wide.columns if not name.startswith(ASYNC)] if ALONE in wide else []
-    return [changes.paired(name, _MEASURE, "less", wide[ALONE], wide[name]) for name in names]
+def _synchronous_rows(run: Run) -> list[KeyFigure]:
+    wide = findings.latency_by_round(run)
+    names = [name for name in wide.columns if not name.startswith(ASYNC)] if BASELINE_SETTING in wide else []
+    return [paired_changes.paired_row(name, _MEASURE, "less", wide[BASELINE_SETTING], wide[name]) for name in names]
 
 
-def cost(rows: Sequence[Row]) -> tuple[str, str, str]:
+def describe_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
     """Return `says`, `adds` and `short`. Quantify a cost only if its confidence interval excludes zero."""
     if open_ended := [row for row in rows if row.low is None]:
-        return "Inconclusive.", changes.no_range(len(open_ended[0].rounds)), "waiting for a replica: inconclusive"
+        return (
+            "Inconclusive.",
+            paired_changes.explain_no_interval(len(open_ended[0].rounds)),
+            "waiting for a replica: inconclusive",
+        )
     if slower := [row for row in rows if row.shows == "worse"]:
-        by = digits.span((row.change or 0.0 for row in slower), digits.points)
-        adds, where = f"That is {_format_latencies(slower)} instead of {digits.figure(slower[0].before, 2)} ms.", ""
+        by = formatting.min_to_max((row.change or 0.0 for row in slower), formatting.abs_percent)
+        adds, where = f"That is {_format_latencies(slower)} instead of {formatting.number(slower[0].before, 2)} ms.", ""
         if rest := len(rows) - len(slower):
             adds, where = f"The other {rest} show no significant cost.", f" in {len(slower)} of {len(rows)} settings"
         return f"A commit takes {by} % longer{where}.", adds, f"commits that wait take {by} % longer{where}"
     most = max(row.high or 0.0 for row in rows)
-    says, adds, short = changes.not_shown("cost", rows, most, "here")
+    says, adds, short = paired_changes.describe_no_effect("cost", rows, most, "here")
     return says, adds if most >= 0 else "Commits that waited were faster.", short
 
 
-def _describe_latency_only(rows: Sequence[Row]) -> tuple[str, str, str]:
+def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
     """Return `says`, `adds` and `short` for a run that lacks the baseline or a synchronous setting."""
-    needs = f"The cost of waiting is unknown: it needs {ALONE} and a setting that waits."
+    needs = f"The cost of waiting is unknown: it needs {BASELINE_SETTING} and a setting that waits."
     if not (known := [row for row in rows if row.value is not None]):
         return "Inconclusive.", "No round measured a commit in every setting.", "inconclusive"
     return f"A commit took {_format_latencies(known)}.", needs, f"a commit took {_format_latencies(known)}"
 
 
-def _format_latencies(rows: Sequence[Row]) -> str:
-    return f"{digits.span((row.value or 0.0 for row in rows), digits.rough)} ms"
+def _format_latencies(rows: Sequence[KeyFigure]) -> str:
+    return f"{formatting.min_to_max((row.value or 0.0 for row in rows), formatting.two_digits)} ms"
 
 
-def _limit_rows(rows: Sequence[Row]) -> tuple[Row, ...]:
+def _limit_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
     """Limit the rows: if there are too many, keep the fastest, the slowest, and those at the default level `on`."""
-    if len(rows) <= MOST_ROWS:
+    if len(rows) <= MAX_ROWS:
         return tuple(rows)
-    return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MOST_ROWS - 2], rows[-1]
+    return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MAX_ROWS - 2], rows[-1]
 
 
-def _largest_step_follow_up(run: Run) -> Next:
-    steps = list(each(findings.steps(run)))
+def _largest_step_follow_up(run: Run) -> FollowUp:
+    steps = list(iter_rows(findings.steps(run)))
     text = "No step from one level to the next has a significant cost."
     if costly := [step for step in steps if step.low > 1]:
         step = max(costly, key=lambda step: step.ratio)
         text = (
-            f"From {step.before} to {step.after} a commit takes {digits.figure(step.ratio, 2)} times as long "
-            f"({digits.value_range(step.low, step.high)}). {len(costly)} of {count(len(steps), 'step')} show a cost."
+            f"From {step.before} to {step.after} a commit takes {formatting.number(step.ratio, 2)} times as long "
+            f"({formatting.value_interval(step.low, step.high)}). {len(costly)} of {count(len(steps), 'step')} show a cost."
         )
     elif all(np.isnan(step.low) for step in steps):
-        text = f"Unknown: it needs {intervals.FEWEST} rounds of two settings that are one step apart."
-    return Next(question="Where is the largest step?", answer=text, section="What does each level cost?")
+        text = f"Unknown: it needs {intervals.MIN_ROUNDS} rounds of two settings that are one step apart."
+    return FollowUp(question="Where is the largest step?", answer=text, section="What does each level cost?")
 
 
-def _stopped_replica_follow_ups(run: Run) -> list[Next]:
+def _stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
     """Return follow-up questions about the commits with stopped replicas; none if the run ended before them."""
     demonstrations, follow_ups = run.record.demonstrations, []
     if one_stopped := [commit for commit in demonstrations if len(commit.stopped) == 1]:
-        deadline = digits.duration(1000 * run.parameter("deadline_s", float))
+        deadline = formatting.duration(1000 * run.parameter("deadline_s", float))
         continued, waited = (
             " and ".join(commit.mode for commit in one_stopped if (commit.commit_ms is None) == waits)
             for waits in (False, True)
@@ -116,11 +123,11 @@ def _stopped_replica_follow_ups(run: Run) -> list[Next]:
         sentences = [f"Commits continued with {continued}."] * bool(continued)
         sentences += [f"With {waited} a commit still waited after {deadline}."] * bool(waited)
         section = "What happens when replicas stop?"
-        follow_ups.append(Next(question="What if one replica stops?", answer=" ".join(sentences), section=section))
+        follow_ups.append(FollowUp(question="What if one replica stops?", answer=" ".join(sentences), section=section))
     if cancelled := [commit for commit in demonstrations if commit.cancelled is not None]:
         stays = all(commit.on_primary for commit in cancelled)
         follow_ups.append(
-            Next(
+            FollowUp(
                 question="Does a cancel undo a waiting commit?",
                 answer="No. The row stays committed on the primary." if stays else "The row was not on the primary.",
                 section="What does cancelling a wait do?",
@@ -132,20 +139,22 @@ def _stopped_replica_follow_ups(run: Run) -> list[Next]:
 def _prediction_note(run: Run) -> tuple[str, ...]:
     """Return a note that compares the user's prediction, `expect_times`, with the measurement."""
     expected = float(run.parameters.get("expect_times") or 0)
-    if not expected or frames.disturbed_blocks(run) or not (times := findings.waiting(run)):
+    if not expected or frames.disturbed_blocks(run) or not (times := findings.slowdown_limits(run)):
         return ()
-    guess, took = digits.figure(expected), digits.value_range(*times)
+    guess, took = formatting.number(expected), formatting.value_interval(*times)
     return (f"You expected waiting for a replica to take {guess} times as long; at its first level it took {took}.",)
 
 
 def picture(run: Run) -> Chart | None:
     """Chart each setting's commit latency in a typical round, with its confidence interval."""
-    wide, change = findings.paired(run), {row.label: row for row in _synchronous_rows(run)}
+    wide, change = findings.latency_by_round(run), {row.label: row for row in _synchronous_rows(run)}
     bars = []
     for name in wide.columns if len(wide) else ():
-        _, low, high = map(float, intervals.ratio_of_pairs(np.ones(len(wide)), wide[name]))
-        ms, row = changes.typical(wide[name]), change.get(name)
-        small = digits.change(row.change) if row and row.shows != "nothing" else ""
-        bars.append(Bar(name, ms, digits.duration(ms), small, low, high, "grey" if name.startswith(ASYNC) else "blue"))
-    hint = "median, with its 95 % CI; grey: waits for no replica" + f"; % against {ALONE}" * bool(change)
-    return Bars("How long a commit takes", bars, hint) if bars else None
+        _, low, high = map(float, intervals.paired_ratio(np.ones(len(wide)), wide[name]))
+        ms, row = paired_changes.geometric_mean(wide[name]), change.get(name)
+        small = formatting.change(row.change) if row and row.shows != "nothing" else ""
+        bars.append(
+            Bar(name, ms, formatting.duration(ms), small, low, high, "grey" if name.startswith(ASYNC) else "blue")
+        )
+    hint = "median, with its 95 % CI; grey: waits for no replica" + f"; % against {BASELINE_SETTING}" * bool(change)
+    return BarChart("How long a commit takes", bars, hint) if bars else None

@@ -7,22 +7,22 @@ from collections import Counter
 
 from psycopg import pq
 
-from labkit._internal.progress import Progress, waiting
+from labkit._internal.progress import Progress, show_waiting
 from labkit._internal.replication import Replication
 from labkit._internal.units import count
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.experiments.paired import in_round
+from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
-from labkit.experiments.run_sampling import accounted
-from labkit.experiments.run_setup import on_cluster, recorded, replication_restored
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.shards import Generators
+from labkit.experiments.run_sampling import sample_host_cpu
+from labkit.experiments.run_setup import open_recorded_run, preserve_sync_replication, run_on_cluster
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.results.checkers import acknowledged
-from labkit.results.checkers.comparisons import comparisons
+from labkit.results.checkers import outages
+from labkit.results.checkers.comparisons import list_comparisons
 from labkit.results.schema import CostBlock, Demonstration, WriteFigures
 from labkit.results.store import Run
 
@@ -39,19 +39,19 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
-    with on_cluster(p) as (run, cluster), replication_restored(cluster), Generators() as generators:
-        plan = [(round_number, arm) for round_number in range(p.rounds) for arm in in_round(round_number, p.arms)]
+        return open_recorded_run(p)
+    with run_on_cluster(p) as (run, cluster), preserve_sync_replication(cluster), GeneratorPool() as generators:
+        plan = [(round_number, arm) for round_number in range(p.rounds) for arm in order_in_round(round_number, p.arms)]
         run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in plan))
         doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.arms), 'setting')}"
         bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S))
-        with accounted(run, cluster, generators.pids), bar:
+        with sample_host_cpu(run, cluster, generators.pids), bar:
             for number, (round_number, replication) in enumerate(plan):
                 run.note_block(_measure_block(p, cluster, run, generators, number, round_number, replication))
                 bar.update(number + 1)
-        with waiting("stopping replicas, to see which commits hang", about_s=4 * p.deadline_s + 5):
+        with show_waiting("stopping replicas, to see which commits hang", about_s=4 * p.deadline_s + 5):
             demonstrations = _commit_with_stopped_replicas(p, cluster)
-        run.update(comparisons=comparisons(run.experiment, run.blocks), demonstrations=demonstrations)
+        run.update(comparisons=list_comparisons(run.experiment, run.blocks), demonstrations=demonstrations)
     return run
 
 
@@ -59,15 +59,15 @@ def _measure_block(
     p: QuorumCommit,
     cluster: Cluster,
     run: Run,
-    generators: Generators,
+    generators: GeneratorPool,
     number: int,
     round_number: int,
     replication: Replication,
 ) -> CostBlock:
     workload = AppendRows()
     states = cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
-    writing.prepare(cluster, workload, _DEADLINE_S)
-    load = writing.begin(
+    write_load.create_table(cluster, workload, _DEADLINE_S)
+    load = write_load.start_writers(
         cluster,
         run,
         generators,
@@ -82,7 +82,7 @@ def _measure_block(
     assert load.result is not None
     writes = run.table("writes", block=number)
     warm_until_ns = load.result.from_ns + int(p.warmup_s * 1e9)
-    figures = acknowledged.outage(writes[writes["intent_ns"] >= warm_until_ns], load.result.to_ns)
+    figures = outages.outage(writes[writes["intent_ns"] >= warm_until_ns], load.result.to_ns)
     return CostBlock(
         block=number,
         round=round_number,
@@ -100,7 +100,7 @@ def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[Dem
     """Commit a row in each mode with no, one and all replicas stopped. Cancel the blocked commit under `ANY 1`."""
     primary = cluster.primary()
     replicas = cluster.replicas()
-    writing.prepare(cluster, AppendRows(), _DEADLINE_S)
+    write_load.create_table(cluster, AppendRows(), _DEADLINE_S)
     results: list[Demonstration] = []
     key = 0
     for replication in (Replication("FIRST", 1), Replication("ANY", 1), Replication("ANY", 2)):
@@ -144,7 +144,7 @@ class _PendingCommit:
 
     def wait(self, deadline_s: float) -> float | None:
         """Return the milliseconds until the server responded, or None if it did not within the deadline."""
-        answered = sql.answered(self._connection, deadline_s)
+        answered = sql.wait_for_response(self._connection, deadline_s)
         return (time.monotonic() - self._began) * 1e3 if answered else None
 
     def cancel(self, deadline_s: float) -> str:
@@ -178,7 +178,7 @@ def _start_replicas(nodes: list[Node], cluster: Cluster) -> None:
 
 def _sync_states(primary: Node) -> dict[str, str]:
     with primary.session() as connection:
-        return {row["application_name"]: row["sync_state"] for row in sql.replication(connection)}
+        return {row["application_name"]: row["sync_state"] for row in sql.stat_replication(connection)}
 
 
 def _has_row(node: Node, key: int) -> bool:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.frames.rows import each
-from labkit.analysis.plots.style import Sheet, counts, mode_colour, new_sheet
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.plots.style import Sheet, count_formatter, mode_colour, new_sheet
 
 
 def quorum(costs: pd.DataFrame) -> Sheet:
@@ -18,7 +18,7 @@ def quorum(costs: pd.DataFrame) -> Sheet:
     with new_sheet(0.4 * len(costs) + 1.0) as sheet:
         axes = sheet.subplots(1, 2, sharey=True)
         for ax, (column, words) in zip(axes, columns.items(), strict=True):
-            for place, row in enumerate(each(costs)):
+            for place, row in enumerate(iter_rows(costs)):
                 value, low, high = (getattr(row, column + end) for end in ("", "_low", "_high"))
                 colour = mode_colour(row.mode)
                 if not np.isnan(low):
@@ -27,7 +27,7 @@ def quorum(costs: pd.DataFrame) -> Sheet:
             ax.set_xlabel(words)
             ax.set_xlim(0, None)
             ax.grid(visible=False, axis="y")
-        axes[1].xaxis.set_major_formatter(counts())
+        axes[1].xaxis.set_major_formatter(count_formatter())
         axes[0].set_yticks(range(len(costs)), list(costs["label"]))
         axes[0].set_ylim(len(costs) - 0.5, -0.5)
     sheet.alt = "Commit latency and throughput of each mode and level of replication, with 95 % intervals"

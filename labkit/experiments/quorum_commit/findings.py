@@ -8,9 +8,9 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit._internal.names import APPEND_ROWS
 from labkit._internal.replication import Level
-from labkit.analysis.frames.rows import each
+from labkit.analysis.formatting import TextTable, count, format_interval, number
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.words import Words, count, number, span
 from labkit.errors import RunUnreadable
 from labkit.results.schema import CostBlock
 from labkit.results.store import Run
@@ -33,7 +33,7 @@ _FAILURES = (
     "failover, and the replica's machine crashes",
 )
 
-ALONE = "async/local"
+BASELINE_SETTING = "async/local"
 """The baseline setting: a commit is flushed to the primary's disk and waits for no replica."""
 
 
@@ -79,15 +79,15 @@ def steps(run: Run) -> pd.DataFrame:
     (see `labkit.analysis.statistics.intervals`). All three are NaN with fewer than three rounds. For an interrupted
     run, return the steps that were measured.
     """
-    wide, rows = paired(run), []
+    wide, rows = latency_by_round(run), []
     for step in compare.comparisons(run):
         if step.against in wide and step.arm in wide:
-            ratio, low, high = map(float, intervals.ratio_of_pairs(wide[step.against], wide[step.arm]))
+            ratio, low, high = map(float, intervals.paired_ratio(wide[step.against], wide[step.arm]))
             rows.append((step.against, step.arm, ratio if low > 0 else np.nan, low, high))
     return pd.DataFrame(rows, columns=["before", "after", "ratio", "low", "high"])
 
 
-def paired(run: Run) -> pd.DataFrame:
+def latency_by_round(run: Run) -> pd.DataFrame:
     """Return the median commit latency in ms, with a column per setting and a row per round that measured them all."""
     return rounds(run).pivot_table(index="round", columns="label", values="commit_p50_ms", sort=False).dropna()
 
@@ -97,13 +97,13 @@ def step_table(run: Run) -> pd.DataFrame:
     rows = {
         (row.before, row.after): {
             "a commit takes, times": number(row.ratio),
-            "95 % interval": span(row.low, row.high),
+            "95 % interval": format_interval(row.low, row.high),
             "slower": _describe_slowdown(row.low, row.high),
         }
-        for row in each(steps(run))
+        for row in iter_rows(steps(run))
     }
     index = pd.MultiIndex.from_tuples(rows, names=["from", "to"])
-    return Words(pd.DataFrame(rows.values(), index=index))
+    return TextTable(pd.DataFrame(rows.values(), index=index))
 
 
 def _describe_slowdown(low: float, high: float) -> str:
@@ -117,15 +117,15 @@ def table(run: Run) -> pd.DataFrame:
     rows = {
         row.label: {
             "commit p50, ms": number(row.commit_p50_ms),
-            "95 % interval": span(row.commit_p50_ms_low, row.commit_p50_ms_high),
+            "95 % interval": format_interval(row.commit_p50_ms_low, row.commit_p50_ms_high),
             "commit p99, ms (median of rounds)": number(row.commit_p99_ms),
             "rows/s": number(row.rate_per_s),
-            "95 % interval ": span(row.rate_per_s_low, row.rate_per_s_high),
+            "95 % interval ": format_interval(row.rate_per_s_low, row.rate_per_s_high),
             "rounds": str(row.rounds),
         }
-        for row in each(costs(run))
+        for row in iter_rows(costs(run))
     }
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def stopped(run: Run) -> pd.DataFrame:
@@ -144,7 +144,7 @@ def stopped(run: Run) -> pd.DataFrame:
                 "row is later on": ", ".join(demonstration.later_on_replicas) or "no replica",
             }
         )
-    return Words(pd.DataFrame(rows).set_index(["mode", "stopped"]))
+    return TextTable(pd.DataFrame(rows).set_index(["mode", "stopped"]))
 
 
 def cancelled(run: Run) -> pd.DataFrame:
@@ -157,7 +157,7 @@ def cancelled(run: Run) -> pd.DataFrame:
         for demonstration in run.record.demonstrations
         if demonstration.cancelled is not None
     ]
-    return Words(pd.DataFrame(rows, index=[s.mode for s in run.record.demonstrations if s.cancelled is not None]))
+    return TextTable(pd.DataFrame(rows, index=[s.mode for s in run.record.demonstrations if s.cancelled is not None]))
 
 
 def safety() -> pd.DataFrame:
@@ -165,7 +165,7 @@ def safety() -> pd.DataFrame:
 
     The best replica is the one that has received the most WAL.
     """
-    return Words(pd.DataFrame.from_dict(_SAFETY, orient="index", columns=list(_FAILURES)))
+    return TextTable(pd.DataFrame.from_dict(_SAFETY, orient="index", columns=list(_FAILURES)))
 
 
 def headline(run: Run) -> pd.DataFrame:
@@ -175,12 +175,12 @@ def headline(run: Run) -> pd.DataFrame:
     return frame.assign(arm=frame["label"], requests_per_s=frame["rate_per_s"], p99_ms=frame["commit_p99_ms"])
 
 
-def waiting(run: Run) -> tuple[float, float] | None:
+def slowdown_limits(run: Run) -> tuple[float, float] | None:
     """Return the lowest and highest confidence limit of the factor by which waiting for a replica slows a commit.
 
     Return None if there are too few rounds.
     """
-    first = [row for row in each(steps(run)) if row.before == ALONE and row.low > 0]
+    first = [row for row in iter_rows(steps(run)) if row.before == BASELINE_SETTING and row.low > 0]
     return (min(row.low for row in first), max(row.high for row in first)) if first else None
 
 

@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from labkit._internal.replication import LEVELS, REMOTE_LEVELS, Level, Replication
-from labkit.clusters.providers.declared import Owned
-from labkit.experiments.declared import Experiment
-from labkit.experiments.parameters import like, param
-from labkit.experiments.server_parameters import Mode, OnACluster, impossible_modes
-from labkit.experiments.values import Several, joined
+from labkit.clusters.providers.declarations import Owned
+from labkit.experiments.parameter_types import OneOrMore, join_list
+from labkit.experiments.parameters import param, param_like
+from labkit.experiments.server_parameters import ClusterParameters, SyncMode, sync_mode_problems
+from labkit.experiments.spec import Experiment
 from labkit.results.schema import CostBlock
 
 
-class QuorumCommit(OnACluster):
+class QuorumCommit(ClusterParameters):
     """Measure the cost of each level of synchronous replication, and show which commits block when replicas stop."""
 
     experiment = "quorum-commit"
 
-    replicas: int = like(OnACluster, "replicas", 2, low=2)
-    modes: Several[Mode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
-    levels: Several[Level] = param(joined(LEVELS), "levels of synchronous_commit")
+    replicas: int = param_like(ClusterParameters, "replicas", 2, low=2)
+    modes: OneOrMore[SyncMode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
+    levels: OneOrMore[Level] = param(join_list(LEVELS), "levels of synchronous_commit")
     rounds: int = param(4, "rounds over all modes and levels", low=1, high=1000)
     block_s: float = param(0.6, "measured seconds of one mode and level in one round", low=0.1, high=3600)
     warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)
@@ -35,7 +35,7 @@ class QuorumCommit(OnACluster):
     )
 
     def conflicts(self) -> list[str]:
-        return super().conflicts() + impossible_modes("modes", self.modes, self.replicas)
+        return super().conflicts() + sync_mode_problems("modes", self.modes, self.replicas)
 
     def needs(self) -> Mapping[type, str]:
         return {Owned: "deadline_s: a replica that is stopped"}
@@ -44,7 +44,7 @@ class QuorumCommit(OnACluster):
     def arms(self) -> list[Replication]:
         """The settings to measure: async mode at the local levels, and the other modes at the remote levels."""
         return [
-            mode.at(level)
+            mode.with_level(level)
             for mode in self.modes
             for level in self.levels
             if (level in REMOTE_LEVELS) == (mode.mode != "off")

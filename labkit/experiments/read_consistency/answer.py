@@ -14,27 +14,27 @@ import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY, REGISTERS, Anomaly
 from labkit._internal.replication import Replication
-from labkit._internal.units import all_of, count
-from labkit.analysis.answers import changes, digits
-from labkit.analysis.answers.changes import MOST_ROWS
-from labkit.analysis.answers.wal_flush import unflushed_commits
-from labkit.analysis.charts import Chart, Grid, GridCell
-from labkit.analysis.frames.diagnosis import GENERATOR_LIMIT
-from labkit.analysis.frames.host_cpu import shared
-from labkit.analysis.frames.rows import each
-from labkit.experiments.read_consistency.promises import ANOMALIES, WORDS
-from labkit.experiments.read_consistency.rates import (
+from labkit._internal.units import count, join_and
+from labkit.analysis.answers import formatting, paired_changes
+from labkit.analysis.answers.caveats import unflushed_commits
+from labkit.analysis.answers.paired_changes import MAX_ROWS
+from labkit.analysis.charts import Chart, GridCell, GridChart
+from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
+from labkit.analysis.frames.host_cpu import summarize_disturbance
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS
+from labkit.experiments.read_consistency.policy_frames import (
     anomalies,
+    anomaly_rate_ratio,
     blocks,
     costs,
     first_reads,
     first_scenario,
-    pooled,
+    pool_anomaly_counts,
     stalls,
-    times_as_often,
 )
-from labkit.results.checkers.comparisons import IN_TURN
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 _STALE_OWN_WRITE: Anomaly = "stale-own-write"
@@ -55,17 +55,17 @@ def answer(run: Run) -> Answer:
     own = _ranked_rows(first, _STALE_OWN_WRITE)
     says, adds, short = _heading(run, own)
     block, think_s = blocks(run)[0], float(run.parameters.get("think_s") or 0)
-    when = f"after a pause of {digits.duration(1e3 * think_s)}" if think_s else "at once"
+    when = f"after a pause of {formatting.duration(1e3 * think_s)}" if think_s else "at once"
     setup = [block.scenario, block.mode, f"synchronous_commit = {own[0].levels}", f"sessions read {when}"]
     if delay_s := float(run.parameters.get("delay_s") or 0):
-        setup.append(f"replicas replay {digits.duration(1e3 * delay_s)} late")
+        setup.append(f"replicas replay {formatting.duration(1e3 * delay_s)} late")
     return Answer(
         question="Do users see their own writes when they read from replicas?",
         says=says,
         adds=adds,
         short=short,
         setup=", ".join([*setup, *([] if block.workload == REGISTERS else [f"with {block.workload}"])]),
-        rows=tuple(map(_summary_row, own[:MOST_ROWS])),
+        rows=tuple(map(_summary_row, own[:MAX_ROWS])),
         doubts=(
             *_violation_warnings(all_anomalies),
             *_sample_size_warnings(first if block.observers else first[first["anomaly"] != _LONG_FORK]),
@@ -93,14 +93,14 @@ def picture(run: Run) -> Chart | None:
     rows = {
         str(policy)
         + ("" if (policy_levels := policy_rows["levels"].iloc[0]) == levels else f" (level {policy_levels})"): [
-            _grid_cell(row) for row in each(policy_rows) if row.anomaly in shown
+            _grid_cell(row) for row in iter_rows(policy_rows) if row.anomaly in shown
         ]
         for policy, policy_rows in first.groupby("policy", sort=False)
     }
     never = len(ANOMALIES) - len(shown)
     hint = f"{count(never, 'other kind was', 'other kinds were')} looked for and not seen" if never else ""
     title = f"Share of reads with an anomaly, at synchronous_commit = {levels}"
-    return Grid(title, [WORDS[name] for name in shown], rows, hint=hint)
+    return GridChart(title, [ANOMALY_LABELS[name] for name in shown], rows, hint=hint)
 
 
 def _filter_anomaly(rows: pd.DataFrame, anomaly: Anomaly) -> pd.DataFrame:
@@ -110,24 +110,28 @@ def _filter_anomaly(rows: pd.DataFrame, anomaly: Anomaly) -> pd.DataFrame:
 def _ranked_rows(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any]:
     """Return the rows of one anomaly, sorted by descending rate, with the control policy last."""
     return sorted(
-        each(_filter_anomaly(rows, anomaly)),
+        iter_rows(_filter_anomaly(rows, anomaly)),
         key=lambda row: (row.policy == PRIMARY_ONLY, -row.count / max(row.chances, 1)),
     )
 
 
 def _grid_cell(row: Any) -> GridCell:
     if row.verdict == "seen":
-        return GridCell(digits.percent(row.share), tone="red")
+        return GridCell(formatting.percent(row.share), tone="red")
     return GridCell("none", tone="blue") if row.verdict == "absent" else GridCell("unknown")
 
 
-def _summary_row(row: Any) -> Row:
+def _summary_row(row: Any) -> KeyFigure:
     known = row.verdict != "unknown"
-    value, low, high = (digits.known(100 * share) if known else None for share in (row.share, row.low, row.high))
+    value, low, high = (
+        formatting.finite_or_none(100 * share) if known else None for share in (row.share, row.low, row.high)
+    )
     if not row.count:  # the upper bound assumes independent reads, and may be many times too low
         low = high = None
     remark = "not counted" if row.spoiled else f"{row.count:,} of {row.chances:,}, level {row.levels}"
-    return Row(label=row.policy, measure="missed, %", value=value, low=low, high=high, better="less", remark=remark)
+    return KeyFigure(
+        label=row.policy, measure="missed, %", value=value, low=low, high=high, better="less", remark=remark
+    )
 
 
 def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
@@ -144,13 +148,13 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
     if not seen:
         alike = [row for row in clean if row.levels == clean[0].levels]
         # Without the policy it would read as if replicas never missed a write.
-        policies = all_of(row.policy for row in alike) if len(alike) < 3 else f"these {len(alike)} policies"
+        policies = join_and(row.policy for row in alike) if len(alike) < 3 else f"these {len(alike)} policies"
         none = f"With {policies}, none of {sum(row.chances for row in alike):,} reads missed them"
         at = f"synchronous_commit = {clean[0].levels}"
         few = "" if clean == tried else f"Unknown for {count(len(tried) - len(clean), 'policy', 'policies')}."
         return f"{none}, at {at}.", few or scenario, f"{policies}: no own write missed (level {clean[0].levels})"
-    main = next((row for row in seen if row.policy == IN_TURN), seen[0])
-    share, at = digits.percent(main.share), f"synchronous_commit = {main.levels}"
+    main = next((row for row in seen if row.policy == ROUND_ROBIN), seen[0])
+    share, at = formatting.percent(main.share), f"synchronous_commit = {main.levels}"
     policies = count(len(clean), "other policy that uses", "other policies that use")
     others = f"{policies} replicas missed none." if clean else ""
     return (
@@ -164,43 +168,45 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
     """List the rate of missed first reads per synchronous_commit level, since a mixed rate applies to no level."""
     frame = first_reads(run)
     policy_rows = frame[(frame["scenario"] == main.scenario) & (frame["policy"] == main.policy)]
-    shares = [f"{digits.percent(row.share) if row.missed else 'none'} at {row.level}" for row in each(policy_rows)]
+    shares = [
+        f"{formatting.percent(row.share) if row.missed else 'none'} at {row.level}" for row in iter_rows(policy_rows)
+    ]
     return f"Of the first reads: {', '.join(shares)}." if len(shares) > 1 else ""
 
 
-def _best_policy_question(run: Run, own: Sequence[Any]) -> Next:
+def _best_policy_question(run: Run, own: Sequence[Any]) -> FollowUp:
     """Build the follow-up question that names the fastest policy under which no session missed its own write."""
     clean = [row.policy for row in own if row.verdict == "absent" and row.policy != PRIMARY_ONLY]
     candidates = first_scenario(costs(run))
     candidates = candidates[candidates["policy"].isin(clean)]
     if not clean:
         text = "No policy that reads from replicas was shown to avoid it."
-    elif shared(run):
-        text = f"{all_of(clean)} missed none. Other programs ran, so they are not ranked."
+    elif summarize_disturbance(run):
+        text = f"{join_and(clean)} missed none. Other programs ran, so they are not ranked."
     elif run.parameters.get("think_s"):  # with think time, all policies have about the same throughput
-        best = next(each(candidates.sort_values("read_p50_ms", kind="stable")))
-        text = f"{best.policy} missed none, and had the lowest median latency: {digits.duration(best.read_p50_ms)}."
+        best = next(iter_rows(candidates.sort_values("read_p50_ms", kind="stable")))
+        text = f"{best.policy} missed none, and had the lowest median latency: {formatting.duration(best.read_p50_ms)}."
     else:
-        best = next(each(candidates.sort_values("reads_per_s", ascending=False, kind="stable")))
-        served = f"The primary served {digits.percent(best.on_primary)}."
-        throughput = f"{digits.figure(best.reads_per_s)} reads/s{_describe_cost_ratio(best)}"
+        best = next(iter_rows(candidates.sort_values("reads_per_s", ascending=False, kind="stable")))
+        served = f"The primary served {formatting.percent(best.on_primary)}."
+        throughput = f"{formatting.number(best.reads_per_s)} reads/s{_describe_cost_ratio(best)}"
         text = f"{best.policy} missed none, at {throughput}. {served}"
     section = "What did readers see, and what does it cost to see none of it?"
-    return Next(question="Which policy avoids it?", answer=text, section=section)
+    return FollowUp(question="Which policy avoids it?", answer=text, section=section)
 
 
 def _describe_cost_ratio(cost: Any) -> str:
     if np.isnan(cost.ratio_low):
         return ""
-    return f": {digits.change_range(cost.ratio_low - 1, cost.ratio_high - 1)} % against the primary alone"
+    return f": {formatting.change_interval(cost.ratio_low - 1, cost.ratio_high - 1)} % against the primary alone"
 
 
-def _commit_order_question(forks: Sequence[Any], observers: int) -> Next:
+def _commit_order_question(forks: Sequence[Any], observers: int) -> FollowUp:
     seen = [row for row in forks if row.verdict == "seen"]
     if seen:
         worst = seen[0]
         text = (
-            f"No. With {worst.policy}, {digits.percent(worst.share)} of snapshots contradicted another one "
+            f"No. With {worst.policy}, {formatting.percent(worst.share)} of snapshots contradicted another one "
             f"(level `{worst.levels}`)."
         )
     elif all(row.verdict == "absent" for row in forks):
@@ -212,46 +218,46 @@ def _commit_order_question(forks: Sequence[Any], observers: int) -> Next:
     else:
         text = "Unknown: there were too few snapshots."
     section = "Two readers see two commits in opposite orders"
-    return Next(question="Do all readers see the same commit order?", answer=text, section=section)
+    return FollowUp(question="Do all readers see the same commit order?", answer=text, section=section)
 
 
-def _fault_question(run: Run, all_anomalies: pd.DataFrame) -> Next:
+def _fault_question(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
     """Build the follow-up question on the highest rate of missed writes and the longest stall during a fault."""
     question = "What if a replica is in trouble?"
     own = _ranked_rows(all_anomalies[all_anomalies["scenario"] != "steady"], _STALE_OWN_WRITE)
     if not own:
         command = "labkit run read-consistency -p scenarios=steady,replay-held"
-        return Next(question=question, answer="This run did not try that.", command=command)
+        return FollowUp(question=question, answer="This run did not try that.", command=command)
     if (worst := own[0]).count:
-        missed = f"{digits.percent(worst.share)} of reads missed an own write"
+        missed = f"{formatting.percent(worst.share)} of reads missed an own write"
         during = _SCENARIO_PHRASES.get(worst.scenario, worst.scenario)
         text = f"{during}, {missed} with {worst.policy} (level `{worst.levels}`)."
     elif few := [row.policy for row in own if row.verdict == "unknown"]:
-        text = f"Unknown: too few reads with {all_of(dict.fromkeys(few))}."
+        text = f"Unknown: too few reads with {join_and(dict.fromkeys(few))}."
     else:
         text = "No session missed its write."
     stall_times = [
         (seconds, what, row.policy)
-        for row in each(stalls(run))
+        for row in iter_rows(stalls(run))
         for seconds, what in ((row.reads_s, "Reads"), (row.commits_s, "Commits"))
     ]
     seconds, what, policy = max(stall_times, key=lambda stall: stall[0], default=(0, "", ""))
-    text += f" {what} stopped for {digits.duration(1e3 * seconds)} with {policy}." if seconds else ""
-    return Next(question=question, answer=text, section="And when a replica is in trouble?")
+    text += f" {what} stopped for {formatting.duration(1e3 * seconds)} with {policy}." if seconds else ""
+    return FollowUp(question=question, answer=text, section="And when a replica is in trouble?")
 
 
-def _violation_warnings(all_anomalies: pd.DataFrame) -> list[Doubt]:
+def _violation_warnings(all_anomalies: pd.DataFrame) -> list[Caveat]:
     """Warn of each policy that showed an anomaly that it should rule out.
 
     The control is left out here, because an anomaly there makes the whole run invalid.
     """
     return [
-        Doubt(
-            phrase=f"{row.policy} violated its guarantee ({row.scenario}): {WORDS[row.anomaly]}, {row.count:,} of "
+        Caveat(
+            phrase=f"{row.policy} violated its guarantee ({row.scenario}): {ANOMALY_LABELS[row.anomaly]}, {row.count:,} of "
             f"{row.chances:,}",
             tag="guarantee violated",
         )
-        for row in each(
+        for row in iter_rows(
             all_anomalies[
                 all_anomalies["ruled_out"] & (all_anomalies["count"] > 0) & (all_anomalies["policy"] != PRIMARY_ONLY)
             ]
@@ -259,19 +265,19 @@ def _violation_warnings(all_anomalies: pd.DataFrame) -> list[Doubt]:
     ]
 
 
-def _sample_size_warnings(first: pd.DataFrame) -> list[Doubt]:
+def _sample_size_warnings(first: pd.DataFrame) -> list[Caveat]:
     few = first[first["more"] > 0]
     if few.empty:
         return []
     phrase = f"Some rates are unknown: each needs up to {int(few['more'].max()):,} more reads; raise `block_s`"
-    return [Doubt(phrase=phrase, tag="few reads")]
+    return [Caveat(phrase=phrase, tag="few reads")]
 
 
-def _busy_generator_warnings(run: Run) -> list[Doubt]:
+def _busy_generator_warnings(run: Run) -> list[Caveat]:
     """Warn if the load generator was nearly saturated, which would make all policies look equally fast."""
-    busy = any((block.generator_cpu_percent or 0) > GENERATOR_LIMIT for block in blocks(run))
+    busy = any((block.generator_cpu_percent or 0) > MAX_GENERATOR_CPU_PERCENT for block in blocks(run))
     phrase = "The load generator's core was nearly saturated, so it may limit the reads per second"
-    return [Doubt(phrase=phrase, tag="busy generator")] if busy else []
+    return [Caveat(phrase=phrase, tag="busy generator")] if busy else []
 
 
 def _remote_apply_notes(run: Run) -> list[str]:
@@ -279,25 +285,25 @@ def _remote_apply_notes(run: Run) -> list[str]:
     if run.parameters.get("apply_reads") == "own-replica":
         return []
     first = [block for block in blocks(run) if block.scenario == blocks(run)[0].scenario]
-    plain, applied = ({b.round: b for b in first if b.policy == policy} for policy in (IN_TURN, _REMOTE_APPLY))
+    plain, applied = ({b.round: b for b in first if b.policy == policy} for policy in (ROUND_ROBIN, _REMOTE_APPLY))
     if applied and any(len(set(block.levels)) > 1 for block in first):
         return [
             f"{_REMOTE_APPLY} cannot be compared with the other policies: only its sessions all commit at one level."
         ]
     pairs = [(plain[r], applied[r]) for r in applied if r in plain]
-    if not any(pooled(pair, _LONG_FORK).count for pair in pairs):
+    if not any(pool_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):
         return []
-    _, low, high = times_as_often(pairs, _LONG_FORK)
+    _, low, high = anomaly_rate_ratio(pairs, _LONG_FORK)
     if np.isnan(low):
-        return [f"{_REMOTE_APPLY} against {IN_TURN}: {changes.no_range(len(pairs))}"]
+        return [f"{_REMOTE_APPLY} against {ROUND_ROBIN}: {paired_changes.explain_no_interval(len(pairs))}"]
     verdict = "were rarer" if high < 1 else "were more frequent" if low > 1 else "were not significantly rarer"
     before, after = pairs[0]
     differs = f"{before.levels[0]} → {after.levels[0]}"
     # FIRST and ANY are the same where they name all replicas.
     if Replication.parse(before.mode).k != Replication.parse(after.mode).k:
         differs = f"two things differ, {differs} and {before.mode} → {after.mode}"
-    times = f"{digits.figure(low, 2, math.floor)} to {digits.figure(high, 2, math.ceil)} times as many"
-    return [f"With {_REMOTE_APPLY}, long forks {verdict} than with {IN_TURN} ({times}; {differs})."]
+    times = f"{formatting.number(low, 2, math.floor)} to {formatting.number(high, 2, math.ceil)} times as many"
+    return [f"With {_REMOTE_APPLY}, long forks {verdict} than with {ROUND_ROBIN} ({times}; {differs})."]
 
 
 def _sticky_replica_notes(first: pd.DataFrame) -> list[str]:

@@ -12,28 +12,28 @@ from dataclasses import replace
 
 from labkit._internal import interrupts
 from labkit._internal.names import REGISTERS, ReadPolicy, ReadScenario
-from labkit._internal.progress import Progress, notice
+from labkit._internal.progress import Progress, print_notice
 from labkit._internal.replication import Level, Replication
 from labkit._internal.units import count
-from labkit.clusters import in_use, stalls, synchronize
+from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declared import DECLARED, EMBEDDED
+from labkit.clusters.providers.declarations import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
-from labkit.experiments import own_queries
-from labkit.experiments.paired import in_round
+from labkit.experiments import user_scripts
+from labkit.experiments.capacity_checks import check_sessions
+from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, Scenario
 from labkit.experiments.read_consistency.parameters import CONTROL, ReadConsistency
-from labkit.experiments.read_consistency.scenarios import DEADLINE_S, Scenario
-from labkit.experiments.room import check_sessions
-from labkit.experiments.run_sampling import accounted
-from labkit.experiments.run_setup import on_cluster, recorded, replication_restored
+from labkit.experiments.run_sampling import sample_host_cpu
+from labkit.experiments.run_setup import open_recorded_run, preserve_sync_replication, run_on_cluster
 from labkit.ha import up_down
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.driving import sessions
-from labkit.loadgen.generator.sessions.spec import SessionWork
-from labkit.loadgen.generator.shards import Generators
-from labkit.loadgen.workloads.script.workload import Scripted
-from labkit.metrics.positions import PositionRecorder
+from labkit.loadgen.generator.sessions.background import background_sessions
+from labkit.loadgen.generator.sessions.spec import SessionWorkload
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.checkers import consistency
 from labkit.results.schema import ConsistencyBlock
 from labkit.results.store import Run
@@ -55,23 +55,26 @@ def read_consistency(parameters: ReadConsistency) -> Run:
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
+        return open_recorded_run(p)
     _check_servers(p)
     plan = [
-        (r, scenario, policy) for r in range(p.rounds) for scenario in p.scenarios for policy in in_round(r, p.policies)
+        (r, scenario, policy)
+        for r in range(p.rounds)
+        for scenario in p.scenarios
+        for policy in order_in_round(r, p.policies)
     ]
     with (
-        on_cluster(p) as (run, cluster),
+        run_on_cluster(p) as (run, cluster),
         _registers_cleanup(p, cluster),
         _apply_delay(p, cluster),
-        Generators() as generators,
+        GeneratorPool() as generators,
     ):
         check_sessions(p, cluster)
-        scripts = own_queries.for_sessions(p, run, cluster) if p.own else None
+        scripts = user_scripts.prepare_for_sessions(p, run, cluster) if p.own else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in plan))
         doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.policies), 'policy', 'policies')}"
         bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S))
-        with accounted(run, cluster, generators.pids), bar:
+        with sample_host_cpu(run, cluster, generators.pids), bar:
             for number, (r, scenario, policy) in enumerate(plan):
                 run.note_block(_run_block(p, run, cluster, generators, scripts, number, r, scenario, policy))
                 bar.update(number + 1)
@@ -83,8 +86,8 @@ def _run_block(
     p: ReadConsistency,
     run: Run,
     cluster: Cluster,
-    generators: Generators,
-    scripts: Scripted | None,
+    generators: GeneratorPool,
+    scripts: ScriptWorkload | None,
     number: int,
     r: int,
     scenario: ReadScenario,
@@ -92,17 +95,17 @@ def _run_block(
 ) -> ConsistencyBlock:
     """Run the sessions under one read policy during one scenario, and check their operations for anomalies."""
     replication = _set_replication(p, cluster, policy)
-    registers.prepare(cluster, p.registers + p.sessions, DEADLINE_S)
+    registers.create_table(cluster, p.registers + p.sessions, DEADLINE_S)
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
     levels: list[Level] = ["remote_apply"] if policy == "remote-apply" else list(p.levels)
     route: ReadPolicy = "sticky-replica" if (policy, p.apply_reads) == ("remote-apply", "own-replica") else policy
     observed = {CONTROL: [primary, primary], "sticky-replica": replicas}.get(route, [primary, *replicas])
     observed = observed if p.observers else []
     # All policies of a round use the same seed, and so get the same requests.
-    work = replace(SessionWork.of(p, p.seed + r, scripts), levels=tuple(levels))
+    work = replace(SessionWorkload.from_parameters(p, p.seed + r, scripts), levels=tuple(levels))
     started = _postmaster_start_times(cluster) if scenario == "steady" else {}
-    positions = PositionRecorder(cluster.nodes, run, number) if scenario == "failover" else contextlib.nullcontext()
-    with positions, sessions(cluster, run, generators, route, work, number, observed) as load:
+    positions = WalPositionRecorder(cluster.nodes, run, number) if scenario == "failover" else contextlib.nullcontext()
+    with positions, background_sessions(cluster, run, generators, route, work, number, observed) as load:
         injector = Scenario(scenario, cluster, run.now_ns, load.follow)
         injector.play(p.warmup_s + p.block_s)
     injector.repair()
@@ -113,14 +116,14 @@ def _run_block(
     if injector.promoted is not None and injector.promoted_ns is not None:
         primary_since[injector.promoted.name] = injector.promoted_ns
     measured = result.warm_until_ns, result.to_ns
-    judged = consistency.judge(
+    judged = consistency.check_block(
         run, number, measured_ns=measured, bound_ms=p.bound_ms, primary_since=primary_since, levels=levels
     )
     return ConsistencyBlock(
         block=number,
         policy=policy,
         scenario=scenario,
-        workload=scripts.named_apart if scripts else REGISTERS,
+        workload=scripts.read_write_label if scripts else REGISTERS,
         round=r,
         mode=str(replication),
         levels=levels,
@@ -149,12 +152,12 @@ def _postmaster_start_times(cluster: Cluster) -> dict[str, object]:
 
 def _set_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPolicy) -> Replication:
     """Set synchronous replication for the policy, and return the setting. Leave attached servers unchanged."""
-    if not DECLARED[p.provider].owns:
+    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         with cluster.primary().session() as connection:
-            return synchronize.current(connection)
+            return sync_replication.read_setting(connection)
     wanted = Replication("FIRST", len(cluster.replicas()), "remote_apply") if policy == "remote-apply" else p.mode
     with cluster.primary().session() as connection:
-        is_set = synchronize.current(connection) == wanted
+        is_set = sync_replication.read_setting(connection) == wanted
     if not is_set:
         cluster.synchronous(wanted.mode, wanted.k, wanted.level, DEADLINE_S)
     return wanted
@@ -166,19 +169,19 @@ def _registers_cleanup(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
 
     On attached servers the table is dropped even if the run fails or is interrupted.
     """
-    if DECLARED[p.provider].owns:
-        with replication_restored(cluster):
+    if PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        with preserve_sync_replication(cluster):
             yield
-            registers.drop(cluster)
+            registers.drop_table(cluster)
         return
-    with in_use.using([cluster.primary()], registers.TABLE):
+    with table_ownership.reserve_table([cluster.primary()], registers.TABLE):
         try:
             yield
         except BaseException:
-            with interrupts.shielded(), contextlib.suppress(ClusterError):  # report the original error
-                registers.drop(cluster)
+            with interrupts.defer_sigterm(), contextlib.suppress(ClusterError):  # report the original error
+                registers.drop_table(cluster)
             raise
-        registers.drop(cluster)
+        registers.drop_table(cluster)
 
 
 @contextlib.contextmanager
@@ -190,7 +193,7 @@ def _apply_delay(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
             node.configure({_APPLY_DELAY_SETTING: f"{max(1, round(p.delay_s * 1000))}ms"})
         yield
     finally:
-        with interrupts.shielded():
+        with interrupts.defer_sigterm():
             for node in delayed_replicas:
                 with contextlib.suppress(ClusterError):  # the node is down, which the run already reports
                     node.configure({_APPLY_DELAY_SETTING: None})
@@ -198,7 +201,7 @@ def _apply_delay(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
 
 def _check_servers(p: ReadConsistency) -> None:
     """Raise BadInput, before a run is created, if the servers cannot support the parameters."""
-    if DECLARED[p.provider].owns:
+    if PROVIDER_DECLARATIONS[p.provider].owns_servers:
         existing = up_down.find(p.cluster, provider=p.provider)
         version = existing.version if existing else binaries.find().version if p.provider == EMBEDDED.name else ""
         problems = _version_problems(p, version)
@@ -206,18 +209,18 @@ def _check_servers(p: ReadConsistency) -> None:
         attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # only connects to them
         problems = _version_problems(p, attached.version)
         registers.check_table(attached)
-        stalls.check_commits(attached.primary())
+        stall_diagnosis.check_sync_replicas(attached.primary())
         with attached.primary().session() as connection:
-            replication = synchronize.current(connection)
-        if "remote-apply" in p.policies and replication.promises < p.replicas:
+            replication = sync_replication.read_setting(connection)
+        if "remote-apply" in p.policies and replication.guaranteed_replicas < p.replicas:
             problems.append(
                 f"policies: remote-apply needs commits that wait for all {p.replicas} replicas; there they wait for "
-                f"{replication.promises}; leave it out, or ask the owner of these servers"
+                f"{replication.guaranteed_replicas}; leave it out, or ask the owner of these servers"
             )
     if problems:
         raise BadInput(problems)
-    if not DECLARED[p.provider].owns:
-        notice(f"writes one table on the attached servers, {registers.TABLE}, and drops it at the end")
+    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        print_notice(f"writes one table on the attached servers, {registers.TABLE}, and drops it at the end")
 
 
 def _version_problems(p: ReadConsistency, version: str) -> list[str]:

@@ -15,7 +15,8 @@ from matplotlib.ticker import FuncFormatter
 
 from labkit._internal.names import REGISTERS, Anomaly
 from labkit._internal.units import number
-from labkit.analysis.frames.rows import each
+from labkit.analysis.formatting import SMALL_FONT_PT
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
     BLUE,
@@ -26,17 +27,16 @@ from labkit.analysis.plots.style import (
     SKY,
     VERMILLION,
     Sheet,
-    counts,
-    logarithmic,
+    count_formatter,
+    message_sheet,
     new_sheet,
-    only_words,
-    wrapped,
+    set_log_axis,
+    wrap_text,
 )
-from labkit.analysis.words import SMALL_PT
-from labkit.experiments.read_consistency.promises import WORDS
-from labkit.experiments.read_consistency.rates import pauses
-from labkit.experiments.read_consistency.witnesses import Witness
-from labkit.results.schema import ConsistencyBlock, Moment
+from labkit.experiments.read_consistency.anomaly_examples import Witness
+from labkit.experiments.read_consistency.guarantees import ANOMALY_LABELS
+from labkit.experiments.read_consistency.policy_frames import pauses
+from labkit.results.schema import ConsistencyBlock, ExampleOperation
 
 _MARKERS: dict[Anomaly, tuple[str, str]] = {
     "stale-own-write": (VERMILLION, "o"),
@@ -67,17 +67,17 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
     with new_sheet(0.42 * len(policies) + 1.5) as sheet:
         axes = sheet.subplots(1, 3, sharey=True, width_ratios=(2, 2, 5))
         for ax, column, words in zip(axes, ("reads_per_s", "commit_p50_ms"), ("reads/s", "commit, ms"), strict=False):
-            for place, row in enumerate(each(costs)):
+            for place, row in enumerate(iter_rows(costs)):
                 value, low, high = (getattr(row, column + end) for end in ("", "_low", "_high"))
                 if not np.isnan(low):
                     ax.plot([low, high], [place, place], color=GREY, linewidth=2.5, solid_capstyle="butt")
                 ax.plot(value, place, "o", color=BLACK, markersize=5)
             ax.set_xlim(0, None)
             ax.set_xlabel(words)
-        axes[0].xaxis.set_major_formatter(counts())
+        axes[0].xaxis.set_major_formatter(count_formatter())
         kinds = list(dict.fromkeys(anomalies["anomaly"][anomalies["count"] > 0]))
         shown = anomalies[anomalies["anomaly"].isin(kinds) & (anomalies["chances"] > 0)]
-        for row in each(shown):
+        for row in iter_rows(shown):
             colour, mark = _MARKERS[row.anomaly]
             at = policies.index(row.policy) + 0.14 * (kinds.index(row.anomaly) - (len(kinds) - 1) / 2)
             if row.count:
@@ -88,7 +88,7 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
             )
         places = shown["share"].where(shown["count"] > 0, shown["high"])
         steps = (1,) if len(places) and places.max() > 30 * places.min() else (1, 2, 5)
-        logarithmic(axes[2], "x", FuncFormatter(lambda value, _: f"{100 * value:g}"), steps)
+        set_log_axis(axes[2], "x", FuncFormatter(lambda value, _: f"{100 * value:g}"), steps)
         if len(places):
             axes[2].set_xlim(places.min() / 5, None)  # a lower limit may be close to zero
         axes[2].set_xlabel("% of operations that showed it")
@@ -96,7 +96,13 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
         axes[0].set_ylim(len(policies) - 0.5, -0.5)
         marks: list[Any] = [
             Line2D(
-                [], [], linestyle="", marker=_MARKERS[kind][1], color=_MARKERS[kind][0], markersize=5, label=WORDS[kind]
+                [],
+                [],
+                linestyle="",
+                marker=_MARKERS[kind][1],
+                color=_MARKERS[kind][0],
+                markersize=5,
+                label=ANOMALY_LABELS[kind],
             )
             for kind in kinds
         ]
@@ -105,7 +111,9 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
         )
         sheet.legend(handles=marks, loc="outside upper right", ncols=2, columnspacing=1.0, handletextpad=0.2)
         also = "" if workload == REGISTERS else f" Sessions also ran {workload}."
-        sheet.supxlabel(wrapped(_describe_commit_levels(anomalies) + also, 80), x=0.01, ha="left", fontsize=SMALL_PT)
+        sheet.supxlabel(
+            wrap_text(_describe_commit_levels(anomalies) + also, 80), x=0.01, ha="left", fontsize=SMALL_FONT_PT
+        )
     sheet.alt = "Reads per second, commit latency and the rate of each anomaly, by read policy"
     return sheet
 
@@ -123,7 +131,7 @@ def witness(found: Witness | None) -> Sheet:
     Each operation is labelled with its start and end, relative to the start of the first. Distances are not to scale.
     """
     if found is None:
-        return only_words("This anomaly was not seen.")
+        return message_sheet("This anomaly was not seen.")
     nodes = sorted(found.roles, key=lambda node: (found.roles[node] == "replica", node))
     max_registers = max(len(moment.versions) for moment in found.moments)
     with new_sheet((0.75 + 0.25 * max_registers) * len(nodes) + 0.6) as sheet:
@@ -160,16 +168,24 @@ def _draw_operation(
     ax: Axes, place: float, lane: float, label: str, seen: Sequence[tuple[str, str]], spacing: float
 ) -> None:
     """Draw one operation: its label, and a coloured box for each commit that it wrote or looked for."""
-    ax.text(place, lane, label, ha="center", va="center", fontsize=SMALL_PT)
+    ax.text(place, lane, label, ha="center", va="center", fontsize=SMALL_FONT_PT)
     for line, (words, colour) in enumerate(seen):
         box = {"boxstyle": "round,pad=0.25", "facecolor": colour, "linewidth": 0}
         below = lane + 0.1 + spacing * (line + 1)
         ax.text(
-            place, below, words, ha="center", va="center", fontsize=SMALL_PT, weight="bold", color="white", bbox=box
+            place,
+            below,
+            words,
+            ha="center",
+            va="center",
+            fontsize=SMALL_FONT_PT,
+            weight="bold",
+            color="white",
+            bbox=box,
         )
 
 
-def _commit_labels(found: Witness, moment: Moment) -> list[tuple[str, str]]:
+def _commit_labels(found: Witness, moment: ExampleOperation) -> list[tuple[str, str]]:
     if moment.did == "wrote":
         answers = found.anomaly == "reply-before-original" and "B" in found.seen(moment)
         return [("B answers A" if answers else f"commits {commit}", BLUE) for commit in found.seen(moment)]
@@ -179,7 +195,7 @@ def _commit_labels(found: Witness, moment: Moment) -> list[tuple[str, str]]:
     ]
 
 
-def _describe_operation(found: Witness, moment: Moment) -> str:
+def _describe_operation(found: Witness, moment: ExampleOperation) -> str:
     seen = found.seen(moment)
     if moment.did == "wrote":
         return f"{moment.who} commits {', '.join(seen)} on {moment.node}"
@@ -198,7 +214,7 @@ def standstills(blocks: Sequence[ConsistencyBlock]) -> Sheet:
         if block.disturbances:
             panels.setdefault(block.scenario, {}).setdefault(block.policy, block)
     if not panels:
-        return only_words("Nothing was disturbed in this run.")
+        return message_sheet("Nothing was disturbed in this run.")
     lanes = [len(policies) for policies in panels.values()]
     with new_sheet(0.42 * sum(lanes) + 0.75 * len(lanes) + 0.5) as sheet:
         axes = sheet.subplots(len(lanes), 1, squeeze=False, height_ratios=lanes)[:, 0]
@@ -233,10 +249,10 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
                 if end - begin > 0:
                     middle = ((begin + end) / 2 - block.from_ns) / 1e9
                     words = f"{number((end - begin) / 1e9)} s"
-                    ax.text(middle, lane + above, words, ha="center", va="center", fontsize=SMALL_PT)
+                    ax.text(middle, lane + above, words, ha="center", va="center", fontsize=SMALL_FONT_PT)
                 reached = end
     ax.set_yticks(range(len(blocks)), [block.policy for block in blocks])
     ax.set_ylim(len(blocks) - 0.5, -0.5)
     ax.set_xlim(0, max(block.to_ns - block.from_ns for block in blocks) / 1e9)
     ax.grid(visible=False, axis="y")
-    ax.set_title(wrapped("; ".join(causes), 66), loc="left")
+    ax.set_title(wrap_text("; ".join(causes), 66), loc="left")

@@ -7,11 +7,19 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit._internal.names import PRIMARY_ONLY
-from labkit.analysis.frames.rows import each
-from labkit.experiments.read_consistency.promises import ANOMALIES
-from labkit.experiments.read_consistency.rates import anomalies, blocks, costs, failure, first_scenario, gone, pauses
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.experiments.read_consistency.anomaly_examples import witness as witness
+from labkit.experiments.read_consistency.guarantees import ANOMALIES
+from labkit.experiments.read_consistency.policy_frames import (
+    anomalies,
+    blocks,
+    costs,
+    describe_failures,
+    first_scenario,
+    pauses,
+    unavailable_nodes,
+)
 from labkit.experiments.read_consistency.tables import table as table
-from labkit.experiments.read_consistency.witnesses import witness as witness
 from labkit.results.store import Run
 
 __all__ = ["anomalies", "blocks", "costs", "headline", "pauses", "table", "validity", "witness"]
@@ -37,18 +45,18 @@ def validity(run: Run) -> list[str]:
     return [
         f"{row.anomaly} was found in {row.count:,} of {row.chances:,} operations of the control, where the primary "
         "alone was read"
-        for row in each(in_control)
+        for row in iter_rows(in_control)
     ] + _unexpected_failures(run)
 
 
 def _unexpected_failures(run: Run) -> list[str]:
     """Describe the failures that no scenario caused. For each unavailable server, only the first block is named."""
-    first = {name: block for block in reversed(blocks(run)) for name in gone(run, block)}
+    first = {name: block for block in reversed(blocks(run)) for name in unavailable_nodes(run, block)}
     lost = [
         f"{name} was available at the start, but not throughout round {block.round + 1} of {block.policy}"
         for name, block in sorted(first.items())
     ]
-    return [*lost, *filter(None, map(failure, blocks(run)))]
+    return [*lost, *filter(None, map(describe_failures, blocks(run)))]
 
 
 deprecation.names(__name__)

@@ -7,17 +7,17 @@ from typing import Literal
 
 from labkit._internal.names import PRIMARY_ONLY, ReadPolicy, ReadScenario
 from labkit._internal.replication import Level
-from labkit.clusters.powers import Killable, Repairable
-from labkit.clusters.providers.declared import DECLARED, Owned
-from labkit.experiments.declared import Experiment
-from labkit.experiments.load_parameters import OBSERVERS, SCRIPTS, TakesScripts
-from labkit.experiments.parameters import Fit, like, param
-from labkit.experiments.read_consistency.promises import DEFAULT_POLICIES
-from labkit.experiments.server_parameters import Mode, impossible_modes
-from labkit.experiments.values import AnyNumber, Parsed, Several, joined
+from labkit.clusters.capabilities import Killable, Repairable
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS, Owned
+from labkit.experiments.load_parameters import OBSERVER_CONNECTIONS, SCRIPTS_HELP, ScriptParameters
+from labkit.experiments.parameter_types import OneOrMore, Parsed, ZeroOrMore, join_list
+from labkit.experiments.parameters import Adjustment, param, param_like
+from labkit.experiments.read_consistency.guarantees import DEFAULT_POLICIES
+from labkit.experiments.server_parameters import SyncMode, sync_mode_problems
+from labkit.experiments.spec import Experiment
 from labkit.results.schema import ConsistencyBlock
 
-Expected = AnyNumber[ReadPolicy]
+Expected = ZeroOrMore[ReadPolicy]
 _REQUIRED_CAPABILITY: dict[ReadScenario, type] = {
     "replica-behind": Owned,
     "replay-held": Owned,
@@ -28,20 +28,24 @@ CONTROL: ReadPolicy = PRIMARY_ONLY
 """The control policy, which shows that the anomaly checkers report no false positives."""
 
 
-class ReadConsistency(TakesScripts):
+class ReadConsistency(ScriptParameters):
     """The anomalies that users see when they read from replicas, and the cost of each read policy."""
 
     experiment = "read-consistency"
 
-    cluster: str = like(TakesScripts, "cluster", "consistency")
-    policies: Several[ReadPolicy] = param(
-        joined(DEFAULT_POLICIES),
+    cluster: str = param_like(ScriptParameters, "cluster", "consistency")
+    policies: OneOrMore[ReadPolicy] = param(
+        join_list(DEFAULT_POLICIES),
         f"where sessions read; {CONTROL} is the control and always among them",
     )
-    workload: str = param("", f"queries that run with every read, to measure each policy's cost with them: {SCRIPTS}")
-    scenarios: Several[ReadScenario] = param("steady,replica-behind", "what happens to the cluster while sessions read")
-    mode: Parsed[Mode] = param("ANY 1", "which replicas commits wait for; under remote-apply all of them")
-    levels: Several[Level] = param("on", "synchronous_commit levels, assigned to the writers round-robin")
+    workload: str = param(
+        "", f"queries that run with every read, to measure each policy's cost with them: {SCRIPTS_HELP}"
+    )
+    scenarios: OneOrMore[ReadScenario] = param(
+        "steady,replica-behind", "what happens to the cluster while sessions read"
+    )
+    mode: Parsed[SyncMode] = param("ANY 1", "which replicas commits wait for; under remote-apply all of them")
+    levels: OneOrMore[Level] = param("on", "synchronous_commit levels, assigned to the writers round-robin")
     sessions: int = param(16, "concurrent sessions, each with one request in flight", low=2, high=1000)
     think_s: float = param(0.0, "seconds that a session thinks before each read and write", low=0, high=600)
     registers: int = param(8, "registers that all sessions read; each is written by one session", low=2, high=256)
@@ -87,7 +91,7 @@ class ReadConsistency(TakesScripts):
         "", "your guess: policies under which a read misses a write that is older than bound_ms"
     )
 
-    def fitting(self) -> Iterator[Fit]:
+    def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.registers > self.sessions:
             yield "registers", self.sessions, "as each register needs a session that writes it"
@@ -102,11 +106,11 @@ class ReadConsistency(TakesScripts):
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
         if not self.replicas:
-            hint = "" if DECLARED[self.provider].owns else ", and name as many in LABKIT_ATTACH"
+            hint = "" if PROVIDER_DECLARATIONS[self.provider].owns_servers else ", and name as many in LABKIT_ATTACH"
             problems.append(f"replicas: 0 leaves the primary alone to read from; use at least 1{hint}")
-        elif DECLARED[self.provider].owns:
-            problems += impossible_modes("mode", [self.mode], self.replicas)
-            if "remote-apply" in self.policies and not self.mode.promises:
+        elif PROVIDER_DECLARATIONS[self.provider].owns_servers:
+            problems += sync_mode_problems("mode", [self.mode], self.replicas)
+            if "remote-apply" in self.policies and not self.mode.guaranteed_replicas:
                 problems.append(
                     f"mode: with {self.mode} no commit waits for a replica, not even at remote_apply; name another "
                     "mode, or leave remote-apply out of policies"
@@ -139,7 +143,7 @@ class ReadConsistency(TakesScripts):
     def pace(self) -> str:
         """A description of the load on the servers, for messages."""
         pauses = f" and {self.think_s:g} s of think time before each" if self.think_s else ""
-        observers = f" and up to {max(OBSERVERS, 1 + self.replicas)} observers" if self.observers else ""
+        observers = f" and up to {max(OBSERVER_CONNECTIONS, 1 + self.replicas)} observers" if self.observers else ""
         clients = f"{self.sessions} sessions{observers}"
         return f"as much as they can serve to {clients}, each with one request at a time{pauses}"
 
@@ -150,7 +154,7 @@ class ReadConsistency(TakesScripts):
     @property
     def to_each_node(self) -> int:
         """The maximum connections per node: per session one for registers and one for scripts, plus the observers."""
-        return self.sessions * (2 if self.own else 1) + OBSERVERS
+        return self.sessions * (2 if self.own else 1) + OBSERVER_CONNECTIONS
 
     def needs(self) -> Mapping[type, str]:
         delayed: dict[type, str] = {Owned: f"delay_s: {self.delay_s:g}"} if self.delay_s else {}

@@ -10,13 +10,20 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import names
-from labkit.analysis.answers import digits
-from labkit.analysis.frames.rows import each
-from labkit.analysis.words import UNKNOWN, Words, instead, number, span, whole
-from labkit.experiments.read_consistency.promises import ANOMALIES, WORDS, depends_on_replicas
-from labkit.experiments.read_consistency.rates import anomalies, costs, first_reads, first_scenario, staleness, stalls
-from labkit.experiments.read_consistency.witnesses import Witness
-from labkit.experiments.read_consistency.witnesses import witness as worst_example
+from labkit.analysis.answers import formatting
+from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, format_interval, number, placeholder_table
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.experiments.read_consistency.anomaly_examples import Witness
+from labkit.experiments.read_consistency.anomaly_examples import witness as worst_example
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS, is_allowed_after_fallback
+from labkit.experiments.read_consistency.policy_frames import (
+    anomalies,
+    costs,
+    first_reads,
+    first_scenario,
+    staleness,
+    stalls,
+)
 from labkit.results.store import Run
 
 NONE = "none"
@@ -32,9 +39,9 @@ def table(run: Run) -> pd.DataFrame:
                 "reads/s": number(row.reads_per_s),
                 "read p99, ms": number(row.read_p99_ms),
                 "commit p50, ms": number(row.commit_p50_ms),
-                "reads on the primary": digits.percent(row.on_primary),
+                "reads on the primary": formatting.percent(row.on_primary),
             }
-            | {WORDS[anomaly]: _format_verdict(seen[anomaly]) for anomaly in ANOMALIES}
+            | {ANOMALY_LABELS[anomaly]: _format_verdict(seen[anomaly]) for anomaly in ANOMALIES}
         ),
         only=str(costs(run)["scenario"].iloc[0]),
     )
@@ -62,7 +69,10 @@ def price(run: Run) -> pd.DataFrame:
 def seen(run: Run) -> pd.DataFrame:
     """Tabulate each anomaly's rate with its 95 % confidence interval, or an upper bound if it never occurred."""
     return _table_by_policy(
-        run, lambda _, seen: {WORDS[anomaly]: _format_verdict_with_interval(seen[anomaly]) for anomaly in ANOMALIES}
+        run,
+        lambda _, seen: {
+            ANOMALY_LABELS[anomaly]: _format_verdict_with_interval(seen[anomaly]) for anomaly in ANOMALIES
+        },
     )
 
 
@@ -70,33 +80,33 @@ def by_level(run: Run) -> pd.DataFrame:
     """Tabulate, per synchronous_commit level, how soon the first read followed a write and how often it missed it."""
     rows = {
         (row.scenario, row.policy, row.level): {
-            "first reads": whole(row.reads),
+            "first reads": format_integer(row.reads),
             "pause before them, ms": number(row.pause_ms),
             "missed the write": _format_rate(row, row.missed, row.reads) if row.missed else NONE,
         }
-        for row in each(first_reads(run))
+        for row in iter_rows(first_reads(run))
     }
     if not rows:
-        return instead("first reads", "not counted in this run")
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+        return placeholder_table("first reads", "not counted in this run")
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def behind(run: Run) -> pd.DataFrame:
     """Tabulate how stale the reads were in every scenario, in versions and in milliseconds."""
-    levels = {(row.scenario, row.policy): row.levels for row in each(anomalies(run))}
+    levels = {(row.scenario, row.policy): row.levels for row in iter_rows(anomalies(run))}
     rows = {
         (row.scenario, row.policy): {
             _LEVEL_COLUMN: levels[row.scenario, row.policy],
-            "stale reads": digits.percent(row.share) if row.share else NONE,
-            "versions behind, median": whole(row.versions_p50),
-            "versions behind, p99": whole(row.versions_p99),
+            "stale reads": formatting.percent(row.share) if row.share else NONE,
+            "versions behind, median": format_integer(row.versions_p50),
+            "versions behind, p99": format_integer(row.versions_p99),
             "ms behind, median": number(row.ms_p50),
             "ms behind, p99": number(row.ms_p99),
             "ms behind, longest": number(row.ms_worst),
         }
-        for row in each(staleness(run))
+        for row in iter_rows(staleness(run))
     }
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def promises(run: Run) -> pd.DataFrame:
@@ -150,18 +160,20 @@ class Guess:
 
 def guesses(run: Run) -> list[Guess]:
     """Return a `Guess` for each anomaly in the first scenario; empty if no `expect_…` parameter names a policy."""
-    if not any(run.parameters.get(names.expectation(anomaly)) for anomaly in ANOMALIES):
+    if not any(run.parameters.get(names.expectation_parameter(anomaly)) for anomaly in ANOMALIES):
         return []
     rates = first_scenario(anomalies(run))
     result = []
     for anomaly in ANOMALIES:
         group = rates[rates["anomaly"] == anomaly]
-        predicted = str(run.parameters.get(names.expectation(anomaly), ""))
+        predicted = str(run.parameters.get(names.expectation_parameter(anomaly), ""))
         policies = list(group["policy"])
         expected = frozenset(word.strip() for word in predicted.split(",")) & set(policies)
         found, unknown = (frozenset(group["policy"][group["verdict"] == verdict]) for verdict in ("seen", "unknown"))
-        ruled_out = frozenset(p for p in group["policy"][group["ruled_out"]] if not depends_on_replicas(p, anomaly))
-        result.append(Guess(WORDS[anomaly], policies, expected, found, unknown, ruled_out))
+        ruled_out = frozenset(
+            p for p in group["policy"][group["ruled_out"]] if not is_allowed_after_fallback(p, anomaly)
+        )
+        result.append(Guess(ANOMALY_LABELS[anomaly], policies, expected, found, unknown, ruled_out))
     return result
 
 
@@ -182,7 +194,7 @@ def expectations(run: Run) -> pd.DataFrame:
         }
     if not rows:
         rows = {"no guess": {"you expected it with": "no parameter expect_… of this run names a policy"}}
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def standstills(run: Run) -> pd.DataFrame:
@@ -197,19 +209,21 @@ def standstills(run: Run) -> pd.DataFrame:
         for (scenario, policy), group in stalls(run).groupby(["scenario", "policy"], sort=False)
     }
     nothing = {"steady": {"cause": "nothing was disturbed"}}
-    return Words(pd.DataFrame.from_dict(rows or nothing, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows or nothing, orient="index"))
 
 
 def examples(run: Run) -> pd.DataFrame:
     """Tabulate the operations of the worst example of each anomaly that occurred."""
-    tables = {WORDS[anomaly]: witness(found) for anomaly in ANOMALIES if (found := worst_example(run, anomaly))}
-    return Words(pd.concat(tables).droplevel(1)) if tables else witness(None)
+    tables = {
+        ANOMALY_LABELS[anomaly]: witness(found) for anomaly in ANOMALIES if (found := worst_example(run, anomaly))
+    }
+    return TextTable(pd.concat(tables).droplevel(1)) if tables else witness(None)
 
 
 def witness(found: Witness | None) -> pd.DataFrame:
     """Tabulate an example's operations in time order, with their session, their node and the commits that they saw."""
     if found is None:
-        return Words(pd.DataFrame({"who": ["this was never seen"]}))
+        return TextTable(pd.DataFrame({"who": ["this was never seen"]}))
     begins = min(moment.start_ns for moment in found.moments)
     rows = [
         {
@@ -225,7 +239,7 @@ def witness(found: Witness | None) -> pd.DataFrame:
         }
         for moment in found.moments
     ]
-    return Words(pd.DataFrame(rows))
+    return TextTable(pd.DataFrame(rows))
 
 
 def _table_by_policy(
@@ -237,17 +251,17 @@ def _table_by_policy(
     """
     rates, rows = anomalies(run), {}
     several = only is None and rates["scenario"].nunique() > 1
-    for row in each(costs(run)):
+    for row in iter_rows(costs(run)):
         if only in (None, row.scenario):
             policy_rates = rates[(rates["scenario"] == row.scenario) & (rates["policy"] == row.policy)]
-            seen = {found.anomaly: found for found in each(policy_rates)}
+            seen = {found.anomaly: found for found in iter_rows(policy_rates)}
             level = {_LEVEL_COLUMN: policy_rates["levels"].iloc[0]}
             rows[(row.scenario, row.policy) if several else row.policy] = level | format_row(row, seen)
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def _format_verdict(row: Any) -> str:
-    return digits.percent(row.share) if row.verdict == "seen" else NONE if row.verdict == "absent" else UNKNOWN
+    return formatting.percent(row.share) if row.verdict == "seen" else NONE if row.verdict == "absent" else UNKNOWN
 
 
 def _format_verdict_with_interval(row: Any) -> str:
@@ -257,24 +271,24 @@ def _format_verdict_with_interval(row: Any) -> str:
         return f"{UNKNOWN} (nothing could show it)"
     if row.verdict == "unknown":
         return f"unknown: none in {row.chances:,}, {row.more:,} more needed"
-    return f"none in {row.chances:,} (below {digits.percent(row.high, math.ceil)})"
+    return f"none in {row.chances:,} (below {formatting.percent(row.high, math.ceil)})"
 
 
 def _format_rate(row: Any, occurrences: int, total: int) -> str:
     """Format a rate as `1.9 % (1.3 … 2.8 %)`, or as `2 in 90,000 (below 0.02 %)` if its lower limit is near zero."""
     if math.isnan(row.low):
-        return digits.percent(row.share)
-    limits = digits.value_range(100 * row.low, 100 * row.high)
+        return formatting.percent(row.share)
+    limits = formatting.value_interval(100 * row.low, 100 * row.high)
     if limits.startswith("below"):
         return f"{occurrences:,} in {total:,} ({limits} %)"
     is_narrow = row.high - row.low <= row.high / 10  # then its limits have three digits
-    return f"{digits.figure(100 * row.share, 3 if is_narrow else 2)} % ({limits} %)"
+    return f"{formatting.number(100 * row.share, 3 if is_narrow else 2)} % ({limits} %)"
 
 
 def _format_with_interval(row: Any, name: str) -> str:
-    limits = span(getattr(row, f"{name}_low"), getattr(row, f"{name}_high"))
+    limits = format_interval(getattr(row, f"{name}_low"), getattr(row, f"{name}_high"))
     return number(getattr(row, name)) + (f" ({limits})" if limits != UNKNOWN else "")
 
 
 def _format_list(items: Any) -> str:
-    return ", ".join(WORDS.get(word, word) for word in items) or NONE
+    return ", ".join(ANOMALY_LABELS.get(word, word) for word in items) or NONE

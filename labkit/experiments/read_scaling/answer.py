@@ -7,25 +7,25 @@ from collections.abc import Sequence
 from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, digits, doubts, loads
-from labkit.analysis.charts import Changes, Chart
-from labkit.analysis.frames import interleaved_turns, searches
-from labkit.analysis.frames.recorded import counted
-from labkit.analysis.frames.rows import each
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.charts import ChangeChart, Chart
+from labkit.analysis.formatting import arm_label, arm_with_article
+from labkit.analysis.frames import interleaved_turns, search_hit_ratio
+from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import arm_in_prose, arm_words
-from labkit.experiments.read_scaling import reasons
+from labkit.experiments.read_scaling import slowdown_causes
 from labkit.results.checkers.comparisons import NODES
 from labkit.results.schema import Comparison, Interleaved
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
-from labkit.results.schema.events import NotExplained
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
+from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
 _MAX_UNCHANGED = 0.15
 """A confidence interval that includes zero and a relative change larger than this is inconclusive."""
 _UNCHANGED = "did not change significantly"
 _MIN_BUSY_PERCENT = 5.0
-_WHEN_REPLICAS_HELP = Next(
+_WHEN_REPLICAS_HELP = FollowUp(
     question="When do replicas help?",
     answer="When the primary lacks CPU and they bring their own.",
     command="labkit run cpu-budget",
@@ -36,48 +36,48 @@ def answer(run: Run) -> Answer:
     """Summarize the first comparison whose arms use different nodes, or else the run's first comparison."""
     summary = _build_summary(run)
     # If many requests failed, the summary has no follow-up questions. Replay conflicts may explain the failures.
-    if not summary.next and reasons.conflicts(run):
-        return summary.changed(next=(reasons.why(run, replicas_lost=True).as_json(),))
+    if not summary.next and slowdown_causes.replay_conflicts(run):
+        return summary.changed(next=(slowdown_causes.explain_difference(run, replicas_lost=True).as_json(),))
     return summary
 
 
-@loads.if_answered
+@read_loads.inconclusive_on_failure
 def _build_summary(run: Run) -> Answer:
     pair = _main_comparison(run)
     if pair is None:
         return _summary_without_comparison(run)
     # The throughput of an open workload is fixed by the offered rate.
     metrics = ["p99_ms"] if frames.is_open(run) else ["requests_per_s", "p99_ms"]
-    first, *others = (changes.of_arms(run, pair.arm, pair.against, metric) for metric in metrics)
+    first, *others = (paired_changes.arm_rows(run, pair.arm, pair.against, metric) for metric in metrics)
     where = "on these servers" if run.parameters.get("provider") == "attach" else "on this machine"
-    gain = changes.gain(first, "p99 latency" if frames.is_open(run) else "reads", where)
-    arm, against = arm_words(pair.arm), arm_in_prose(pair.against)
+    gain = paired_changes.assess_gain(first, "p99 latency" if frames.is_open(run) else "reads", where)
+    arm, against = arm_label(pair.arm), arm_with_article(pair.against)
     does = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
     what = "serve reads faster" if frames.is_open(run) else "serve more reads"
     # The bottleneck limits throughput; it does not explain the latency of an open workload.
     limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
-        loads.how_sure(first, "Did the replicas answer more?"),
-        loads.limit(run, pair.against, limit_question),
+        read_loads.precision_follow_up(first, "Did the replicas answer more?"),
+        read_loads.bottleneck_follow_up(run, pair.against, limit_question),
     ]
     summary = Answer(
-        question=f"{does} {arm_in_prose(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
+        question=f"{does} {arm_with_article(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
         says=gain.says,
         adds=gain.adds,
         short=f"{arm}: {gain.short}",
-        setup=loads.setup(run),
+        setup=read_loads.describe_load(run),
         rows=(*first, *(row for rows in others for row in rows)),
-        sides=(arm_words(pair.against), arm),
-        doubts=(*doubts.confounded(run), *_cpu_limit_warnings(run), *doubts.of_the_load(run)),
+        sides=(arm_label(pair.against), arm),
+        doubts=(*caveats.confounded_arms(run), *_cpu_limit_warnings(run), *caveats.load_warnings(run)),
         next=_add_explanation(run, pair, [*first, *(row for rows in others for row in rows)], follow_ups),
         notes=(
-            *loads.ended(run),
-            *loads.turns_skipped(run),
+            *read_loads.early_stopping_notes(run),
+            *read_loads.skipped_turns_notes(run),
             *_more_connections_notes(run, pair, metrics[0]),
             *_script_latency_notes(run),
-            *(f"EXPLAIN of {each.measured.statement}: {each}" for each in reasons.explanations(run)),
-            *map(reasons.not_explained, run.events_of(NotExplained)),
+            *(f"EXPLAIN of {each.measured.statement}: {each}" for each in slowdown_causes.explanations(run)),
+            *map(slowdown_causes.describe_missing_explain, run.events_of(ExplainSkipped)),
             *_original_report_notes(run, pair),
         ),
     )
@@ -88,7 +88,7 @@ def _build_summary(run: Run) -> Answer:
     return summary
 
 
-def _with_interleaved_heading(run: Run, summary: Answer, throughput: list[Row]) -> Answer:
+def _with_interleaved_heading(run: Run, summary: Answer, throughput: list[KeyFigure]) -> Answer:
     """Rewrite the heading to report the primary's CPU, throughput on shared cores, and throughput under a quota.
 
     The primary's CPU is the most certain result and normally comes first. A large change of throughput matters more,
@@ -117,27 +117,31 @@ def picture(run: Run) -> Chart | None:
     """Chart each change with its confidence interval and its individual rounds."""
     summary = answer(run)
     if not summary.sides[0]:
-        return loads.rates(summary.rows)
-    return Changes(changes.worth_drawing(summary.rows), summary.sides)
+        return read_loads.throughput_bars(summary.rows)
+    return ChangeChart(paired_changes.rows_to_plot(summary.rows), summary.sides)
 
 
-def _add_explanation(run: Run, pair: Comparison, rows: list[Row], follow_ups: list[Next]) -> tuple[Next, ...]:
+def _add_explanation(
+    run: Run, pair: Comparison, rows: list[KeyFigure], follow_ups: list[FollowUp]
+) -> tuple[FollowUp, ...]:
     """Add the explanation of a difference between primary and replicas to the follow-up questions.
 
     If the difference is significant, the explanation comes first, because a terminal shows only the first question.
     """
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
-    is_primary_only = {block.arm: set(block.nodes) <= primaries for block in counted(run)}
+    is_primary_only = {block.arm: set(block.nodes) <= primaries for block in counted_blocks(run)}
     direction = next((row.shows for row in rows if row.shows != "nothing"), None)
     if (
         direction
         and is_primary_only[pair.arm] != is_primary_only[pair.against]
-        and (reasons.was_asked(run) or reasons.conflicts(run))
+        and (slowdown_causes.was_explain_attempted(run) or slowdown_causes.replay_conflicts(run))
     ):
         replicas_lost = (direction == "worse") == is_primary_only[pair.against]
-        if replicas_lost or reasons.was_asked(run):
-            return reasons.why(run, replicas_lost=replicas_lost), *follow_ups
-    return *follow_ups, reasons.why(run, replicas_lost=True) if reasons.has_slower_replica(run) else _WHEN_REPLICAS_HELP
+        if replicas_lost or slowdown_causes.was_explain_attempted(run):
+            return slowdown_causes.explain_difference(run, replicas_lost=replicas_lost), *follow_ups
+    return *follow_ups, slowdown_causes.explain_difference(
+        run, replicas_lost=True
+    ) if slowdown_causes.has_slower_replica(run) else _WHEN_REPLICAS_HELP
 
 
 def _main_comparison(run: Run) -> Comparison | None:
@@ -151,9 +155,13 @@ def _summary_without_comparison(run: Run) -> Answer:
     figures = frames.headline(run)
     alone = figures["arm"].nunique() == 1
     rows = [
-        Row(label=f"{row.workload}, {arm_words(row.arm)}", measure=measure, value=digits.known(getattr(row, metric)))
-        for metric, (measure, _) in changes.MEASURES.items()
-        for row in each(figures)
+        KeyFigure(
+            label=f"{row.workload}, {arm_label(row.arm)}",
+            measure=measure,
+            value=formatting.finite_or_none(getattr(row, metric)),
+        )
+        for metric, (measure, _) in paired_changes.MEASURES.items()
+        for row in iter_rows(figures)
         if metric != "p50_ms"
     ]
     return Answer(
@@ -161,19 +169,24 @@ def _summary_without_comparison(run: Run) -> Answer:
         says="Nothing was compared.",
         adds="Only one arm was measured: name two in `arms`." if alone else "No round was measured on two arms.",
         short="one arm: nothing compared" if alone else "nothing compared",
-        setup=loads.setup(run),
+        setup=read_loads.describe_load(run),
         rows=tuple(rows),
-        doubts=tuple(doubts.of_the_load(run)),
-        next=(*(loads.limit(run, arm, "What was the limit?") for arm in figures["arm"].head(1)), _WHEN_REPLICAS_HELP),
+        doubts=tuple(caveats.load_warnings(run)),
+        next=(
+            *(read_loads.bottleneck_follow_up(run, arm, "What was the limit?") for arm in figures["arm"].head(1)),
+            _WHEN_REPLICAS_HELP,
+        ),
         notes=tuple(_script_latency_notes(run)),
     )
 
 
 def _more_connections_notes(run: Run, pair: Comparison, metric: str) -> list[str]:
     """Return a note on the effect of giving the primary more connections, if that arm was measured."""
-    if pair.arm == PRIMARY_ONLY_MORE or not (rows := changes.of_arms(run, PRIMARY_ONLY_MORE, pair.against, metric)):
+    if pair.arm == PRIMARY_ONLY_MORE or not (
+        rows := paired_changes.arm_rows(run, PRIMARY_ONLY_MORE, pair.against, metric)
+    ):
         return []
-    return [f"More connections to the primary alone, {rows[0].measure}: {changes.listed(rows)}."]
+    return [f"More connections to the primary alone, {rows[0].measure}: {paired_changes.list_changes(rows)}."]
 
 
 def _script_latency_notes(run: Run) -> list[str]:
@@ -181,15 +194,20 @@ def _script_latency_notes(run: Run) -> list[str]:
     notes = []
     for arm, rows in frames.scripts(run).dropna(subset="p50_ms").groupby("arm", sort=False):
         latencies = (
-            f"{row.script} {digits.duration(row.p50_ms)} (p99 {digits.duration(row.p99_ms)})" for row in each(rows)
+            f"{row.script} {formatting.duration(row.p50_ms)} (p99 {formatting.duration(row.p99_ms)})"
+            for row in iter_rows(rows)
         )
-        notes.append(f"Median latency with reads on {arm_in_prose(str(arm))}: {', '.join(latencies)}.")
+        notes.append(f"Median latency with reads on {arm_with_article(str(arm))}: {', '.join(latencies)}.")
     return notes
 
 
 def _original_report_notes(run: Run, pair: Comparison) -> list[str]:
     """Return a note with the result of the original report, if this run is comparable with it."""
-    if (pair.against, pair.arm) != compare.ARMS or frames.is_open(run) or not (result := loads.originally(run)):
+    if (
+        (pair.against, pair.arm) != compare.ARMS
+        or frames.is_open(run)
+        or not (result := read_loads.describe_original_effect(run))
+    ):
         return []
     return [f"The original report saw {result}, in one run each and with more connections to its replicas."]
 
@@ -197,7 +215,7 @@ def _original_report_notes(run: Run, pair: Comparison) -> list[str]:
 def _describe_primary_cpu(run: Run) -> str:
     """Describe what moving the first workload to the replicas did to the primary's CPU; empty if that is unknown."""
     primary = next((node.name for node in run.record.nodes if node.role == "primary"), None)
-    usage, workload = frames.resources(run), counted(run)[0].workload
+    usage, workload = frames.resources(run), counted_blocks(run)[0].workload
     cpu = usage[(usage["metric"] == "cpu_percent") & (usage["node"] == primary) & (usage["workload"] == workload)]
     mean = cpu.groupby("arm")["value"].mean()
     if not {PRIMARY_ONLY, REPLICAS} <= set(mean.index):
@@ -209,28 +227,30 @@ def _describe_primary_cpu(run: Run) -> str:
     return f"With reads on the replicas, the primary's CPU went {span}."
 
 
-def _describe_throughput(run: Run, rows: Sequence[Row]) -> str:
+def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
     """Describe the change of throughput of each workload, with its confidence interval."""
     if all(row.low is None for row in rows):
-        return changes.gain(rows).adds
+        return paired_changes.assess_gain(rows).adds
     parts, is_named, rows = [], len(rows) > 1, [row for row in rows if row.low is not None]
     for number, row in enumerate(rows):
         name = row.label.partition(",")[0] if is_named else ""
         verb = "" if number and _change_verb(row) == _change_verb(rows[number - 1]) else _change_verb(row)
-        size = f"({digits.change(row.change)}, {'95 % CI' if not number else 'CI'} {digits.range_of(row)})"
+        size = f"({formatting.change(row.change)}, {'95 % CI' if not number else 'CI'} {formatting.row_interval(row)})"
         parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
     joined = " or " if {_change_verb(row) for row in rows} == {_UNCHANGED} else " and "
     return f"{_describe_cpu_conditions(run)} throughput {joined.join(parts)}."
 
 
-def _quota_row(run: Run) -> Row | None:
+def _quota_row(run: Run) -> KeyFigure | None:
     """Return the comparison under a CPU quota, whose rates are those of its turns; None if there is none."""
     result = _quota_comparison(run)
     rates = result and interleaved_turns.paired_rates(run, result.workload, REPLICAS, PRIMARY_ONLY)
     if not result or not rates:
         return None
-    label = searches.label(run, result.workload)
-    return changes.paired(label, *changes.MEASURES["requests_per_s"], *rates).changed(interleaved=True)
+    label = search_hit_ratio.workload_label(run, result.workload)
+    return paired_changes.paired_row(label, *paired_changes.MEASURES["requests_per_s"], *rates).changed(
+        interleaved=True
+    )
 
 
 def _describe_quota(run: Run) -> str:
@@ -239,23 +259,23 @@ def _describe_quota(run: Run) -> str:
     if result is None or row is None or row.change is None:
         return ""
     replicas = count(len(result.arms[REPLICAS].nodes), "replica")
-    is_named = len({block.workload for block in counted(run)}) > 1
+    is_named = len({block.workload for block in counted_blocks(run)}) > 1
     start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
     if row.shows == "nothing" or not _is_large_change(row):
-        return f"{start} {name}throughput {_change_verb(row)} ({digits.change(row.change)}, CI {digits.range_of(row)})."
+        return f"{start} {name}throughput {_change_verb(row)} ({formatting.change(row.change)}, CI {formatting.row_interval(row)})."
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
 
 
-def _is_large_change(row: Row) -> bool:
+def _is_large_change(row: KeyFigure) -> bool:
     """Return whether the entire confidence interval of a change lies beyond ± `_MAX_UNCHANGED`."""
     return (row.low or 0.0) > _MAX_UNCHANGED or (row.high or 0.0) < -_MAX_UNCHANGED
 
 
-def _cpu_limit_warnings(run: Run) -> list[Doubt]:
+def _cpu_limit_warnings(run: Run) -> list[Caveat]:
     """Warn if the main comparison ran on nodes that already had a small CPU limit."""
     cpus = _main_cpu_limit(run)
     phrase = "The nodes had a CPU limit, and the primary more connections than each replica: that overstates a gain"
-    return [Doubt(phrase=f"{phrase}; use cpu-budget", tag="CPU limit")] if cpus and cpus < 1 else []
+    return [Caveat(phrase=f"{phrase}; use cpu-budget", tag="CPU limit")] if cpus and cpus < 1 else []
 
 
 def _describe_skipped_quota(run: Run) -> str:
@@ -268,13 +288,13 @@ def _describe_skipped_quota(run: Run) -> str:
 
 def _quota_comparison(run: Run) -> Interleaved | None:
     """Return the extra comparison that `quota_cpus` requests: the one without blocks of continuous load."""
-    workloads = {block.workload for block in counted(run)}
+    workloads = {block.workload for block in counted_blocks(run)}
     return next((each for each in run.record.interleaved if each.node_cpus and each.workload not in workloads), None)
 
 
 def _main_cpu_limit(run: Run) -> float | None:
     """Return the CPU limit that the nodes had in the main comparison."""
-    workloads = {block.workload for block in counted(run)}
+    workloads = {block.workload for block in counted_blocks(run)}
     return next((each.node_cpus for each in run.record.interleaved if each.workload in workloads), None)
 
 
@@ -285,7 +305,7 @@ def _describe_cpu_conditions(run: Run) -> str:
     return f"With {cpus:g} CPU per node" if cpus else "On shared cores"
 
 
-def _change_verb(row: Row) -> str:
+def _change_verb(row: KeyFigure) -> str:
     if row.shows != "nothing":
         return "rose" if row.shows == "better" else "fell"
     return _UNCHANGED if max(-(row.low or 0.0), row.high or 0.0) <= _MAX_UNCHANGED else "gave an inconclusive result"

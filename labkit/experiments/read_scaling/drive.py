@@ -7,28 +7,28 @@ import math
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 
-from labkit._internal.progress import aside, waiting
+from labkit._internal.progress import print_unreported, show_waiting
 from labkit._internal.units import count
-from labkit.analysis.answers import changes, digits
-from labkit.analysis.statistics import intervals, stopping
+from labkit.analysis.answers import formatting, paired_changes
+from labkit.analysis.statistics import intervals
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declared import DECLARED
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
-from labkit.experiments import explaining, quota
-from labkit.experiments.interventions import intervene
+from labkit.experiments import cpu_quota, explain_statements
+from labkit.experiments.bottleneck_interventions import run_interventions
+from labkit.experiments.interleaved_turns import compare_arms, run_interleaved_turns
+from labkit.experiments.measured_rounds import measure_rounds, measure_rounds_incrementally, plan_rounds
 from labkit.experiments.offered_load import arrivals_of
-from labkit.experiments.read_load import ReadLoad, reading
+from labkit.experiments.read_load import ReadLoad, prepare_read_load
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.rounds import measure, measure_in_parts, plan_rounds
-from labkit.experiments.run_setup import on_cluster, recorded
-from labkit.experiments.turns import compare_arms, take_turns
-from labkit.loadgen.generator.blocks import Planned, Serves
+from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.loadgen.generator.blocks import PlannedBlock, TargetProvider
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS
-from labkit.loadgen.workloads.script.workload import Scripted
-from labkit.results.checkers import offered
-from labkit.results.checkers.comparisons import NODES, comparisons
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+from labkit.results.checkers import offered_load
+from labkit.results.checkers.comparisons import NODES, list_comparisons
 from labkit.results.schema import Cell, Comparison, Interleaved, LoadBlock
-from labkit.results.schema.events import NotExplained, RoundsEnded, WhyEnded
+from labkit.results.schema.events import ExplainSkipped, RoundsEnded, StopReason
 from labkit.results.store import Run
 
 _PairedRates = tuple[list[float], list[float]]
@@ -45,24 +45,27 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
+        return open_recorded_run(p)
     may_end_early = bool(p.within_percent or p.time_limit_s)
     seconds = min(p.load_s, p.time_limit_s or math.inf)
     activity = f"measuring {'at most ' * may_end_early}{count(p.rounds, 'round')}" if p.rounds > 1 else "measuring"
-    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=activity) as reads:
+    with (
+        run_on_cluster(p) as (run, cluster),
+        prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
+    ):
         plan = plan_rounds(reads, p.rounds, arrivals_of(p), p.block_s)
-        watched = cluster.nodes if isinstance(reads.own, Scripted) else []
-        before = explaining.pages_so_far(watched)
+        watched = cluster.nodes if isinstance(reads.own, ScriptWorkload) else []
+        before = explain_statements.read_buffer_counts(watched)
         if may_end_early:
             widened = dataclasses.replace(reads, widened_by=_widening_factor(p))
-            measure_in_parts(widened, _rounds_until_early_stop(reads, plan, p), p.repeat_disturbed)
+            measure_rounds_incrementally(widened, _rounds_until_early_stop(reads, plan, p), p.repeat_disturbed)
         else:
-            measure(reads, plan, p.repeat_disturbed)
-        pages = before, explaining.pages_so_far(watched)
+            measure_rounds(reads, plan, p.repeat_disturbed)
+        pages = before, explain_statements.read_buffer_counts(watched)
         compare_arms(reads, plan, p)
         if p.quota_cpus:
             _compare_under_quota(reads, cluster, p)
-        intervene(reads, plan, p)
+        run_interventions(reads, plan, p)
         _run_explain(reads, cluster, p, pages)
     return run
 
@@ -70,27 +73,31 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
 def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> None:
     """Compare primary and replicas in interleaved turns with a CPU quota per node, or record why that was skipped."""
     (name, load), *_ = reads.loads.items()
-    workload, cpus = quota.labelled(name, p.quota_cpus), p.quota_cpus
+    workload, cpus = cpu_quota.workload_label(name, p.quota_cpus), p.quota_cpus
     serving = {arm: reads.serving[arm] for arm in (PRIMARY_ONLY, REPLICAS) if arm in reads.serving}
     reason = f"it needs the arms {PRIMARY_ONLY} and {REPLICAS}"
-    if len(serving) < 2 or (reason := quota.why_unavailable(p.provider, len(serving[REPLICAS].nodes), cpus)):
+    if len(serving) < 2 or (reason := cpu_quota.why_unavailable(p.provider, len(serving[REPLICAS].nodes), cpus)):
         _record_skipped(reads.run, workload, cpus, reason)
         return
-    per_node = quota.connections_per_node(serving, cpus, p.generators)
+    per_node = cpu_quota.connections_per_node(serving, cpus, p.generators)
     arrivals = arrivals_of(p)
     arms = [
-        Planned(
-            Cell(workload=workload, arm=str(arm), round=0), load, quota.with_connections(nodes, per_node), arrivals, 0
+        PlannedBlock(
+            Cell(workload=workload, arm=str(arm), round=0),
+            load,
+            cpu_quota.with_connections(nodes, per_node),
+            arrivals,
+            0,
         )
         for arm, nodes in serving.items()
     ]
-    with quota.adjustable_limits(cluster) as limit:
+    with cpu_quota.adjustable_cpu_limits(cluster) as limit:
         try:
             limit(cpus)
         except ClusterError as error:  # such as an engine whose kernel has no CFS quota
             _record_skipped(reads.run, workload, cpus, error.reason)
             return
-        take_turns(reads, arms, p)
+        run_interleaved_turns(reads, arms, p)
 
 
 def _record_skipped(run: Run, workload: str, cpus: float, reason: str) -> None:
@@ -98,34 +105,40 @@ def _record_skipped(run: Run, workload: str, cpus: float, reason: str) -> None:
 
 
 def _run_explain(
-    reads: ReadLoad, cluster: Cluster, p: ReadScaling, pages: tuple[explaining.Pages, explaining.Pages]
+    reads: ReadLoad,
+    cluster: Cluster,
+    p: ReadScaling,
+    pages: tuple[explain_statements.BufferCounts, explain_statements.BufferCounts],
 ) -> None:
     """Run EXPLAIN on the primary and on the slowest replica, if the load ran scripts on a replica.
 
     On attached servers, EXPLAIN respects the given `rate`, and `interventions_s=0` disables it.
     """
-    run, owns = reads.run, DECLARED[p.provider].owns
+    run, owns = reads.run, PROVIDER_DECLARATIONS[p.provider].owns_servers
     primary, *_ = (cluster.node(node.name) for node in run.record.nodes if node.role == "primary")
     replicas = {
         node.name: node for serving in reads.serving.values() for node in serving.nodes if node.name != primary.name
     }
-    if not isinstance(reads.own, Scripted) or not replicas:
+    if not isinstance(reads.own, ScriptWorkload) or not replicas:
         return
-    replica, is_disabled = explaining.slowest(run, list(replicas.values())), not (owns or p.interventions_s)
+    replica, is_disabled = (
+        explain_statements.slowest_replica(run, list(replicas.values())),
+        not (owns or p.interventions_s),
+    )
     per_s = math.inf if owns else p.rate or math.inf
     if is_disabled:
-        run.note(NotExplained(why="it is not run on attached servers with `interventions_s=0`"))
-        explaining.note_servers(run, (primary, replica), pages, p.timeout_s, crowds=False)
+        run.note(ExplainSkipped(why="it is not run on attached servers with `interventions_s=0`"))
+        explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=False)
         return
-    with waiting("running EXPLAIN on the primary and on a replica", about_s=explaining.SECONDS):
-        explaining.note_statements(run, reads.own, primary, replica, p.timeout_s, per_s)
+    with show_waiting("running EXPLAIN on the primary and on a replica", about_s=explain_statements.EXPLAIN_BUDGET_S):
+        explain_statements.record_explain_results(run, reads.own, primary, replica, p.timeout_s, per_s)
         crowds = owns or not (p.rate or p.think_s)  # else the load may have left their CPU idle
-        explaining.note_servers(run, (primary, replica), pages, p.timeout_s, crowds=crowds)
+        explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=crowds)
 
 
 def _rounds_until_early_stop(
-    reads: ReadLoad, plan: Sequence[Planned[Serves]], p: ReadScaling
-) -> Iterator[Sequence[Planned[Serves]]]:
+    reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], p: ReadScaling
+) -> Iterator[Sequence[PlannedBlock[TargetProvider]]]:
     """Yield the plan one round at a time, until the change is known precisely enough or time runs out.
 
     The caller must run each round before it requests the next. Progress shows only the width of the confidence
@@ -138,34 +151,37 @@ def _rounds_until_early_stop(
         pair = _add_round_rates(run, done - 1, rates)
         next_ends_s = _elapsed_s(run) + (_elapsed_s(run) - began_s) / done
         why = _reason_to_stop(p, done, rates, next_ends_s)
-        rows = [changes.paired(name, "requests/s", "more", *both, _widening_factor(p)) for name, both in rates.items()]
+        rows = [
+            paired_changes.paired_row(name, "requests/s", "more", *both, _widening_factor(p))
+            for name, both in rates.items()
+        ]
         widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
         elapsed = f"{count(done, 'round')} after {_elapsed_s(run):.0f} s"
         if pair is None or len(widths) < len(rows) or p.rate:
-            aside(f"{elapsed}.")
+            print_unreported(f"{elapsed}.")
         else:
-            aside(f"{elapsed}: the change is known to about ± {digits.points(max(widths))} %.")
+            print_unreported(f"{elapsed}: the change is known to about ± {formatting.abs_percent(max(widths))} %.")
         if why:
             run.note(RoundsEnded(why=why, rounds=done))
-            reads.bar.more(reads.bar.done + p.interventions_s - reads.bar.total)
+            reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)
             return
         if p.time_limit_s:  # the bar counts seconds of load, which are fewer than wall-clock seconds
             left_s = (p.time_limit_s - _elapsed_s(run)) * reads.bar.done / (_elapsed_s(run) - began_s)
-            reads.bar.more(min(0.0, reads.bar.done + max(left_s, 0.0) - reads.bar.total))
+            reads.bar.add_to_total(min(0.0, reads.bar.done + max(left_s, 0.0) - reads.bar.total))
 
 
-def _reason_to_stop(p: ReadScaling, done: int, rates: dict[str, _PairedRates], next_ends_s: float) -> WhyEnded | None:
-    if p.within_percent and all(stopping.is_known(*both, p.within_percent / 100) for both in rates.values()):
+def _reason_to_stop(p: ReadScaling, done: int, rates: dict[str, _PairedRates], next_ends_s: float) -> StopReason | None:
+    if p.within_percent and all(intervals.can_stop_early(*both, p.within_percent / 100) for both in rates.values()):
         return "within_percent"
     if done == p.rounds:
         return "rounds"
     is_late = 0 < p.time_limit_s < next_ends_s + p.interventions_s
-    return "time_limit_s" if is_late and done >= intervals.FEWEST else None
+    return "time_limit_s" if is_late and done >= intervals.MIN_ROUNDS else None
 
 
 def _add_round_rates(run: Run, number: int, rates: dict[str, _PairedRates]) -> Comparison | None:
     """Append one round's throughput to `rates`, and return the comparison that the summary reports, if there is one."""
-    pairs = comparisons(run.experiment, run.blocks)
+    pairs = list_comparisons(run.experiment, run.blocks)
     pair = min(pairs, key=lambda pair: NODES not in [what.thing for what in pair.differs], default=None)
     for block in run.blocks_of(LoadBlock):
         if pair and block.round == number and block.arm in (pair.against, pair.arm):
@@ -178,11 +194,11 @@ def _block_throughput(run: Run, block: LoadBlock) -> float:
 
     Returns 0, which gives no confidence interval, if too many requests failed.
     """
-    if offered.failing([block]) or not block.measured_s:
+    if offered_load.has_too_many_errors([block]) or not block.measured_s:
         return 0.0
     responses = 0.0
     for batch in run.batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
-        shares = block.shares(batch["start_ns"].to_numpy(), batch["latency_ns"].to_numpy())
+        shares = block.throughput_weights(batch["start_ns"].to_numpy(), batch["latency_ns"].to_numpy())
         responses += float(shares[(batch["outcome"] == "ok").to_numpy()].sum())
     return responses / block.measured_s
 
@@ -192,7 +208,7 @@ def _widening_factor(p: ReadScaling) -> float:
 
     A time limit does not depend on the results, so it needs no widening.
     """
-    return stopping.WIDER if p.within_percent else 1.0
+    return intervals.EARLY_STOP_WIDENING if p.within_percent else 1.0
 
 
 def _elapsed_s(run: Run) -> float:

@@ -6,13 +6,13 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.answers.explained import scans
+from labkit.analysis.answers.explain_diagnosis import scan_types
+from labkit.analysis.formatting import OmittedTable, TextTable, placeholder_table
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import Omitted, Words, instead
-from labkit.experiments.read_scaling import reasons
-from labkit.experiments.read_scaling.reasons import explanations as explanations
-from labkit.results.schema.events import NotExplained
+from labkit.experiments.read_scaling import slowdown_causes
+from labkit.experiments.read_scaling.slowdown_causes import explanations as explanations
+from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
 headline = frames.headline
@@ -27,7 +27,8 @@ def explained(run: Run) -> pd.DataFrame:
     for explanation in explanations(run):
         sides = {"primary": explanation.measured.primary, "replica": explanation.measured.replica}
         plans = (
-            f"On the {role}: {scans(side)}, {side.hit:,} pages hit, {side.read:,} read." for role, side in sides.items()
+            f"On the {role}: {scan_types(side)}, {side.hit:,} pages hit, {side.read:,} read."
+            for role, side in sides.items()
         )
         rows.append(
             (
@@ -36,13 +37,16 @@ def explained(run: Run) -> pd.DataFrame:
                 f"{explanation} {' '.join(plans)}",
             )
         )
-    for item in run.events_of(NotExplained):
+    for item in run.events_of(ExplainSkipped):
         cause = "replay conflicts" if item.is_conflict else "cannot tell"
-        rows.append((item.statement or "statements", cause, reasons.not_explained(item)))
-    rows += [("servers", item.cause, item.says) for item in (*reasons.conflicts(run), *reasons.of_servers(run))]
+        rows.append((item.statement or "statements", cause, slowdown_causes.describe_missing_explain(item)))
+    rows += [
+        ("servers", item.cause, item.says)
+        for item in (*slowdown_causes.replay_conflicts(run), *slowdown_causes.server_causes(run))
+    ]
     if not rows:
-        return Omitted(instead("EXPLAIN", "not recorded: it is run for your own queries"))
-    return Words([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])
+        return OmittedTable(placeholder_table("EXPLAIN", "not recorded: it is run for your own queries"))
+    return TextTable([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])
 
 
 deprecation.names(__name__)

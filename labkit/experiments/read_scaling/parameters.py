@@ -2,30 +2,30 @@
 
 from __future__ import annotations
 
-from labkit.clusters.powers import MIN_CPUS
-from labkit.clusters.providers.declared import DECLARED
-from labkit.experiments.declared import Experiment
+from labkit.clusters.capabilities import MIN_CPUS
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
 from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
-    InRounds,
+    InterventionParameters,
+    MultiWorkloadParameters,
     ReadArm,
-    SeveralWorkloads,
-    max_connections,
+    configured_max_connections,
 )
-from labkit.experiments.offered_load import OfferedLoad
+from labkit.experiments.offered_load import OfferedLoadParameters
+from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param
-from labkit.experiments.values import Several, joined
+from labkit.experiments.spec import Experiment
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
 
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 
 
-class ReadScaling(OfferedLoad, SeveralWorkloads, InRounds):
+class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionParameters):
     """Read load against the primary only and against the replicas, in interleaved rounds."""
 
     experiment = "read-scaling"
 
-    arms: Several[ReadArm] = param(joined(_ARMS), "where reads go")
+    arms: OneOrMore[ReadArm] = param(join_list(_ARMS), "where reads go")
     within_percent: float = param(
         0.0, "stop once the change in requests/s is known to ± this many percent; 0: never", low=0, high=100
     )
@@ -51,7 +51,12 @@ class ReadScaling(OfferedLoad, SeveralWorkloads, InRounds):
         return problems
 
     def outlook(self) -> str:
-        if self.comparison != "turns" or self.within_percent or self.time_limit_s or not DECLARED[self.provider].owns:
+        if (
+            self.comparison != "turns"
+            or self.within_percent
+            or self.time_limit_s
+            or not PROVIDER_DECLARATIONS[self.provider].owns_servers
+        ):
             return ""
         return f"Next: set up the servers, measure for about {self.load_s:.0f} s, write the report."
 
@@ -70,7 +75,11 @@ class ReadScaling(OfferedLoad, SeveralWorkloads, InRounds):
 
     def adapted(self) -> list[str]:
         adjustments = super().adapted()
-        if len(self.measured) < len(self.arms) and self.replicas > 1 and DECLARED[self.provider].owns:
+        if (
+            len(self.measured) < len(self.arms)
+            and self.replicas > 1
+            and PROVIDER_DECLARATIONS[self.provider].owns_servers
+        ):
             adjustments.append(
                 f"arms: without {PRIMARY_ONLY_MORE}, which needs more connections than the servers allow"
             )
@@ -85,7 +94,11 @@ class ReadScaling(OfferedLoad, SeveralWorkloads, InRounds):
         too low.
         """
         needed = self.connections * self.replicas + SPARE_CONNECTIONS
-        skip_last_arm = self.replicas == 1 or not DECLARED[self.provider].owns or needed > max_connections()
+        skip_last_arm = (
+            self.replicas == 1
+            or not PROVIDER_DECLARATIONS[self.provider].owns_servers
+            or needed > configured_max_connections()
+        )
         return _ARMS[:-1] if self.arms == _ARMS and skip_last_arm else self.arms
 
 

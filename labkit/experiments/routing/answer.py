@@ -6,16 +6,16 @@ from collections.abc import Sequence
 
 import pandas as pd
 
-from labkit._internal.units import count, named
+from labkit._internal.units import count, name_or_count
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, digits, doubts, loads
-from labkit.analysis.charts import Axis, Changes, Chart, Plot, Series, Tone
-from labkit.analysis.frames.rows import each
-from labkit.experiments.routing.costs import costs, is_balancer
-from labkit.experiments.routing.troubles import bad_seconds, of_writes, routes, troubles
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.charts import Axis, ChangeChart, Chart, Plot, Series, Tone
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.experiments.routing.failure_stats import disrupted_seconds, failure_summary, is_write_trial, route_tradeoffs
+from labkit.experiments.routing.route_costs import cost_per_route, is_balancer
 from labkit.experiments.service import mutex
-from labkit.results.checkers.comparisons import IN_TURN
-from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 _MAX_ROWS = 6
@@ -32,38 +32,38 @@ _CONDITION_PHRASES = {
 
 def answer(run: Run) -> Answer:
     """Summarise the balancers under the first workload, or all other routes if no balancer was measured."""
-    route_stats = costs(run)
+    route_stats = cost_per_route(run)
     condition = "alike" if (route_stats["condition"] == "alike").any() else str(route_stats["condition"].iloc[0])
     workloads = route_stats.loc[route_stats["condition"] == condition, "workload"].unique()
     rows = sorted(_throughput_rows(run, condition), key=lambda row: not is_balancer(row.label))
     balancers = [row for row in rows if is_balancer(row.label)]
-    compared, bad_s = balancers or rows, bad_seconds(run)
+    compared, bad_s = balancers or rows, disrupted_seconds(run)
     load = f" ({workloads[0].rpartition(', ')[0]})" if len(workloads) > 1 else ""
     subject = compared[0].label if len(compared) == 1 else "balancers" if balancers else "other routes"
     reads = _describe_throughput(compared)
     # If the routes' results differ, `reads` already names the routes.
-    route_suffix = "" if " with " in reads else f" with {named([row.label for row in compared], 'route')}"
+    route_suffix = "" if " with " in reads else f" with {name_or_count([row.label for row in compared], 'route')}"
     return Answer(
-        question=f"Does {'a balancer' if balancers else 'another route'} do better than {IN_TURN} in the code?",
+        question=f"Does {'a balancer' if balancers else 'another route'} do better than {ROUND_ROBIN} in the code?",
         says=f"{_CONDITION_PHRASES[condition]}{load}: {reads}{route_suffix}." if rows else "Nothing was compared.",
-        adds=_describe_disruption(run, compared) if rows else f"Name {IN_TURN} and another route in `routes`.",
-        short=f"{subject} against {IN_TURN}: {reads}" if rows else "nothing compared",
-        setup=loads.setup(run),
+        adds=_describe_disruption(run, compared) if rows else f"Name {ROUND_ROBIN} and another route in `routes`.",
+        short=f"{subject} against {ROUND_ROBIN}: {reads}" if rows else "nothing compared",
+        setup=read_loads.describe_load(run),
         rows=tuple(_add_disruption_remark(row, bad_s) for row in rows[:_MAX_ROWS]),
-        sides=(IN_TURN, "this route"),
-        doubts=(*_no_interval_warning(compared), *doubts.generator_busy(run), *_few_trials_warning(run)),
+        sides=(ROUND_ROBIN, "this route"),
+        doubts=(*_no_interval_warning(compared), *caveats.generator_busy(run), *_few_trials_warning(run)),
         next=(*_slow_replica_follow_up(run), *_disruption_follow_up(run), *_stale_reads_follow_up(run))
-        or (loads.how_sure(rows, _STEADY_STATE_SECTION),),
-        notes=(*mutex.note(run), *_skipped_notes(run)),
+        or (read_loads.precision_follow_up(rows, _STEADY_STATE_SECTION),),
+        notes=(*mutex.summary_notes(run), *_skipped_notes(run)),
     )
 
 
 def picture(run: Run) -> Chart | None:
     """Plot CPU per request against seconds of disruption, or the change in requests/s if those are unknown."""
-    tradeoffs = routes(run).dropna()
+    tradeoffs = route_tradeoffs(run).dropna()
     if tradeoffs.empty:
         summary = answer(run)
-        return Changes(summary.rows, summary.sides) if summary.rows else None
+        return ChangeChart(summary.rows, summary.sides) if summary.rows else None
     via_balancer = tradeoffs["route"].map(is_balancer).astype(bool)
     kinds: list[tuple[str, Tone, pd.DataFrame]] = [
         ("the client chooses", "blue", tradeoffs[~via_balancer]),
@@ -81,9 +81,9 @@ def picture(run: Run) -> Chart | None:
     return Plot("Seconds in which reads failed or hung", dots, cpu, Axis(unit="s"), hint=hint, height=15)
 
 
-def _throughput_rows(run: Run, condition: str) -> list[Row]:
+def _throughput_rows(run: Run, condition: str) -> list[KeyFigure]:
     """Compare each route with round-robin in the same rounds, under the first workload."""
-    route_stats, rounds = costs(run), frames.rounds(run)
+    route_stats, rounds = cost_per_route(run), frames.rounds(run)
     selected = rounds[
         rounds["workload"].isin(route_stats.loc[route_stats["condition"] == condition, "workload"].head(1))
     ]
@@ -91,38 +91,41 @@ def _throughput_rows(run: Run, condition: str) -> list[Row]:
         str(arm): arm_rounds.groupby("round")["requests_per_s"].first()
         for arm, arm_rounds in selected.groupby("arm", sort=False)
     }
-    if (before := rates.pop(IN_TURN, None)) is None:
+    if (before := rates.pop(ROUND_ROBIN, None)) is None:
         return []
     return [
-        changes.paired(route, "requests/s", "more", before[both], after[both])
+        paired_changes.paired_row(route, "requests/s", "more", before[both], after[both])
         for route, after in rates.items()
         if len(both := before.index.intersection(after.index))
     ]
 
 
-def _describe_throughput(rows: Sequence[Row]) -> str:
+def _describe_throughput(rows: Sequence[KeyFigure]) -> str:
     """Describe the significant changes in throughput, such as `16 % fewer reads`."""
     groups = [group for shows in ("better", "worse") if (group := [row for row in rows if row.shows == shows])]
     if not groups or len(groups[0]) == len(rows):
-        return changes.gain(rows).short
+        return paired_changes.assess_gain(rows).short
     return ", ".join(
-        f"{changes.gain(group).short} with {named([row.label for row in group], 'route')}" for group in groups
+        f"{paired_changes.assess_gain(group).short} with {name_or_count([row.label for row in group], 'route')}"
+        for group in groups
     )
 
 
-def _describe_disruption(run: Run, rows: Sequence[Row]) -> str:
-    bad_s = bad_seconds(run)
+def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
+    bad_s = disrupted_seconds(run)
     durations = [bad_s[row.label] for row in rows if row.label in bad_s]
-    if not durations or IN_TURN not in bad_s:
+    if not durations or ROUND_ROBIN not in bad_s:
         return "No failure was tried."
-    span = digits.span(durations, digits.rough)
-    return f"{_describe_trials(run)}, reads failed or hung for {span} s instead of {_format_seconds(bad_s[IN_TURN])}."
+    span = formatting.min_to_max(durations, formatting.two_digits)
+    return (
+        f"{_describe_trials(run)}, reads failed or hung for {span} s instead of {_format_seconds(bad_s[ROUND_ROBIN])}."
+    )
 
 
 def _describe_trials(run: Run) -> str:
     """Describe which failures the reported seconds cover. They are the mean per kind of failure, summed over kinds."""
-    summary = troubles(run)
-    reads = summary[~summary["trouble"].map(of_writes)]
+    summary = failure_summary(run)
+    reads = summary[~summary["trouble"].map(is_write_trial)]
     kinds, min_trials, max_trials = reads["trouble"].nunique(), reads["trials"].min(), reads["trials"].max()
     if kinds > 1:
         return f"Across {kinds} failures" + ", on average" * int(max_trials > 1)
@@ -131,7 +134,7 @@ def _describe_trials(run: Run) -> str:
     return f"On average over {min_trials}{' or more' * int(max_trials > min_trials)} failures"
 
 
-def _add_disruption_remark(row: Row, bad_s: dict[str, float]) -> Row:
+def _add_disruption_remark(row: KeyFigure, bad_s: dict[str, float]) -> KeyFigure:
     return (
         row.model_copy(update={"remark": f"{_format_seconds(bad_s[row.label])} disrupted"})
         if row.label in bad_s
@@ -140,46 +143,46 @@ def _add_disruption_remark(row: Row, bad_s: dict[str, float]) -> Row:
 
 
 def _format_seconds(seconds: float) -> str:
-    return f"{digits.figure(seconds, 2)} s"
+    return f"{formatting.number(seconds, 2)} s"
 
 
-def _no_interval_warning(rows: Sequence[Row]) -> list[Doubt]:
-    return [doubts.no_range(len(row.rounds)) for row in rows if row.low is None][:1]
+def _no_interval_warning(rows: Sequence[KeyFigure]) -> list[Caveat]:
+    return [caveats.too_few_rounds(len(row.rounds)) for row in rows if row.low is None][:1]
 
 
-def _few_trials_warning(run: Run) -> list[Doubt]:
-    if (summary := troubles(run)).empty:
+def _few_trials_warning(run: Run) -> list[Caveat]:
+    if (summary := failure_summary(run)).empty:
         return []
     trials = count(int(summary["trials"].min()), "trial")
-    return [Doubt(phrase=f"The seconds come from {trials} of each failure, and have no CI", tag=trials)]
+    return [Caveat(phrase=f"The seconds come from {trials} of each failure, and have no CI", tag=trials)]
 
 
-def _slow_replica_follow_up(run: Run) -> list[Next]:
+def _slow_replica_follow_up(run: Run) -> list[FollowUp]:
     if not (rows := _throughput_rows(run, "slowed")):
         return []
-    text = f"No significant gain over {IN_TURN} on any route."
+    text = f"No significant gain over {ROUND_ROBIN} on any route."
     if better := [row for row in rows if row.shows == "better"]:
         best = max(better, key=lambda row: row.change or 0.0)
-        text = f"{best.label} serves {changes.gain([best]).short} than {IN_TURN} ({digits.range_of(best)} %)."
-    return [Next(question="What if one replica is slow?", answer=text, section=_STEADY_STATE_SECTION)]
+        text = f"{best.label} serves {paired_changes.assess_gain([best]).short} than {ROUND_ROBIN} ({formatting.row_interval(best)} %)."
+    return [FollowUp(question="What if one replica is slow?", answer=text, section=_STEADY_STATE_SECTION)]
 
 
-def _disruption_follow_up(run: Run) -> list[Next]:
-    if len(bad_s := bad_seconds(run)) < 2:
+def _disruption_follow_up(run: Run) -> list[FollowUp]:
+    if len(bad_s := disrupted_seconds(run)) < 2:
         return []
     ends = _describe_extremes({route: (value, _format_seconds(value)) for route, value in bad_s.items()})
     text = f"{_describe_trials(run)}, reads failed or hung for {ends}."
-    return [Next(question="Which route was disrupted least?", answer=text, section=_FAILURE_SECTION)]
+    return [FollowUp(question="Which route was disrupted least?", answer=text, section=_FAILURE_SECTION)]
 
 
-def _stale_reads_follow_up(run: Run) -> list[Next]:
-    summary = troubles(run)
+def _stale_reads_follow_up(run: Run) -> list[FollowUp]:
+    summary = failure_summary(run)
     behind = summary[(summary["trouble"] == "behind") & summary["misled"].notna()]
     if behind.empty:
         return []
-    shares = _describe_extremes({row.route: (row.misled, digits.percent(row.misled)) for row in each(behind)})
+    shares = _describe_extremes({row.route: (row.misled, formatting.percent(row.misled)) for row in iter_rows(behind)})
     text = f"The share of reads that went to a lagging replica: {shares}."
-    return [Next(question="How many reads are stale?", answer=text, section=_FAILURE_SECTION)]
+    return [FollowUp(question="How many reads are stale?", answer=text, section=_FAILURE_SECTION)]
 
 
 def _describe_extremes(figures: dict[str, tuple[float, str]]) -> str:
@@ -189,7 +192,7 @@ def _describe_extremes(figures: dict[str, tuple[float, str]]) -> str:
     """
     ends = dict.fromkeys(pick(figures.values())[1] for pick in (min, max))
     return ", ".join(
-        f"{end} with {named([r for r, (_, text) in figures.items() if text == end], 'route')}" for end in ends
+        f"{end} with {name_or_count([r for r, (_, text) in figures.items() if text == end], 'route')}" for end in ends
     )
 
 

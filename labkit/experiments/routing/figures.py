@@ -6,12 +6,12 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit.analysis.frames.rows import each
-from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, Sheet, new_sheet, say, wrapped
-from labkit.analysis.words import SMALL_PT, number
-from labkit.experiments.routing.costs import costs
-from labkit.experiments.routing.troubles import routes, timeline, title
-from labkit.results.checkers.comparisons import IN_TURN
+from labkit.analysis.formatting import SMALL_FONT_PT, number
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, Sheet, draw_message, new_sheet, wrap_text
+from labkit.experiments.routing.failure_stats import error_timeline, failure_title, route_tradeoffs
+from labkit.experiments.routing.route_costs import cost_per_route
+from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 _ROW_HEIGHT_IN = 0.26
@@ -20,8 +20,8 @@ _CONDITIONS = {"alike": (BLUE, "replicas alike"), "slowed": (VERMILLION, "one sl
 
 def peace(run: Run) -> Sheet:
     """Plot each route's requests/s relative to round-robin in normal operation, per workload, with 95 % CIs."""
-    frame = costs(run)
-    frame = frame[frame["route"] != IN_TURN].assign(load=frame["workload"].str.partition(", ")[0])
+    frame = cost_per_route(run)
+    frame = frame[frame["route"] != ROUND_ROBIN].assign(load=frame["workload"].str.partition(", ")[0])
     loads, routes = list(dict.fromkeys(frame["load"])), list(dict.fromkeys(frame["route"]))
     with new_sheet(_ROW_HEIGHT_IN * 1.6 * len(routes) + 1.2) as sheet:
         axes = sheet.subplots(1, len(loads), sharey=True, squeeze=False)[0]
@@ -30,27 +30,27 @@ def peace(run: Run) -> Sheet:
             ax.set_title(load)
         axes[0].set_yticks(range(len(routes)), routes)
         axes[0].invert_yaxis()
-        sheet.supxlabel(f"requests/s, × {IN_TURN}", fontsize=SMALL_PT + 0.5)
+        sheet.supxlabel(f"requests/s, × {ROUND_ROBIN}", fontsize=SMALL_FONT_PT + 0.5)
         handles = axes[0].get_legend_handles_labels()
         sheet.legend(*handles, loc="outside upper center", ncols=len(_CONDITIONS))
-    sheet.alt = f"Requests per second of {', '.join(routes)} as a multiple of {IN_TURN}, for {' and '.join(loads)}"
+    sheet.alt = f"Requests per second of {', '.join(routes)} as a multiple of {ROUND_ROBIN}, for {' and '.join(loads)}"
     return sheet
 
 
 def price(run: Run) -> Sheet:
     """Plot each route's CPU per request against its seconds of disruption. The best routes are at the lower left."""
-    frame = routes(run).dropna().sort_values("bad_s", kind="stable", ignore_index=True)
+    frame = route_tradeoffs(run).dropna().sort_values("bad_s", kind="stable", ignore_index=True)
     with new_sheet(3.6) as sheet:
         ax = sheet.subplots()
         if frame.empty:
-            say(ax, "No failure was tried, or it is not known what a request costs.")
+            draw_message(ax, "No failure was tried, or it is not known what a request costs.")
             return sheet
         ax.plot(frame["cpu_us"], frame["bad_s"], "o", color=BLUE, markersize=7)
         _label_points(ax, frame)
         ax.set_xlabel("CPU of a request in normal operation, µs")
         ax.set_ylabel("seconds with failed or hanging\nreads, mean per kind, summed")
     sheet.alt = "CPU per request in normal operation, and seconds of disruption during failures: " + "; ".join(
-        f"{row.route} {number(row.cpu_us)} µs, {number(row.bad_s)} s" for row in each(frame)
+        f"{row.route} {number(row.cpu_us)} µs, {number(row.bad_s)} s" for row in iter_rows(frame)
     )
     return sheet
 
@@ -64,20 +64,20 @@ def _label_points(ax: Axes, frame: pd.DataFrame) -> None:
     ax.set_xticks([tick for tick in ax.get_xticks() if left - 0.08 * width <= tick <= right + 0.1 * width])
     ax.set_ylim(-0.06 * top, top)
     step, places = top / 11.5, list[float]()
-    for row in each(frame):
+    for row in iter_rows(frame):
         places.append(max(row.bad_s, places[-1] + step) if places else row.bad_s)
     over = max(0.0, places[-1] - (top - step / 2))
     for i in range(len(places) - 1, -1, -1):  # push labels back down from the top until all fit
         places[i] = min(places[i], places[i + 1] - step if i + 1 < len(places) else places[i] - over)
-    for place, row in zip(places, each(frame), strict=True):
+    for place, row in zip(places, iter_rows(frame), strict=True):
         at = right + 0.2 * width
         ax.plot([row.cpu_us, at], [row.bad_s, place], "-", color=GREY, linewidth=0.6, zorder=0)
-        ax.text(at, place, f" {row.route}", va="center", fontsize=SMALL_PT)
+        ax.text(at, place, f" {row.route}", va="center", fontsize=SMALL_FONT_PT)
 
 
 def through(run: Run) -> Sheet:
     """Plot when requests failed or hung, in 0.1 s bins, with a panel per kind of failure and a row per route."""
-    frame = timeline(run)
+    frame = error_timeline(run)
     kinds = list(dict.fromkeys(frame["trouble"]))
     lanes = {
         str(kind): list(dict.fromkeys(rows["route"]))
@@ -88,7 +88,7 @@ def through(run: Run) -> Sheet:
     with new_sheet(sum(heights) + 0.6) as sheet:
         axes = sheet.subplots(len(heights), 1, sharex=True, squeeze=False, height_ratios=heights)[:, 0]
         if not lanes:
-            say(axes[0], "No request failed or hung." if kinds else "No failure was tried.")
+            draw_message(axes[0], "No request failed or hung." if kinds else "No failure was tried.")
             return sheet
         for ax, (kind, routes) in zip(axes, lanes.items(), strict=True):
             rows = frame[frame["trouble"] == kind]
@@ -99,15 +99,15 @@ def through(run: Run) -> Sheet:
             ax.set_yticks(np.arange(len(routes)) + 0.5, routes)
             ax.invert_yaxis()
             ax.grid(visible=False)
-            ax.set_title(title(kind), loc="left")
-        unaffected = "; ".join(title(kind) for kind in kinds if kind not in lanes)
+            ax.set_title(failure_title(kind), loc="left")
+        unaffected = "; ".join(failure_title(kind) for kind in kinds if kind not in lanes)
         axes[-1].set_xlabel(
             "seconds since the failure began"
-            + (f"\n{wrapped(f'none failed or hung: {unaffected}', 70)}" if unaffected else "")
+            + (f"\n{wrap_text(f'none failed or hung: {unaffected}', 70)}" if unaffected else "")
         )
         sheet.colorbar(mesh, ax=list(axes), location="top", aspect=40, label="share of requests that failed or hung")
     sheet.alt = "When requests failed or hung: " + "; ".join(
-        f"{title(kind)}, on {', '.join(routes)}" for kind, routes in lanes.items()
+        f"{failure_title(kind)}, on {', '.join(routes)}" for kind, routes in lanes.items()
     )
     return sheet
 
@@ -116,7 +116,7 @@ def _plot_workload(ax: Axes, rows: pd.DataFrame, routes: list[str]) -> None:
     conditions = [name for name in _CONDITIONS if name in set(rows["condition"])]
     for place, name in enumerate(conditions):
         colour, label = _CONDITIONS[name]
-        points = list(each(rows[rows["condition"] == name]))
+        points = list(iter_rows(rows[rows["condition"] == name]))
         lanes = [routes.index(row.route) + 0.24 * (place - (len(conditions) - 1) / 2) for row in points]
         ax.plot([1 + row.relative for row in points], lanes, "o", color=colour, markersize=4, label=label)
         for lane, row in zip(lanes, points, strict=True):

@@ -10,14 +10,14 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import digits
-from labkit.analysis.frames.rows import each
+from labkit.analysis.answers import formatting
+from labkit.analysis.formatting import UNKNOWN, TextTable, number
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import UNKNOWN, Words, number
-from labkit.experiments.routing.costs import costs
-from labkit.experiments.routing.troubles import choices, title, troubles
-from labkit.experiments.service.attribution import change_of
-from labkit.results.checkers.comparisons import IN_TURN
+from labkit.experiments.routing.failure_stats import failure_summary, failure_title, recommend_routes
+from labkit.experiments.routing.route_costs import cost_per_route
+from labkit.experiments.service.attribution import format_change
+from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 headline = frames.headline
@@ -30,7 +30,7 @@ def table(run: Run) -> pd.DataFrame:
     rows = {
         (row.workload, row.route): {
             "requests/s": number(row.requests_per_s),
-            f"against {IN_TURN}": "" if row.route == IN_TURN else change_of(row),
+            f"against {ROUND_ROBIN}": "" if row.route == ROUND_ROBIN else format_change(row),
             "rounds": str(row.rounds),
             "p50, ms": number(row.p50_ms),
             "p99, ms": number(row.p99_ms),
@@ -38,11 +38,11 @@ def table(run: Run) -> pd.DataFrame:
             "CPU of client, µs": number(row.client_us),
             "of balancer": number(row.balancer_us) if row.balancer_us else "",
             "of servers": number(row.servers_us),
-            "by the last replica": digits.percent(row.unfit),
+            "by the last replica": formatting.percent(row.unfit),
             "fairness": number(row.fairness),
             "connections": number(row.held),
         }
-        for row in each(costs(run))
+        for row in iter_rows(cost_per_route(run))
     }
     return pd.DataFrame.from_dict(rows, orient="index")
 
@@ -50,19 +50,19 @@ def table(run: Run) -> pd.DataFrame:
 def trouble(run: Run) -> pd.DataFrame:
     """Return the means per failure trial, formatted for display, with a row per kind of failure and route."""
     rows = {
-        (title(row.trouble), row.route): {
+        (failure_title(row.trouble), row.route): {
             "trials": f"{row.trials}",
             "errors": number(row.errors),
             "hanging requests": number(row.hanging),
             "seconds with either": number(row.bad_s),
             "longest, s": number(row.longest_s),
-            "at a wrong node": digits.percent(row.misled),
+            "at a wrong node": formatting.percent(row.misled),
             "even again after, s": _format_rebalance_time(row),
         }
-        for row in each(troubles(run))
+        for row in iter_rows(failure_summary(run))
     }
     if not rows:
-        return Words({"": ["none was tried"]}, index=["failures"])
+        return TextTable({"": ["none was tried"]}, index=["failures"])
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
@@ -74,8 +74,8 @@ def _format_rebalance_time(row: Any) -> str:
 
 def decision(run: Run) -> pd.DataFrame:
     """Return the recommended route for each goal, with the reason."""
-    rows = {choice.want: {"take": choice.take, "because": choice.because} for choice in choices(run)}
-    return Words(pd.DataFrame.from_dict(rows or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
+    rows = {choice.want: {"take": choice.take, "because": choice.because} for choice in recommend_routes(run)}
+    return TextTable(pd.DataFrame.from_dict(rows or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
 
 
 deprecation.names(__name__)

@@ -4,40 +4,38 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from labkit._internal.names import GET_USER, SEARCH_USERS, Condition, Trouble
-from labkit.experiments.declared import Experiment
-from labkit.experiments.load_parameters import (
-    ReadWorkload,
-    Repeated,
-    SeveralWorkloads,
-)
-from labkit.experiments.parameters import like, param
-from labkit.experiments.values import Several, joined, one_of
+from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault
+from labkit.experiments.load_parameters import MultiWorkloadParameters, ReadWorkload, RepeatDisturbedParameters
+from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
+from labkit.experiments.parameters import param, param_like
+from labkit.experiments.spec import Experiment
 from labkit.loadgen.routing.arms import REPLICAS, Arm
-from labkit.loadgen.routing.routes import BALANCED, ROUTES, ReadRoute
-from labkit.results.checkers.comparisons import IN_TURN
+from labkit.loadgen.routing.routes import DEFAULT_BALANCER_ROUTES, ROUTES, ReadRoute
+from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.schema import RouteBlock
 
 AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]
 
 
-class Routing(SeveralWorkloads, Repeated):
+class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
     """Reads from replicas on several routes, in normal operation and in failures: who should choose the replica?"""
 
     experiment = "routing"
 
-    replicas: int = like(Repeated, "replicas", 2, low=2)
-    users: int = like(Repeated, "users", 100_000)
-    timeout_s: float = like(Repeated, "timeout_s", 3.0)
-    warmup_s: float = like(Repeated, "warmup_s", 0.2)
-    sample_interval_s: float = like(Repeated, "sample_interval_s", 0.5)
-    routes: Several[AnyRoute] = param(
-        f"{IN_TURN},least-in-flight,two-random-choices,latency-weighted,least-in-flight-watched,"
-        f"libpq,{joined(BALANCED)}",
-        f"ways of choosing the replica; each is compared with {IN_TURN}",
+    replicas: int = param_like(RepeatDisturbedParameters, "replicas", 2, low=2)
+    users: int = param_like(RepeatDisturbedParameters, "users", 100_000)
+    timeout_s: float = param_like(RepeatDisturbedParameters, "timeout_s", 3.0)
+    warmup_s: float = param_like(RepeatDisturbedParameters, "warmup_s", 0.2)
+    sample_interval_s: float = param_like(RepeatDisturbedParameters, "sample_interval_s", 0.5)
+    routes: OneOrMore[AnyRoute] = param(
+        f"{ROUND_ROBIN},least-in-flight,two-random-choices,latency-weighted,least-in-flight-watched,"
+        f"libpq,{join_list(DEFAULT_BALANCER_ROUTES)}",
+        f"ways of choosing the replica; each is compared with {ROUND_ROBIN}",
     )
-    workloads: Several[ReadWorkload] = param(joined((GET_USER, SEARCH_USERS)), "which loads to run in normal operation")
-    conditions: Several[Condition] = param(
+    workloads: OneOrMore[ReadWorkload] = param(
+        join_list((GET_USER, SEARCH_USERS)), "which loads to run in normal operation"
+    )
+    conditions: OneOrMore[ReplicaCondition] = param(
         "alike,slowed,behind",
         "state of the replicas in normal operation: alike, one at half its CPU time, or one lagging",
     )
@@ -54,7 +52,7 @@ class Routing(SeveralWorkloads, Repeated):
         1_000_000, "maximum replica lag in bytes of WAL, on routes that check lag", low=1000, high=1e12
     )
 
-    troubles: Several[Trouble] = param(
+    troubles: OneOrMore[RouteFault] = param(
         "killed,paused,behind,failover,patroni-failover",
         "failures to inject into a replica or the primary while all routes read from the replicas",
     )
@@ -70,7 +68,7 @@ class Routing(SeveralWorkloads, Repeated):
     def measured(self) -> tuple[Arm, ...]:
         return (REPLICAS,)
 
-    def trial_s(self, what: Trouble) -> float:
+    def trial_s(self, what: RouteFault) -> float:
         """Return the duration of one trial of this failure, in seconds."""
         return self.before_s + (self.behind_s if what == "behind" else self.trouble_s) + self.after_s
 
@@ -78,8 +76,8 @@ class Routing(SeveralWorkloads, Repeated):
         problems = super().conflicts()
         if self.provider != "embedded":
             problems.append(f"provider: balancers need embedded servers; provider is {self.provider}")
-        if ROUTES[IN_TURN] not in self.routes:
-            problems.append(f"routes: {IN_TURN} is missing, the others are compared with it")
+        if ROUTES[ROUND_ROBIN] not in self.routes:
+            problems.append(f"routes: {ROUND_ROBIN} is missing, the others are compared with it")
         return problems
 
 

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import Any
 
-from labkit._internal.names import direct, several
+from labkit._internal.names import direct_arm, multiprocess_arm
 from labkit._internal.units import count
-from labkit.analysis.answers import changes, digits, doubts, loads
-from labkit.analysis.charts import Bar, Bars, Below, Changes, Chart, Part, Tone
-from labkit.analysis.frames import service
-from labkit.analysis.frames.host_cpu import shared
-from labkit.analysis.frames.rows import each
-from labkit.analysis.words import arm_words, capital
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, Stacked, Tone
+from labkit.analysis.formatting import arm_label, capitalize_first
+from labkit.analysis.frames import http_service
+from labkit.analysis.frames.host_cpu import summarize_disturbance
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.experiments.service import attribution, mutex, pool_size
-from labkit.experiments.service.findings import PRIMARY, REPLICAS, its_processes, through
-from labkit.results.schema.answer import Answer, Doubt, Next
+from labkit.experiments.service.findings import PRIMARY, REPLICAS, process_count_label, through
+from labkit.results.schema.answer import Answer, Caveat, FollowUp
 from labkit.results.store import Run
 
 _RATE = "requests_per_s"
-_ARM_LABELS = (arm_words(PRIMARY), arm_words(REPLICAS))
+_ARM_LABELS = (arm_label(PRIMARY), arm_label(REPLICAS))
 _MIN_IDLE_SHARE = 0.2
 """If less than this share of the connections is idle, the pool may be too small."""
-_PART_STYLES: dict[service.Part, tuple[str, Tone]] = {
+_PART_STYLES: dict[http_service.LatencyPart, tuple[str, Tone]] = {
     "way_in": ("on its way to the service", "grey"),
     "handler": ("in the HTTP framework", "purple"),
     "pool": ("waiting for a connection", "yellow"),
@@ -30,129 +30,129 @@ _PART_STYLES: dict[service.Part, tuple[str, Tone]] = {
 }
 
 
-@loads.if_answered
+@read_loads.inconclusive_on_failure
 def answer(run: Run) -> Answer:
     """Summarise the single-process service. Further rows show the multi-process service."""
-    rates = changes.of_arms(run, REPLICAS, PRIMARY, _RATE)
-    gain = changes.gain(rates, "requests")
+    rates = paired_changes.arm_rows(run, REPLICAS, PRIMARY, _RATE)
+    gain = paired_changes.assess_gain(rates, "requests")
     multi_process = [
-        row.model_copy(update={"remark": its_processes(run)})
-        for row in changes.of_arms(run, several(REPLICAS), several(PRIMARY), _RATE)
+        row.model_copy(update={"remark": process_count_label(run)})
+        for row in paired_changes.arm_rows(run, multiprocess_arm(REPLICAS), multiprocess_arm(PRIMARY), _RATE)
     ]
     has_intervals = bool(rates) and all(row.low is not None for row in rates)
     # If the workloads' results differ, the second sentence must describe the other workload instead.
     breakdown = _describe_largest_part(run) if has_intervals and gain.shown not in ("some gain", "some loss") else ""
     return Answer(
         question="Do replicas serve more requests behind an HTTP service?",
-        says=f"{capital(gain.short)}." if breakdown and gain.shown in ("no gain", "nothing") else gain.says,
+        says=f"{capitalize_first(gain.short)}." if breakdown and gain.shown in ("no gain", "nothing") else gain.says,
         adds=breakdown or gain.adds,
         short=f"replicas behind a service: {gain.short}",
-        setup=loads.setup(run),
-        rows=(*rates, *multi_process, *changes.of_arms(run, REPLICAS, PRIMARY, "p99_ms")),
+        setup=read_loads.describe_load(run),
+        rows=(*rates, *multi_process, *paired_changes.arm_rows(run, REPLICAS, PRIMARY, "p99_ms")),
         sides=_ARM_LABELS,
-        doubts=(*_breakdown_warnings(run), *doubts.of_the_load(run)),
-        next=(_bottleneck_follow_up(run), *_pool_wait_follow_up(run), connections(run)),
-        notes=(*loads.turns_skipped(run), *_original_report_notes(run), *mutex.note(run)),
+        doubts=(*_breakdown_warnings(run), *caveats.load_warnings(run)),
+        next=(_bottleneck_follow_up(run), *_pool_wait_follow_up(run), pool_size_follow_up(run)),
+        notes=(*read_loads.skipped_turns_notes(run), *_original_report_notes(run), *mutex.summary_notes(run)),
     )
 
 
 def picture(run: Run) -> Chart | None:
     """Chart the effect of replicas on throughput, and the latency breakdown if it is known."""
-    rates, breakdown = changes.of_arms(run, REPLICAS, PRIMARY, _RATE), time_bars(run)
-    changed: list[Chart] = [Changes(rates, _ARM_LABELS)] if rates else []
-    return Below([*changed, breakdown]) if breakdown else next(iter(changed), None)
+    rates, breakdown = paired_changes.arm_rows(run, REPLICAS, PRIMARY, _RATE), latency_bars(run)
+    changed: list[Chart] = [ChangeChart(rates, _ARM_LABELS)] if rates else []
+    return Stacked([*changed, breakdown]) if breakdown else next(iter(changed), None)
 
 
-def time_bars(run: Run) -> Bars | None:
+def latency_bars(run: Run) -> BarChart | None:
     """Chart the mean latency of each workload and arm as stacked bars. Return None if the breakdown is unknown."""
-    parts = attribution.shares(run)
+    parts = attribution.latency_breakdown(run)
     if parts.empty or _breakdown_warnings(run):
         return None
     bars = [
         Bar(
-            f"{workload}, {arm_words(str(arm))}",
+            f"{workload}, {arm_label(str(arm))}",
             float(rows["ms"].sum()),
-            digits.duration(rows["ms"].sum()),
-            parts=[_bar_segment(row) for row in each(rows)],
+            formatting.duration(rows["ms"].sum()),
+            parts=[_bar_segment(row) for row in iter_rows(rows)],
         )
         for (workload, arm), rows in parts.groupby(["workload", "arm"], sort=False)
     ]
-    return Bars("Where the time of a request goes", bars, hint="mean latency")
+    return BarChart("Where the time of a request goes", bars, hint="mean latency")
 
 
-def _bar_segment(row: Any) -> Part:
+def _bar_segment(row: Any) -> Segment:
     words, tone = _PART_STYLES[row.part]
-    return Part(words, row.ms, f"{digits.duration(row.ms)}, {digits.percent(row.share)}", tone)
+    return Segment(words, row.ms, f"{formatting.duration(row.ms)}, {formatting.percent(row.share)}", tone)
 
 
 def _describe_largest_part(run: Run) -> str:
     """Describe the largest part of the latency and its share across workloads and arms. Return "" if unknown."""
-    parts = attribution.shares(run)
+    parts = attribution.latency_breakdown(run)
     if parts.empty or _breakdown_warnings(run):
         return ""
     largest: Any = parts.groupby("part")["share"].mean().idxmax()
     shares = parts.loc[parts["part"] == largest, "share"]
-    span = digits.span(shares.tolist(), digits.percent)
+    span = formatting.min_to_max(shares.tolist(), formatting.percent)
     return f"A request spends {span.replace(' % to', ' to')} of its time {_PART_STYLES[largest][0]}."
 
 
-def _breakdown_warnings(run: Run) -> list[Doubt]:
-    parts = attribution.shares(run)
+def _breakdown_warnings(run: Run) -> list[Caveat]:
+    parts = attribution.latency_breakdown(run)
     return [
-        Doubt(
-            phrase=f"Where the time goes is unknown: its parts make {digits.percent(row.added_up)} of the latency",
+        Caveat(
+            phrase=f"Where the time goes is unknown: its parts make {formatting.percent(row.added_up)} of the latency",
             tag="parts unknown",
         )
-        for row in each(parts[(parts["added_up"] - 1).abs() > attribution.ADDS_UP].head(1))
+        for row in iter_rows(parts[(parts["added_up"] - 1).abs() > attribution.SUM_TOLERANCE].head(1))
     ]
 
 
-def _bottleneck_follow_up(run: Run) -> Next:
+def _bottleneck_follow_up(run: Run) -> FollowUp:
     """Report whether the single service process was the bottleneck, which it was if several processes serve more.
 
     Higher throughput without the service would not prove this, because the nodes then also get the service's CPU.
     """
-    multi_process = changes.of_arms(run, several(PRIMARY), PRIMARY, _RATE)
-    gain = changes.gain(multi_process, "requests")
-    if shared(run):
+    multi_process = paired_changes.arm_rows(run, multiprocess_arm(PRIMARY), PRIMARY, _RATE)
+    gain = paired_changes.assess_gain(multi_process, "requests")
+    if summarize_disturbance(run):
         text = "Unknown: other programs used the machine."
     elif not multi_process:
         text = f"Unknown: several processes were not tried. {_describe_direct_speedup(run)}"
     elif gain.shown in ("gain", "some gain"):
         word = "Yes" if gain.shown == "gain" else "In part"
-        text = f"{word}: {its_processes(run)} serve {gain.short}. {_describe_direct_speedup(run)}"
+        text = f"{word}: {process_count_label(run)} serve {gain.short}. {_describe_direct_speedup(run)}"
     else:
-        text = f"No evidence. With {its_processes(run)}: {gain.short}. {_describe_direct_speedup(run)}"
-    return Next(question="Is one process the limit?", answer=text.strip(), section="Is one process the limit?")
+        text = f"No evidence. With {process_count_label(run)}: {gain.short}. {_describe_direct_speedup(run)}"
+    return FollowUp(question="Is one process the limit?", answer=text.strip(), section="Is one process the limit?")
 
 
 def _describe_direct_speedup(run: Run) -> str:
-    rows = changes.of_arms(run, direct(REPLICAS), REPLICAS, _RATE)
+    rows = paired_changes.arm_rows(run, direct_arm(REPLICAS), REPLICAS, _RATE)
     if not rows or any(row.shows != "better" for row in rows):
         return ""
-    times = digits.span((1 + (row.change or 0.0) for row in rows), digits.rough)
+    times = formatting.min_to_max((1 + (row.change or 0.0) for row in rows), formatting.two_digits)
     return f"Without the service, the replicas serve {times} times as many."
 
 
-def _pool_wait_follow_up(run: Run) -> list[Next]:
+def _pool_wait_follow_up(run: Run) -> list[FollowUp]:
     """Explain why requests wait while connections are idle, so that the reader does not enlarge the pool."""
-    parts, pools = attribution.shares(run), through(service.pools(run)).dropna(subset=["busy", "size"])
+    parts, pools = attribution.latency_breakdown(run), through(http_service.pools(run)).dropna(subset=["busy", "size"])
     if parts.empty or pools.empty or _breakdown_warnings(run):
         return []
     longest = parts.loc[parts.groupby(["workload", "arm"])["share"].idxmax(), "part"]
     idle = 1 - float(pools["busy"].sum() / pools["size"].sum())
     if idle < _MIN_IDLE_SHARE or not (longest == "pool").all():
         return []
-    text = f"{digits.percent(idle)} of the connections are idle: the service is probably too busy to hand them out."
-    return [Next(question="Why do requests wait?", answer=text, section="Where does the time go?")]
+    text = f"{formatting.percent(idle)} of the connections are idle: the service is probably too busy to hand them out."
+    return [FollowUp(question="Why do requests wait?", answer=text, section="Where does the time go?")]
 
 
-def connections(run: Run) -> Next:
+def pool_size_follow_up(run: Run) -> FollowUp:
     """Report how many connections per node are enough, according to the pool size sweep."""
-    question, per_s = "How many connections are enough?", pool_size.rates(run)
+    question, per_s = "How many connections are enough?", pool_size.rates_by_round(run)
     if len(per_s.columns) < 2:
-        return Next(question=question, answer="This run did not try that.", command="labkit run service")
-    sizes = pool_size.enough(per_s)
+        return FollowUp(question=question, answer="This run did not try that.", command="labkit run service")
+    sizes = pool_size.find_sufficient_size(per_s)
     largest = sizes.tried[-1]
     if sizes.possible == largest:
         text = f"At least {largest} per node: fewer give less, and more were not tried."
@@ -161,14 +161,18 @@ def connections(run: Run) -> Next:
             f"Inconclusive after {count(len(per_s), 'round')}: {sizes.possible} per node may do, or it may take more."
         )
     else:
-        min_gain = digits.percent(pool_size.WORTH)
+        min_gain = formatting.percent(pool_size.MIN_GAIN)
         text = f"{sizes.shown} per node: no number up to {largest} gives over {min_gain} more requests."
-        more = changes.paired("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
-        text += f" With {largest} there are {changes.gain([more], 'requests').short}." if more.shows == "worse" else ""
+        more = paired_changes.paired_row("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
+        text += (
+            f" With {largest} there are {paired_changes.assess_gain([more], 'requests').short}."
+            if more.shows == "worse"
+            else ""
+        )
         text += f" {sizes.possible} may do." if sizes.possible < sizes.shown else ""
-    return Next(question=question, answer=text, section=question)
+    return FollowUp(question=question, answer=text, section=question)
 
 
 def _original_report_notes(run: Run) -> list[str]:
-    text = loads.originally(run)
+    text = read_loads.describe_original_effect(run)
     return [f"The original report saw {text}, in one run each."] if text else []

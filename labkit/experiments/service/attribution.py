@@ -7,17 +7,17 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.names import direct
-from labkit.analysis.answers import digits
-from labkit.analysis.frames import service
-from labkit.analysis.frames.rows import each
+from labkit._internal.names import direct_arm
+from labkit.analysis.answers import formatting
+from labkit.analysis.formatting import arm_label, format_interval, number, percent, placeholder_table
+from labkit.analysis.frames import http_service
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.words import arm_words, instead, number, percent, span
 from labkit.results.store import Run
 
-ADDS_UP = 0.02
+SUM_TOLERANCE = 0.02
 """The share by which the sum of the parts may differ from the mean latency, as only some requests are timed."""
-PARTS: dict[service.Part, str] = {
+PART_LABELS: dict[http_service.LatencyPart, str] = {
     "way_in": "until the service begins",
     "handler": "HTTP framework",
     "pool": "waiting for a connection",
@@ -31,7 +31,7 @@ The first would also include waiting for an HTTP connection, but every virtual u
 _PROCESSES = {"servers_us": "servers", "service_us": "service", "generator_us": "load generator"}
 
 
-def shares(run: Run) -> pd.DataFrame:
+def latency_breakdown(run: Run) -> pd.DataFrame:
     """Return one row per workload, service arm and latency part, with the parts in chronological order.
 
     Columns:
@@ -43,14 +43,14 @@ def shares(run: Run) -> pd.DataFrame:
     The frame is empty if the service reported no timings.
     """
     rows = []
-    timings = service.latency_parts(run)
+    timings = http_service.latency_parts(run)
     for (workload, arm), rounds in timings[timings["arm"].isin(compare.ARMS)].groupby(["workload", "arm"], sort=False):
-        parts = rounds[[f"{name}_ms" for name in PARTS]].set_axis(list(PARTS), axis="columns")
+        parts = rounds[[f"{name}_ms" for name in PART_LABELS]].set_axis(list(PART_LABELS), axis="columns")
         parts["way_in"] += rounds["wait_ms"]
         latency_ms = float(np.average(rounds["latency_ms"], weights=rounds["requests"]))
         means = np.average(parts, axis=0, weights=rounds["requests"])
         round_shares = parts.div(parts.sum(axis="columns"), axis="index")
-        for name, mean_ms in zip(PARTS, means.tolist(), strict=True):
+        for name, mean_ms in zip(PART_LABELS, means.tolist(), strict=True):
             share, low, high = (float(limit) for limit in intervals.mean(round_shares[name]))
             rows.append(
                 {"workload": workload, "arm": arm, "part": name, "ms": mean_ms}
@@ -63,41 +63,45 @@ def shares(run: Run) -> pd.DataFrame:
 
 def table(run: Run) -> pd.DataFrame:
     """Return each part's share of the client's latency with its 95 % CI, with a row per workload and part."""
-    breakdown = shares(run)
+    breakdown = latency_breakdown(run)
     if breakdown.empty:
-        return instead("latency", "the service reported no timings")
+        return placeholder_table("latency", "the service reported no timings")
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for (workload, arm), parts in breakdown.groupby(["workload", "arm"], sort=False):
-        cells = {PARTS[row.part]: _format_share(row) for row in each(parts)}
+        cells = {PART_LABELS[row.part]: _format_share(row) for row in iter_rows(parts)}
         cells |= {"together": percent(parts["added_up"].iloc[0], signed=False)}
         cells |= {"mean latency, ms": number(parts["latency_ms"].iloc[0])}
         for name, cell in cells.items():
-            rows.setdefault((str(workload), name), {})[arm_words(str(arm))] = cell
+            rows.setdefault((str(workload), name), {})[arm_label(str(arm))] = cell
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def _format_share(row: Any) -> str:
-    share = f"{digits.figure(100 * row.share)} %"
-    return share if np.isnan(row.low) else f"{share} ({digits.value_range(100 * max(row.low, 0), 100 * row.high)} %)"
+    share = f"{formatting.number(100 * row.share)} %"
+    return (
+        share
+        if np.isnan(row.low)
+        else f"{share} ({formatting.value_interval(100 * max(row.low, 0), 100 * row.high)} %)"
+    )
 
 
-def change_of(row: Any) -> str:
+def format_change(row: Any) -> str:
     """Format the relative change in a row of `compare.arms`, such as `+2 % (−6 … +11 %)`."""
-    change = digits.change(digits.known(row.relative))
+    change = formatting.change(formatting.finite_or_none(row.relative))
     if np.isnan(row.relative_low):
         return change
-    return f"{change} ({digits.change_range(row.relative_low, row.relative_high)} %)"
+    return f"{change} ({formatting.change_interval(row.relative_low, row.relative_high)} %)"
 
 
-def cpu(run: Run) -> pd.DataFrame:
+def cpu_breakdown(run: Run) -> pd.DataFrame:
     """Return the CPU microseconds per request for each workload, path and process, averaged over rounds and arms.
 
     Columns:
         workload, process: str. through: True through the service, False for direct connections.
         us, low, high: the mean with its 95 % confidence interval.
     """
-    usage, rows = service.cpu_per_request(run), []
-    via_service = {arm: through for arm in compare.ARMS for arm, through in ((arm, True), (direct(arm), False))}
+    usage, rows = http_service.cpu_per_request(run), []
+    via_service = {arm: through for arm in compare.ARMS for arm, through in ((arm, True), (direct_arm(arm), False))}
     usage = usage[usage["arm"].isin(list(via_service))].assign(through=usage["arm"].map(via_service))
     for (workload, through), blocks in usage.groupby(["workload", "through"], sort=False):
         for column, process in _PROCESSES.items():
@@ -113,12 +117,12 @@ def cpu(run: Run) -> pd.DataFrame:
 def cpu_table(run: Run) -> pd.DataFrame:
     """Return the CPU per request formatted for display, with a row per workload and path (service or direct)."""
     rows: dict[tuple[str, str], dict[str, str]] = {}
-    for row in each(cpu(run)):
+    for row in iter_rows(cpu_breakdown(run)):
         way = "through the service" if row.through else "direct"
-        limits = "" if np.isnan(row.low) else f" ({span(row.low, row.high)})"
+        limits = "" if np.isnan(row.low) else f" ({format_interval(row.low, row.high)})"
         rows.setdefault((row.workload, way), {})[f"{row.process}, µs"] = f"{number(row.us)}{limits}"
     if not rows:
-        return instead("CPU per request", "not known")
-    if len(idle := service.cpu_per_request(run)["idle_service_cores"].dropna()):
-        rows["idle services", "together"] = {"share of a core": digits.percent(float(idle.mean()))}
+        return placeholder_table("CPU per request", "not known")
+    if len(idle := http_service.cpu_per_request(run)["idle_service_cores"].dropna()):
+        rows["idle services", "together"] = {"share of a core": formatting.percent(float(idle.mean()))}
     return pd.DataFrame.from_dict(rows, orient="index").fillna("–")

@@ -10,26 +10,26 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit._internal.names import Policy, direct, pool_of, several
-from labkit._internal.progress import notice
-from labkit.experiments.paired import in_round
-from labkit.experiments.read_load import reading
-from labkit.experiments.rounds import measure
-from labkit.experiments.run_sampling import AlsoSampled
-from labkit.experiments.run_setup import on_cluster, recorded
+from labkit._internal.names import Policy, direct_arm, multiprocess_arm, pool_size_arm
+from labkit._internal.progress import print_notice
+from labkit.experiments.interleaved_turns import compare_arms
+from labkit.experiments.measured_rounds import measure_rounds
+from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.read_load import prepare_read_load
+from labkit.experiments.run_sampling import ExtraSampling
+from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.experiments.service.parameters import ARMS, ThroughAService
-from labkit.experiments.turns import compare_arms
 from labkit.loadgen.generator import k6
-from labkit.loadgen.generator.arrivals import Closed
-from labkit.loadgen.generator.blocks import Planned
-from labkit.loadgen.generator.targets import Target, share
-from labkit.loadgen.routing import Serving, ThroughService
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.blocks import PlannedBlock
+from labkit.loadgen.generator.targets import Target, even_share
+from labkit.loadgen.routing import ServiceEndpoint, ServingNodes
 from labkit.loadgen.routing.arms import REPLICAS
-from labkit.loadgen.routing.pick_cost import pick_costs
-from labkit.loadgen.service import ServedNode, ServiceSpec, running
-from labkit.loadgen.service.spec import OPEN_TO_ALL
+from labkit.loadgen.routing.policy_benchmark import measure_pick_costs
+from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
+from labkit.loadgen.service.spec import NO_AUTH_WARNING
 from labkit.loadgen.workloads.base import Workload
-from labkit.metrics.service import ServiceProbe
+from labkit.metrics.service_probe import ServiceProbe
 from labkit.results import layout
 from labkit.results.checkers.host_cpu import SERVICE
 from labkit.results.schema import Cell
@@ -49,12 +49,12 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
-    with on_cluster(p) as (run, cluster):
-        notice(OPEN_TO_ALL)
+        return open_recorded_run(p)
+    with run_on_cluster(p) as (run, cluster):
+        print_notice(NO_AUTH_WARNING)
         services = _Services(run, p)
-        make_generators = k6.generators if p.generator == "k6" else None
-        with reading(
+        make_generators = k6.create_generator_pool if p.generator == "k6" else None
+        with prepare_read_load(
             p,
             run,
             cluster,
@@ -71,38 +71,38 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                 }
                 for arm in ARMS if p.tries_several else ():
                     multi_process = services.start(reads.serving[arm], p.policies[0], p.service_processes)
-                    served[several(str(arm))] = stack.enter_context(multi_process)
-                targets = served | {direct(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
+                    served[multiprocess_arm(str(arm))] = stack.enter_context(multi_process)
+                targets = served | {direct_arm(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
                 plans = [[*services.plan(load, targets, p.rounds, p.block_s)] for load in reads.loads.values()]
-                measure(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
+                measure_rounds(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
                 compare_arms(reads, [planned for plan in plans for planned in plan if planned.cell.arm in ARMS], p)
             short_warmup = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
             for phase, arms in _sweep_arms(p, reads.serving[REPLICAS]).items() if p.step_s else ():
                 with contextlib.ExitStack() as stack:
                     targets = {arm: stack.enter_context(services.start(*setup)) for arm, setup in arms.items()}
                     plan = services.plan(reads.loads[p.workloads[0]], targets, p.step_rounds, p.step_s, phase)
-                    measure(short_warmup, list(plan), p.repeat_disturbed)
-        for cost in pick_costs():
+                    measure_rounds(short_warmup, list(plan), p.repeat_disturbed)
+        for cost in measure_pick_costs():
             run.note(cost)
     return run
 
 
-def _sweep_arms(p: ThroughAService, replicas: Serving) -> dict[str, dict[str, tuple[Serving, Policy]]]:
+def _sweep_arms(p: ThroughAService, replicas: ServingNodes) -> dict[str, dict[str, tuple[ServingNodes, Policy]]]:
     """Return the sweeps that follow the main arms, as phase -> arm -> (replica connections, routing policy)."""
     pools = {size: dataclasses.replace(replicas, connections=size * len(replicas.nodes)) for size in p.pool_sizes}
     return {
-        "pool size": {pool_of(size): (pool, p.policies[0]) for size, pool in pools.items()},
+        "pool size": {pool_size_arm(size): (pool, p.policies[0]) for size, pool in pools.items()},
         "policy": {policy: (replicas, policy) for policy in p.policies},
     }
 
 
 def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
     """Count the planned blocks of each cell."""
-    arms = [name for arm in ARMS for name in (str(arm), *[direct(str(arm))] * p.goes_past)]
-    arms += [several(str(arm)) for arm in ARMS if p.tries_several]
+    arms = [name for arm in ARMS for name in (str(arm), *[direct_arm(str(arm))] * p.goes_past)]
+    arms += [multiprocess_arm(str(arm)) for arm in ARMS if p.tries_several]
     rounds = {(load, arm): p.rounds for load in p.workloads for arm in arms}
     if p.step_s:
-        rounds |= {(p.workloads[0], arm): p.step_rounds for arm in (*map(pool_of, p.pool_sizes), *p.policies)}
+        rounds |= {(p.workloads[0], arm): p.step_rounds for arm in (*map(pool_size_arm, p.pool_sizes), *p.policies)}
     return Counter({Cell(workload=load, arm=arm, round=0).name: n for (load, arm), n in rounds.items()})
 
 
@@ -118,7 +118,7 @@ def _estimate_seconds(p: ThroughAService) -> float:
 class _Service:
     """A running service: its processes, their combined connections to each node, and their routing policy."""
 
-    processes: tuple[ThroughService, ...]
+    processes: tuple[ServiceEndpoint, ...]
     pools: Mapping[str, int]
     policy: Policy
 
@@ -140,10 +140,10 @@ class _Services:
         self._sampled_url = ""
         self._numbers = itertools.count(1)
         self._pids: list[int] = []
-        self.also_sampled = AlsoSampled(pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._sampled_url)])
+        self.also_sampled = ExtraSampling(pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._sampled_url)])
 
     @contextlib.contextmanager
-    def start(self, nodes: Serving, policy: Policy, processes: int = 1) -> Iterator[_Service]:
+    def start(self, nodes: ServingNodes, policy: Policy, processes: int = 1) -> Iterator[_Service]:
         """Start a service for `nodes`. Its processes divide the database connections and the virtual users among them.
 
         Raises ClusterError if the service fails to start.
@@ -152,11 +152,11 @@ class _Services:
         with contextlib.ExitStack() as stack:
             for i in range(processes):
                 served_nodes = (
-                    ServedNode(n.name, nodes.conninfo(n), share(count, i, processes)) for n, count in nodes.by_node
+                    ServedNode(n.name, nodes.conninfo(n), even_share(count, i, processes)) for n, count in nodes.by_node
                 )
                 url = stack.enter_context(self._start_process(tuple(served_nodes), policy))
                 name = SERVICE if processes == 1 else f"{SERVICE} {i + 1}"
-                started.append(ThroughService(url, share(self._p.vus, i, processes), name, tuple(pools)))
+                started.append(ServiceEndpoint(url, even_share(self._p.vus, i, processes), name, tuple(pools)))
             yield _Service(tuple(started), pools, policy)
 
     @contextlib.contextmanager
@@ -171,9 +171,9 @@ class _Services:
             max_waiting=p.vus,  # let every user queue, because the waiting time is being measured
             max_clients=2 * p.vus,  # the previous block's connections may still be closing
         )
-        log = layout.log(self._run.path, f"{SERVICE}-{next(self._numbers)}")
+        log = layout.log_path(self._run.path, f"{SERVICE}-{next(self._numbers)}")
         log.parent.mkdir(exist_ok=True)
-        with running(spec, log) as service:
+        with run_service(spec, log) as service:
             self._pids.append(service.pid)
             try:
                 yield service.url
@@ -182,18 +182,23 @@ class _Services:
                 self._pids.remove(service.pid)
 
     def plan(
-        self, load: Workload, targets: Mapping[str, _Service | Serving], rounds: int, block_s: float, phase: str = ""
-    ) -> Iterator[Planned[_Service | Serving]]:
+        self,
+        load: Workload,
+        targets: Mapping[str, _Service | ServingNodes],
+        rounds: int,
+        block_s: float,
+        phase: str = "",
+    ) -> Iterator[PlannedBlock[_Service | ServingNodes]]:
         """Plan the rounds of a workload for `targets`, keyed by arm name. Every other round runs in reverse order."""
         for r in range(rounds):
-            for arm, target in in_round(r, targets.items()):
+            for arm, target in order_in_round(r, targets.items()):
                 cell = Cell(workload=load.name, arm=arm, round=r, phase=phase)
                 if isinstance(target, _Service):
                     cell = cell.changed(pools=dict(target.pools), policy=target.policy)
                 before = functools.partial(
                     self._set_sampled_url, target.metrics_url if isinstance(target, _Service) else ""
                 )
-                yield Planned(cell, load, target, Closed(self._p.vus), block_s, before, self._p.checked_share)
+                yield PlannedBlock(cell, load, target, ClosedLoop(self._p.vus), block_s, before, self._p.checked_share)
 
     def _set_sampled_url(self, url: str) -> None:
         self._sampled_url = url

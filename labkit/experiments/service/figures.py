@@ -6,14 +6,26 @@ from collections.abc import Mapping, Sequence
 
 from matplotlib.axes import Axes
 
-from labkit.analysis.frames.rows import each
-from labkit.analysis.frames.searches import labelled
-from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, ORANGE, PURPLE, SKY, VERMILLION, Sheet, new_sheet, say
-from labkit.analysis.words import SMALL_PT, arm_lines, number, percent
+from labkit.analysis.formatting import SMALL_FONT_PT, number, percent, wrap_arm_label
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.search_hit_ratio import with_workload_labels
+from labkit.analysis.plots.style import (
+    BLACK,
+    BLUE,
+    GREEN,
+    GREY,
+    ORANGE,
+    PURPLE,
+    SKY,
+    VERMILLION,
+    Sheet,
+    draw_message,
+    new_sheet,
+)
 from labkit.experiments.service import attribution
 from labkit.results.store import Run
 
-_PART_COLOURS = dict(zip(attribution.PARTS.values(), (GREY, PURPLE, ORANGE, BLUE, SKY), strict=True))
+_PART_COLOURS = dict(zip(attribution.PART_LABELS.values(), (GREY, PURPLE, ORANGE, BLUE, SKY), strict=True))
 _PROCESS_COLOURS = {"servers": BLUE, "service": VERMILLION, "load generator": GREEN}
 _MIN_LABELLED_SHARE = 0.1
 """A segment shorter than this share of the longest bar is too small for a label."""
@@ -24,11 +36,11 @@ Bar = tuple[str, Mapping[str, tuple[float, str]]]
 
 def time(run: Run) -> Sheet:
     """Plot the mean latency of each workload and service arm, broken down into its parts."""
-    rows = labelled(run, attribution.shares(run))
+    rows = with_workload_labels(run, attribution.latency_breakdown(run))
     bars: list[Bar] = [
         (
-            f"{workload}\n{arm_lines(str(arm), 16)}",
-            {attribution.PARTS[row.part]: (row.ms, percent(row.share, signed=False)) for row in each(parts)},
+            f"{workload}\n{wrap_arm_label(str(arm), 16)}",
+            {attribution.PART_LABELS[row.part]: (row.ms, percent(row.share, signed=False)) for row in iter_rows(parts)},
         )
         for (workload, arm), parts in rows.groupby(["workload", "arm"], sort=False)
     ]
@@ -37,11 +49,11 @@ def time(run: Run) -> Sheet:
 
 def cpu(run: Run) -> Sheet:
     """Plot the CPU per request of servers, service and load generator, through the service and directly."""
-    rows = labelled(run, attribution.cpu(run))
+    rows = with_workload_labels(run, attribution.cpu_breakdown(run))
     bars: list[Bar] = [
         (
             f"{workload}\n{'through the service' if through else 'direct'}",
-            {row.process: (row.us, number(row.us)) for row in each(parts)},
+            {row.process: (row.us, number(row.us)) for row in iter_rows(parts)},
         )
         for (workload, through), parts in rows.groupby(["workload", "through"], sort=False)
     ]
@@ -56,7 +68,7 @@ def _stacked_bar_figure(bars: Sequence[Bar], colours: Mapping[str, str], unit: s
             ax.set_xlabel(unit)
             sheet.legend(loc="outside upper center", ncols=2 if len(colours) > 3 else 3)
         else:
-            say(ax, "not measured")
+            draw_message(ax, "not measured")
     sheet.alt = f"{title}: {'; '.join(label.replace(chr(10), ', ') for label, _ in bars) or 'not measured'}"
     return sheet
 
@@ -70,7 +82,9 @@ def _plot_bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> Non
         for place, (start, length) in enumerate(zip(starts, lengths, strict=True)):
             if length >= _MIN_LABELLED_SHARE * longest:
                 middle, words = start + length / 2, bars[place][1][name][1]
-                ax.text(middle, place, words, ha="center", va="center", color=_text_colour(colour), fontsize=SMALL_PT)
+                ax.text(
+                    middle, place, words, ha="center", va="center", color=_text_colour(colour), fontsize=SMALL_FONT_PT
+                )
         starts = [start + length for start, length in zip(starts, lengths, strict=True)]
     ax.set_yticks(range(len(bars)), [label for label, _ in bars])
     ax.invert_yaxis()

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.names import several
+from labkit._internal.names import multiprocess_arm
 from labkit.analysis import frames
-from labkit.analysis.frames import searches, service
-from labkit.analysis.frames.rows import each, matching
+from labkit.analysis.formatting import number, placeholder_table
+from labkit.analysis.frames import http_service, search_hit_ratio
+from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import instead, number
-from labkit.experiments.service.attribution import change_of
+from labkit.experiments.service.attribution import format_change
 from labkit.results.store import Run
 
 headline = frames.headline
@@ -21,8 +21,8 @@ validity = frames.validity
 
 PRIMARY, REPLICAS = compare.ARMS
 _PROCESS_COMPARISONS = {
-    "against one process": (several(PRIMARY), PRIMARY),
-    "replicas behind them": (several(REPLICAS), several(PRIMARY)),
+    "against one process": (multiprocess_arm(PRIMARY), PRIMARY),
+    "replicas behind them": (multiprocess_arm(REPLICAS), multiprocess_arm(PRIMARY)),
 }
 
 
@@ -39,38 +39,38 @@ def through(frame: pd.DataFrame) -> pd.DataFrame:
 def resources(run: Run) -> pd.DataFrame:
     """Return `frames.resources` for the two service arms, plus the wait for a connection as the metric acquire_ms."""
     usage = through(frames.resources(run))
-    return pd.concat([usage, service.acquire_times(usage)], ignore_index=True)
+    return pd.concat([usage, http_service.acquire_times(usage)], ignore_index=True)
 
 
 def replicas(run: Run) -> pd.DataFrame:
     """Return the rows of `compare.arms` that compare the replicas with the primary, both through the service."""
-    return matching(compare.arms(run), arm=REPLICAS, against=PRIMARY)
+    return filter_rows(compare.arms(run), arm=REPLICAS, against=PRIMARY)
 
 
 def processes(run: Run) -> pd.DataFrame:
     """Return a table of the change in requests/s from several service processes, and from replicas behind them."""
     rows: dict[str, dict[str, str]] = {}
     for column, (arm, against) in _PROCESS_COMPARISONS.items():
-        for row in each(matching(compare.arms(run, ["requests_per_s"]), arm=arm, against=against)):
-            cells = rows.setdefault(searches.label(run, row.workload), {})
+        for row in iter_rows(filter_rows(compare.arms(run, ["requests_per_s"]), arm=arm, against=against)):
+            cells = rows.setdefault(search_hit_ratio.workload_label(run, row.workload), {})
             if row.against == PRIMARY:
-                cells |= {"one process, requests/s": number(row.baseline), its_processes(run): number(row.other)}
-            cells[column] = change_of(row)
+                cells |= {"one process, requests/s": number(row.baseline), process_count_label(run): number(row.other)}
+            cells[column] = format_change(row)
     if not rows:
-        return instead("several processes", "not tried")
+        return placeholder_table("several processes", "not tried")
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-def its_processes(run: Run) -> str:
+def process_count_label(run: Run) -> str:
     """Return the process count of the multi-process arms as text, such as `4 processes`."""
     return f"{run.parameter('service_processes', int)} processes"
 
 
 def pools(run: Run) -> pd.DataFrame:
     """Check Little's law for each pool: throughput × mean time = connections in use, or requests waiting."""
-    pool_stats = through(service.pools(run))
+    pool_stats = through(http_service.pools(run))
     if pool_stats.empty:
-        return instead("pools", "the pools were not sampled")
+        return placeholder_table("pools", "the pools were not sampled")
     columns = {
         "queries/s": pool_stats["queries_per_s"].map(number),
         "ms a query": pool_stats["query_ms"].map(number),

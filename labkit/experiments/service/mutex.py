@@ -10,20 +10,20 @@ import pandas as pd
 from labkit._internal import names
 from labkit._internal.names import Policy
 from labkit.analysis import frames
-from labkit.analysis.answers import digits
-from labkit.analysis.frames.rows import each
+from labkit.analysis.answers import formatting
+from labkit.analysis.formatting import TextTable, count, format_interval, number, placeholder_table
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.statistics.queueing import least_added_s
-from labkit.analysis.words import Words, count, instead, number, span
-from labkit.experiments.service.attribution import change_of
+from labkit.analysis.statistics.queueing import min_added_service_s
+from labkit.experiments.service.attribution import format_change
 from labkit.results.schema.events import PickCost
 from labkit.results.store import Run
 
-LOCKED: Policy = "round-robin-locked"
+LOCKED_POLICY: Policy = "round-robin-locked"
 
 
 @dataclass(frozen=True)
-class MutexRates:
+class OriginalRates:
     """The original report's get-user requests/s: from the primary, and from the replicas through the mutex."""
 
     before_per_s: float
@@ -37,55 +37,55 @@ class MutexRates:
     @property
     def needed_ns(self) -> float:
         """The minimum time that the mutex must have added to each request to cause the loss."""
-        return 1e9 * least_added_s(self.before_per_s, self.after_per_s)
+        return 1e9 * min_added_service_s(self.before_per_s, self.after_per_s)
 
 
-def claim() -> MutexRates:
+def original_rates() -> OriginalRates:
     """Return the original report's get-user rates. Raises RunUnreadable if they are missing."""
     rates = frames.reference().set_index(["workload", "arm"])["requests_per_s"]
     before, after = (float(rates[names.GET_USER, arm]) for arm in compare.ARMS)
-    return MutexRates(before, after)
+    return OriginalRates(before, after)
 
 
 def table(run: Run) -> pd.DataFrame:
     """Return each policy's cost per pick (median, 95 % CI), and the multiple of it that would explain the loss."""
-    needed_ns = claim().needed_ns
+    needed_ns = original_rates().needed_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(PickCost):
         middle, low, high = intervals.median(cost.pick_ns)
         by = _describe_threads(cost)
         rows.setdefault(cost.policy, {}).update(
             {
-                f"a pick {by}, ns": f"{number(float(middle))} ({span(float(low), float(high))})",
+                f"a pick {by}, ns": f"{number(float(middle))} ({format_interval(float(low), float(high))})",
                 f"needed, times a pick {by}": number(needed_ns / float(middle)),
             }
         )
     if not rows:
-        return instead("timed picks", "none")
+        return placeholder_table("timed picks", "none")
     if any(pair.arm in rows for pair in compare.comparisons(run)):
-        for row in each(compare.arms(run, ["requests_per_s"])):
+        for row in iter_rows(compare.arms(run, ["requests_per_s"])):
             if row.arm in rows:
-                rows[row.arm][f"requests/s against {row.against}"] = change_of(row)
-    return Words(pd.DataFrame.from_dict(rows, orient="index").fillna(""))
+                rows[row.arm][f"requests/s against {row.against}"] = format_change(row)
+    return TextTable(pd.DataFrame.from_dict(rows, orient="index").fillna(""))
 
 
 def slowest_pick_ns(run: Run) -> float | None:
     """Return the upper confidence limit of the time of a pick with the mutex, or None if none was timed."""
-    locked = [cost.pick_ns for cost in run.events_of(PickCost) if cost.policy == LOCKED]
-    return max((digits.known(float(intervals.median(ns)[2])) or max(ns) for ns in locked), default=None)
+    locked = [cost.pick_ns for cost in run.events_of(PickCost) if cost.policy == LOCKED_POLICY]
+    return max((formatting.finite_or_none(float(intervals.median(ns)[2])) or max(ns) for ns in locked), default=None)
 
 
-def note(run: Run) -> list[str]:
+def summary_notes(run: Run) -> list[str]:
     """Return a note on how much of the original loss the slowest mutex picks explain. Empty if none was timed."""
     if (slowest_ns := slowest_pick_ns(run)) is None:
         return []
-    original = claim()
+    original = original_rates()
     explained = slowest_ns / original.needed_ns
-    verb = f"explains at most {digits.percent(explained, math.ceil)} of" if explained < 1 else "may explain"
+    verb = f"explains at most {formatting.percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [
-        f"A mutex {verb} the original report's loss of {digits.percent(original.lost)}: that needs "
-        f"{digits.figure(original.needed_ns / 1e3, 2)} µs a request, and a pick takes up to "
-        f"{digits.figure(slowest_ns / 1e3, 2, math.ceil)} µs."
+        f"A mutex {verb} the original report's loss of {formatting.percent(original.lost)}: that needs "
+        f"{formatting.number(original.needed_ns / 1e3, 2)} µs a request, and a pick takes up to "
+        f"{formatting.number(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]
 
 

@@ -10,35 +10,35 @@ from pydantic import Field
 
 from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
-from labkit.clusters.providers.declared import DECLARED
-from labkit.experiments.declared import Experiment
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
 from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
-    InProcesses,
-    Searching,
+    MultiProcessParameters,
+    SearchParameters,
     ServedWorkload,
-    max_connections,
-    too_many_processes,
+    configured_max_connections,
+    process_count_problems,
 )
-from labkit.experiments.paired import Interleaving, Paired
-from labkit.experiments.parameters import like, param
-from labkit.experiments.values import Several, joined
-from labkit.loadgen.generator import k6_program
+from labkit.experiments.paired_rounds import InterleavingParameters, PairedRoundsParameters
+from labkit.experiments.parameter_types import OneOrMore, join_list
+from labkit.experiments.parameters import param, param_like
+from labkit.experiments.spec import Experiment
+from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
-from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.checkers.comparisons import ROUND_ROBIN
 
 ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]
 
 
-class ThroughAService(InProcesses, Searching, Interleaving):
+class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingParameters):
     """Read load through an HTTP service: with and without replicas, with several pool sizes and policies."""
 
     experiment = "service"
 
-    sample_interval_s: float = like(Paired, "sample_interval_s", 0.5)
-    workloads: Several[ServedWorkload] = param(
-        joined((GET_USER, SEARCH_USERS)), "which loads to run; the first one also with each pool size and policy"
+    sample_interval_s: float = param_like(PairedRoundsParameters, "sample_interval_s", 0.5)
+    workloads: OneOrMore[ServedWorkload] = param(
+        join_list((GET_USER, SEARCH_USERS)), "which loads to run; the first one also with each pool size and policy"
     )
     vus: int = param(
         1000,
@@ -65,11 +65,11 @@ class ThroughAService(InProcesses, Searching, Interleaving):
         high=86_400,
     )
     rounds: int = param(5, "paired rounds; order alternates A B, B A, …", low=1, high=1000)
-    pool_sizes: Several[PoolSize] = param(
+    pool_sizes: OneOrMore[PoolSize] = param(
         "1,2,4,8,16,32,64", "pool sizes to try, in connections per replica, ascending"
     )
-    policies: Several[Policy] = param(
-        f"{IN_TURN},round-robin-locked,random",
+    policies: OneOrMore[Policy] = param(
+        f"{ROUND_ROBIN},round-robin-locked,random",
         "how the service picks a replica; the first one is also used for all other measurements",
     )
     step_s: float = param(
@@ -107,9 +107,9 @@ class ThroughAService(InProcesses, Searching, Interleaving):
             return f"each needs a connection to each replica, {least} connections in all"
         if self.vus < (least := self.service_processes * self.processes):
             return f"each needs a user of each load generator, {least} vus in all"
-        if not DECLARED[self.provider].owns:
+        if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             return "they would keep more connections open on attached servers"
-        if 3 * self.connections + SPARE_CONNECTIONS > max_connections():
+        if 3 * self.connections + SPARE_CONNECTIONS > configured_max_connections():
             return "they need more connections than the servers allow"
         return ""
 
@@ -132,10 +132,10 @@ class ThroughAService(InProcesses, Searching, Interleaving):
         if 0 < self.step_s < 0.5:
             problems.append(f"step_s: {self.step_s:g} s are too short to measure; at least 0.5 s, or 0 for none")
         if any(a >= b for a, b in itertools.pairwise(self.pool_sizes)):
-            problems.append(f"pool_sizes: {joined(self.pool_sizes)!r} must ascend")
-        problems += too_many_processes(self.processes, vus=self.vus)
+            problems.append(f"pool_sizes: {join_list(self.pool_sizes)!r} must ascend")
+        problems += process_count_problems(self.processes, vus=self.vus)
         if self.generator == "k6" and not self.run_id:
-            if k6_program.found() is None:
+            if k6_executable.find_path() is None:
                 problems.append(
                     "generator: there is no k6 on PATH; install it, see https://grafana.com/docs/k6, or use labkit"
                 )
@@ -145,8 +145,8 @@ class ThroughAService(InProcesses, Searching, Interleaving):
         if (
             not problems
             and not self.run_id
-            and DECLARED[self.provider].owns
-            and needed > (allowed := max_connections())
+            and PROVIDER_DECLARATIONS[self.provider].owns_servers
+            and needed > (allowed := configured_max_connections())
         ):
             problems.append(
                 f"pool_sizes: idle services keep their connections, so a server has up to {needed}; "

@@ -7,26 +7,26 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 
-from labkit._internal.names import pool_of
-from labkit.analysis.answers import digits
-from labkit.analysis.frames.per_run_cache import read_once
-from labkit.analysis.frames.recorded import MeasuredBlock, measured
-from labkit.analysis.frames.requests import figures
-from labkit.analysis.frames.rows import each, grouped
+from labkit._internal.names import pool_size_arm
+from labkit.analysis.answers import formatting
+from labkit.analysis.formatting import TextTable, count, format_interval, number, placeholder_table
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, read_measured_blocks
+from labkit.analysis.frames.per_run_cache import cache_per_run
+from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, queueing
-from labkit.analysis.statistics.curves import FAR
-from labkit.analysis.words import Words, count, instead, number, span
+from labkit.analysis.statistics.curve_fitting import MISFIT_TOLERANCE
 from labkit.results.store import Run
 
-WORTH = 0.10
+MIN_GAIN = 0.10
 """The relative gain in throughput that justifies a larger pool."""
-HALF = 0.5
+NORMAL_LOAD_SHARE = 0.5
 """The share of peak throughput for which waiting times are predicted, as a typical production load."""
 
 
 @dataclass(frozen=True)
-class Enough:
+class SufficientPoolSize:
     """The smallest pool size per node that no other measured size beats by more than 10 % in requests/s."""
 
     shown: int | None
@@ -36,24 +36,24 @@ class Enough:
     tried: tuple[int, ...]
 
 
-def blocks(run: Run) -> list[MeasuredBlock]:
+def sweep_blocks(run: Run) -> list[MeasuredBlock]:
     """Return the blocks of the sweep, which differ only in the service's pool size."""
-    return [block for block in measured(run) if block.facts.arm == pool_of(_pool_size(block))]
+    return [block for block in read_measured_blocks(run) if block.facts.arm == pool_size_arm(_pool_size(block))]
 
 
 def _pool_size(block: MeasuredBlock) -> int:
     return max(block.facts.pools.values(), default=0)
 
 
-def rates(run: Run) -> pd.DataFrame:
+def rates_by_round(run: Run) -> pd.DataFrame:
     """Return the correct responses per second, with a row per round and a column per pool size."""
-    records = [(block.facts.round, _pool_size(block), block.answers / block.measured_s) for block in blocks(run)]
+    records = [(block.facts.round, _pool_size(block), block.answers / block.measured_s) for block in sweep_blocks(run)]
     return pd.DataFrame(records, columns=["round", "connections", "per_s"]).pivot(
         index="round", columns="connections", values="per_s"
     )
 
 
-def enough(per_s: pd.DataFrame) -> Enough:
+def find_sufficient_size(per_s: pd.DataFrame) -> SufficientPoolSize:
     """Find the smallest sufficient pool size in a frame from `rates_by_round` that has at least one column.
 
     Each size is compared with all others in paired rounds. A size is sufficient if every confidence interval rules out
@@ -66,28 +66,28 @@ def enough(per_s: pd.DataFrame) -> Enough:
     for connections in tried:
         others = [other for other in tried if other != connections]
         rounds = per_s[[connections, *others]].to_numpy()
-        if connections < tried[-1] and (intervals.ratios_to_first(rounds, at_once=False)[2] <= 1 + WORTH).all():
+        if connections < tried[-1] and (intervals.ratios_to_baseline(rounds, at_once=False)[2] <= 1 + MIN_GAIN).all():
             shown.append(connections)
-        if not (intervals.ratios_to_first(rounds)[1] > 1 + WORTH).any():
+        if not (intervals.ratios_to_baseline(rounds)[1] > 1 + MIN_GAIN).any():
             possible.append(connections)
-    return Enough(min(shown, default=None), min(possible, default=tried[-1]), tuple(tried))
+    return SufficientPoolSize(min(shown, default=None), min(possible, default=tried[-1]), tuple(tried))
 
 
-def levels(run: Run) -> pd.DataFrame:
+def stats_by_size(run: Run) -> pd.DataFrame:
     """Return one row per pool size, over all rounds.
 
     The columns are those of `frames.headline`, plus `connections` (per node) and `mean`, `low`, `high` (requests/s per
     round, with a 95 % confidence interval).
     """
     rows = []
-    for connections, group in sorted(grouped(blocks(run), _pool_size).items()):
+    for connections, group in sorted(group_by(sweep_blocks(run), _pool_size).items()):
         mean, low, high = (float(x) for x in intervals.mean([block.answers / block.measured_s for block in group]))
         rows.append({"connections": connections, **figures(group), "mean": mean, "low": low, "high": high})
     return pd.DataFrame(rows)
 
 
 @dataclass(frozen=True)
-class Theory:
+class QueueingModel:
     """A queueing model of the pool, fitted to the sweep. See `queueing.PoolModel`."""
 
     pool: queueing.PoolModel
@@ -95,51 +95,51 @@ class Theory:
     users: int
 
     @property
-    def holds(self) -> bool:
+    def fits_data(self) -> bool:
         """Whether the model fits the sweep. False if the rounds vary by more than the error that a fit may have."""
-        return self.pool.fits and self.pool.scatter <= FAR
+        return self.pool.fits and self.pool.scatter <= MISFIT_TOLERANCE
 
     def per_s(self, connections: int) -> float:
         """Return the predicted requests per second with this many connections per node."""
-        return queueing.closed(self.users, 0.0, self.pool.rates(self.nodes * connections)).per_s
+        return queueing.solve_closed(self.users, 0.0, self.pool.rates(self.nodes * connections)).per_s
 
     def wait_ms(self, connections: int, arrivals_per_s: float) -> float:
         """Return the mean wait for a connection under Poisson arrivals, or infinity if the pool cannot keep up."""
-        solution = queueing.opened(arrivals_per_s, self.pool.rates(self.nodes * connections))
+        solution = queueing.solve_open(arrivals_per_s, self.pool.rates(self.nodes * connections))
         return 1e3 * solution.wait_s if solution else np.inf
 
-    def enough(self, max_size: int) -> int:
+    def sufficient_size(self, max_size: int) -> int:
         """Return the smallest size from 1 to `max_size` whose predicted throughput is within `MIN_GAIN` of the best."""
         rates = [self.per_s(connections) for connections in range(1, max_size + 1)]
-        return next(i for i, rate in enumerate(rates, start=1) if max(rates) <= rate * (1 + WORTH))
+        return next(i for i, rate in enumerate(rates, start=1) if max(rates) <= rate * (1 + MIN_GAIN))
 
 
-@read_once
-def theory(run: Run) -> Theory | None:
+@cache_per_run
+def fit_model(run: Run) -> QueueingModel | None:
     """Fit the queueing model to the sweep. Return None with too few sizes, or a block without correct responses."""
-    sweep = blocks(run)
+    sweep = sweep_blocks(run)
     users = round(min((block.facts.vus or 0 for block in sweep), default=0))
     # With more connections than users, some are never in use.
     in_use = [min(sum(block.facts.pools.values()), users) for block in sweep]
-    if len(set(in_use)) < queueing.FEWEST or not all(block.right for block in sweep):
+    if len(set(in_use)) < queueing.MIN_POOL_SIZES or not all(block.right for block in sweep):
         return None
-    pool = queueing.fit(in_use, [block.answers / block.measured_s for block in sweep])
-    return Theory(pool, len(sweep[0].facts.pools), users)
+    pool = queueing.fit_pool_model(in_use, [block.answers / block.measured_s for block in sweep])
+    return QueueingModel(pool, len(sweep[0].facts.pools), users)
 
 
 def table(run: Run) -> pd.DataFrame:
     """Return the measurements for each pool size, with the queueing model's predictions if the model fits."""
-    stats, model = levels(run), theory(run)
+    stats, model = stats_by_size(run), fit_model(run)
     if stats.empty:
-        return instead("pool sizes", "none")
+        return placeholder_table("pool sizes", "none")
     columns = {
         "connections per node": stats["connections"].map(number),
         **tables.figures(stats, "requests_per_s"),
-        "95 % interval": [span(row.low, row.high) for row in each(stats)],
+        "95 % interval": [format_interval(row.low, row.high) for row in iter_rows(stats)],
         **tables.figures(stats, "p50_ms", "p99_ms", "errors"),
     }
-    if model is not None and model.holds:
-        normal = HALF * stats["requests_per_s"].max()
+    if model is not None and model.fits_data:
+        normal = NORMAL_LOAD_SHARE * stats["requests_per_s"].max()
         columns["theory: requests/s"] = stats["connections"].map(lambda size: number(model.per_s(size)))
         columns["theory: wait at half the load, ms"] = [
             _format_wait(model.wait_ms(size, normal)) for size in stats["connections"]
@@ -153,20 +153,24 @@ def _format_wait(wait_ms: float) -> str:
 
 def theory_table(run: Run) -> pd.DataFrame:
     """Return whether the queueing model fits the sweep and, if it does, its estimates."""
-    model = theory(run)
+    model = fit_model(run)
     if model is None:
-        return _fit_table(f"not fitted: that needs responses in every round, at {queueing.FEWEST} pool sizes or more")
+        return _fit_table(
+            f"not fitted: that needs responses in every round, at {queueing.MIN_POOL_SIZES} pool sizes or more"
+        )
     pool = model.pool
     if not pool.determined:
         return _fit_table("unknown: the measurements do not determine its three parameters")
-    if pool.scatter > FAR:
-        return _fit_table(f"unknown: noise alone may move a mean by {digits.percent(pool.scatter)}")
-    worst = f"{digits.change(pool.missed[pool.worst])} at {count(round(pool.worst), 'connection')} in all"
-    errors = {"largest error": worst, "error allowed": digits.percent(pool.allowed)}
+    if pool.scatter > MISFIT_TOLERANCE:
+        return _fit_table(f"unknown: noise alone may move a mean by {formatting.percent(pool.scatter)}")
+    worst = (
+        f"{formatting.change(pool.missed[pool.worst_point])} at {count(round(pool.worst_point), 'connection')} in all"
+    )
+    errors = {"largest error": worst, "error allowed": formatting.percent(pool.allowed)}
     if not pool.fits:
         return _fit_table("no", errors)
     estimates = {
-        "connections per node that are enough": str(model.enough(int(rates(run).columns[-1]))),
+        "connections per node that are enough": str(model.sufficient_size(int(rates_by_round(run).columns[-1]))),
         "a request uses the shared resource for": _format_estimate(pool, "busy_s"),
         "and holds its connection for another": _format_estimate(pool, "elsewhere_s"),
     }
@@ -174,9 +178,9 @@ def theory_table(run: Run) -> pd.DataFrame:
 
 
 def _fit_table(fits: str, more: dict[str, str] | None = None) -> pd.DataFrame:
-    return Words({"queueing theory": {"describes the measurements": fits} | (more or {})})
+    return TextTable({"queueing theory": {"describes the measurements": fits} | (more or {})})
 
 
 def _format_estimate(pool: queueing.PoolModel, name: str) -> str:
     low, high = pool.intervals[name]
-    return f"{number(1e3 * getattr(pool, name))} ms ({span(1e3 * low, 1e3 * high)})"
+    return f"{number(1e3 * getattr(pool, name))} ms ({format_interval(1e3 * low, 1e3 * high)})"

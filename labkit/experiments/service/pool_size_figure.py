@@ -9,25 +9,31 @@ from labkit.analysis.plots.style import (
     BLUE,
     GREEN,
     GREY,
-    PLAIN,
+    PLAIN_FORMATTER,
     VERMILLION,
     Sheet,
-    counts,
-    ink,
-    logarithmic,
+    count_formatter,
+    darken_for_text,
+    draw_message,
     new_sheet,
-    say,
+    set_log_axis,
 )
-from labkit.experiments.service.pool_size import WORTH, enough, levels, rates, theory
+from labkit.experiments.service.pool_size import (
+    MIN_GAIN,
+    find_sufficient_size,
+    fit_model,
+    rates_by_round,
+    stats_by_size,
+)
 from labkit.results.store import Run
 
 
 def pool_size(run: Run) -> Sheet:
     """Plot throughput and latency against connections per node, with the sufficient size and the queueing model."""
-    stats = levels(run)
+    stats = stats_by_size(run)
     with new_sheet(5.6) as sheet:
         if stats.empty:
-            say(sheet.subplots(), "no pool sizes were tried")
+            draw_message(sheet.subplots(), "no pool sizes were tried")
             sheet.alt = "No pool sizes were tried"
             return sheet
         top, bottom = sheet.subplots(2, 1, sharex=True, height_ratios=(3, 2))
@@ -36,30 +42,30 @@ def pool_size(run: Run) -> Sheet:
         top.errorbar(
             connections, mean, errors, fmt="o", color=BLUE, capsize=3, label="measured, 95 % interval", zorder=3
         )
-        model = theory(run)
+        model = fit_model(run)
         if model is not None:
             sizes = np.arange(1, connections.max() + 1)
-            dashes, words = ("-", "queueing theory") if model.holds else (":", "queueing theory, not confirmed")
+            dashes, words = ("-", "queueing theory") if model.fits_data else (":", "queueing theory, not confirmed")
             top.plot(sizes, [model.per_s(int(size)) for size in sizes], dashes, color=GREY, label=words)
-        sufficient = enough(rates(run)).shown
+        sufficient = find_sufficient_size(rates_by_round(run)).shown
         if sufficient is not None:
             for ax in (top, bottom):
                 ax.axvline(sufficient, color=GREEN, linewidth=6, alpha=0.3, zorder=0)
             words = f"{count(sufficient, 'connection')} per node {'is' if sufficient == 1 else 'are'} enough"
-            top.set_title(words, color=ink(GREEN), weight="bold")
+            top.set_title(words, color=darken_for_text(GREEN), weight="bold")
         else:
             top.set_title("sufficient pool size: inconclusive", color=GREY, weight="bold")
         top.axhspan(
-            mean.max() / (1 + WORTH),
+            mean.max() / (1 + MIN_GAIN),
             mean.max(),
             color=BLUE,
             alpha=0.08,
             linewidth=0,
-            label=f"within {100 * WORTH:g} % of the best",
+            label=f"within {100 * MIN_GAIN:g} % of the best",
         )
         top.set_ylim(0, None)
         top.set_ylabel("requests/s")
-        top.yaxis.set_major_formatter(counts())
+        top.yaxis.set_major_formatter(count_formatter())
         for name, colour, dashes in (("p50_ms", BLUE, "-"), ("p99_ms", VERMILLION, "--")):
             bottom.plot(
                 connections, stats[name], dashes, marker="o", markersize=4, color=colour, label=name.removesuffix("_ms")
@@ -68,7 +74,7 @@ def pool_size(run: Run) -> Sheet:
         bottom.set_ylim(0, 1.35 * np.nanmax(stats["p99_ms"]))  # with room for the legend
         bottom.legend(ncols=2, loc="upper right")
         bottom.set_xlabel("connections per node (logarithmic)")
-        logarithmic(bottom, "x", PLAIN)
+        set_log_axis(bottom, "x", PLAIN_FORMATTER)
         bottom.set_xticks(connections)
         bottom.minorticks_off()
         sheet.legend(*top.get_legend_handles_labels(), loc="outside upper center", ncols=2)

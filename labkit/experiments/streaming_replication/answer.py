@@ -11,13 +11,13 @@ import numpy.typing as npt
 
 from labkit._internal.percentiles import percentile
 from labkit._internal.units import MIB, count
-from labkit.analysis.answers import digits
-from labkit.analysis.answers.wal_flush import unflushed_commits
-from labkit.analysis.charts import Axis, Bar, Bars, Beside, Chart, Plot, Series, Tone
-from labkit.experiments.streaming_replication.findings import missed_for_ms, noted
+from labkit.analysis.answers import formatting
+from labkit.analysis.answers.caveats import unflushed_commits
+from labkit.analysis.charts import Axis, Bar, BarChart, Chart, Plot, Series, SideBySide, Tone
+from labkit.experiments.streaming_replication.findings import missed_for_ms, require_events
 from labkit.results.schema import Event
-from labkit.results.schema.answer import Answer, Next, Row
-from labkit.results.schema.events import Commits, Conflict, Rebuilt, SlotStep, Visibility
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
+from labkit.results.schema.events import CommitLatencies, RecoveryConflict, ReplicaRebuilt, SlotSample, Visibility
 from labkit.results.store import Run
 
 E = TypeVar("E", bound=Event)
@@ -52,7 +52,7 @@ class _LevelReads:
 
     @property
     def longest(self) -> str:
-        return digits.duration(float(self.missed_ms.max()))
+        return formatting.duration(float(self.missed_ms.max()))
 
 
 def answer(run: Run) -> Answer:
@@ -96,9 +96,9 @@ def picture(run: Run) -> Chart | None:
         for level in levels
     ]
     time = Axis("time since the commit", "ms", log=True, low=_AXIS_START_MS, high=until_ms)
-    return Beside(
+    return SideBySide(
         [
-            Bars("Reads that missed the new row", bars, hint="by synchronous_commit", most=1.0),
+            BarChart("Reads that missed the new row", bars, hint="by synchronous_commit", most=1.0),
             Plot("Rows still missing, %", lines, time, Axis(unit="%", high=105), height=10),
         ]
     )
@@ -106,12 +106,12 @@ def picture(run: Run) -> Chart | None:
 
 def _events(run: Run, kind: type[E]) -> Sequence[E]:
     """Return the events of one kind. They may be missing from an interrupted run, but not from a complete one."""
-    return noted(run, kind) if run.status == "complete" else run.events_of(kind)
+    return require_events(run, kind) if run.status == "complete" else run.events_of(kind)
 
 
 def _reads_by_level(run: Run) -> list[_LevelReads]:
     visibilities, levels = _events(run, Visibility), []
-    for commits in _events(run, Commits):
+    for commits in _events(run, CommitLatencies):
         if missed := {
             visibility.node: missed_for_ms(visibility)
             for visibility in visibilities
@@ -135,46 +135,50 @@ def _remark(level: _LevelReads) -> str:
     return f"for up to {level.longest}" if level.missed else ""
 
 
-def _row(level: _LevelReads) -> Row:
+def _row(level: _LevelReads) -> KeyFigure:
     missed = f"of {len(level.missed_ms):,} {_remark(level)}".strip()
-    remark = f"{missed}; a commit takes {digits.duration(level.commit_ms)}"
-    return Row(label=level.name, measure="reads that missed it", value=level.missed, better="less", remark=remark)
+    remark = f"{missed}; a commit takes {formatting.duration(level.commit_ms)}"
+    return KeyFigure(label=level.name, measure="reads that missed it", value=level.missed, better="less", remark=remark)
 
 
-def _remote_apply_follow_up(run: Run) -> list[Next]:
+def _remote_apply_follow_up(run: Run) -> list[FollowUp]:
     question = "Which level guarantees the row?"
     guarantee = f"Only `{_REMOTE_APPLY}`, on the synchronous replica."
-    waited_for = {commits.synchronous for commits in run.events_of(Commits) if commits.level == _REMOTE_APPLY}
+    waited_for = {commits.synchronous for commits in run.events_of(CommitLatencies) if commits.level == _REMOTE_APPLY}
     for visibility in run.events_of(Visibility):
         if visibility.level == _REMOTE_APPLY and visibility.node in waited_for:
             missed = missed_for_ms(visibility)
             text = (
                 f"{guarantee} There, on {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed it."
             )
-            return [Next(question=question, answer=text, section="How stale is a read on a replica?")]
+            return [FollowUp(question=question, answer=text, section="How stale is a read on a replica?")]
     return [
-        Next(question=question, answer=guarantee, command=f"labkit run streaming-replication -p levels={_REMOTE_APPLY}")
+        FollowUp(
+            question=question, answer=guarantee, command=f"labkit run streaming-replication -p levels={_REMOTE_APPLY}"
+        )
     ]
 
 
-def _conflict_follow_up(run: Run) -> list[Next]:
+def _conflict_follow_up(run: Run) -> list[FollowUp]:
     return [
-        Next(
+        FollowUp(
             question="What happens to a long read?",
-            answer=f"{read.node} cancelled it {digits.duration(1e3 * read.after_s)} after the primary had deleted and "
+            answer=f"{read.node} cancelled it {formatting.duration(1e3 * read.after_s)} after the primary had deleted and "
             f"vacuumed its rows (SQLSTATE {read.sqlstate}).",
             section="What happens to a long read on a replica?",
         )
-        for read in _events(run, Conflict)[:1]
+        for read in _events(run, RecoveryConflict)[:1]
     ]
 
 
-def _slot_follow_up(run: Run) -> list[Next]:
-    if not (steps := _events(run, SlotStep)):
+def _slot_follow_up(run: Run) -> list[FollowUp]:
+    if not (steps := _events(run, SlotSample)):
         return []
     kept = [step.retained_bytes / MIB for step in steps if step.retained_bytes is not None]
-    text = f"Its slot kept {digits.figure(max(kept))} MiB of WAL and" if kept else "Its slot"
+    text = f"Its slot kept {formatting.number(max(kept))} MiB of WAL and" if kept else "Its slot"
     text += " was then lost." if steps[-1].wal_status == "lost" else " was not lost."
-    for rebuilt in _events(run, Rebuilt)[:1]:
-        text += f" Rebuilding {rebuilt.node} took {digits.duration(1e3 * rebuilt.seconds)}."
-    return [Next(question="What if a replica is down?", answer=text, section="What happens while a replica is down?")]
+    for rebuilt in _events(run, ReplicaRebuilt)[:1]:
+        text += f" Rebuilding {rebuilt.node} took {formatting.duration(1e3 * rebuilt.seconds)}."
+    return [
+        FollowUp(question="What if a replica is down?", answer=text, section="What happens while a replica is down?")
+    ]

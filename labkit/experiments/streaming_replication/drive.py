@@ -13,36 +13,36 @@ from psycopg.errors import Diagnostic
 from psycopg.sql import SQL, Literal
 
 from labkit._internal.lsn import parse_lsn
-from labkit._internal.progress import waiting
+from labkit._internal.progress import show_waiting
 from labkit._internal.replication import Level
 from labkit._internal.units import MIB, count
-from labkit.clusters import marks, providers, sql
+from labkit.clusters import providers, sql, table_ownership
+from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import ReplicaKeeper
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.experiments.run_sampling import accounted
-from labkit.experiments.run_setup import on_cluster, recorded
+from labkit.experiments.run_sampling import sample_host_cpu
+from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.results.schema import LessonBlock
 from labkit.results.schema.events import (
-    Broken,
-    Commits,
-    Conflict,
-    FollowerSeen,
-    NodeSeen,
-    Position,
-    Rebuilt,
-    SlotSeen,
-    SlotStep,
+    CommitLatencies,
+    LagSample,
+    NodeSnapshot,
+    RecoveryConflict,
+    ReplicaRebuilt,
+    ReplicationSnapshot,
+    SlotLost,
+    SlotSample,
+    SlotSnapshot,
     Visibility,
 )
 from labkit.results.store import Run
 
 DEADLINE_S = 60.0
-WATCH_INTERVAL_S = 0.05
-MOST_STEPS = 400
+SAMPLE_INTERVAL_S = 0.05
+MAX_SLOT_STEPS = 400
 _SLOT_SQL = """
 SELECT wal_status, safe_wal_size, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint AS retained_bytes
 FROM pg_replication_slots WHERE slot_name = %s"""
@@ -56,24 +56,27 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
     """
     p = parameters
     if p.run_id:
-        return recorded(p)
-    with on_cluster(p) as (run, cluster):
+        return open_recorded_run(p)
+    with run_on_cluster(p) as (run, cluster):
         run.update(planned=dict.fromkeys(p.levels, 1))
         with cluster.primary().session() as connection:
-            marks.check_replaceable(connection, "replication_lesson")
+            table_ownership.check_replaceable(connection, "replication_lesson")
             connection.execute("DROP TABLE IF EXISTS replication_lesson")
             connection.execute("CREATE TABLE replication_lesson (id bigint PRIMARY KEY, filling text NOT NULL)")
         cluster.wait_for_catchup(DEADLINE_S)
         _record_topology(run, cluster, "before")
-        with waiting("writing, and watching the WAL move", about_s=p.write_load_s + 1):
+        with show_waiting("writing, and watching the WAL move", about_s=p.write_load_s + 1):
             _record_wal_positions(run, cluster, p.write_load_s)
         about_s = len(p.levels) * (0.5 + p.commits * p.interval_ms / 1e3)
-        with accounted(run, cluster), waiting("committing rows, and reading them on the replicas", about_s=about_s):
+        with (
+            sample_host_cpu(run, cluster),
+            show_waiting("committing rows, and reading them on the replicas", about_s=about_s),
+        ):
             for number, level in enumerate(p.levels):
                 _time_visibility(run, cluster, p, number, level)
-        with waiting("holding a long read on a replica", about_s=2):
+        with show_waiting("holding a long read on a replica", about_s=2):
             _provoke_conflict(run, cluster)
-        with waiting("leaving a replica down for too long, and rebuilding it", about_s=5):
+        with show_waiting("leaving a replica down for too long, and rebuilding it", about_s=5):
             _lose_slot(run, cluster, p)
         _record_topology(run, cluster, "after")
         run.mark("measured")
@@ -84,16 +87,16 @@ def _record_topology(run: Run, cluster: Cluster, when: str) -> None:
     """Record each node's role and WAL position, and the rows of pg_stat_replication and pg_replication_slots."""
     for node in cluster.nodes:
         position = node.lsn()
-        run.note(NodeSeen(when=when, node=node.name, role=position.role, position=str(position)))
+        run.note(NodeSnapshot(when=when, node=node.name, role=position.role, position=str(position)))
     for row in cluster.replication():
         columns = {name: row[name] for name in ("application_name", "state", "sync_state")}
-        run.note(FollowerSeen(when=when, **columns))
+        run.note(ReplicationSnapshot(when=when, **columns))
     with cluster.primary().session() as connection:
         rows = connection.execute(
             "SELECT slot_name, active, wal_status FROM pg_replication_slots ORDER BY 1"
         ).fetchall()
     for slot, active, status in rows:
-        run.note(SlotSeen(when=when, slot=slot, active=active, wal_status=status))
+        run.note(SlotSnapshot(when=when, slot=slot, active=active, wal_status=status))
 
 
 def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
@@ -110,7 +113,7 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
                 stop.set()
             position = sql.wal_position(connection)
             now = position.written or 0
-            for row in sql.replication(connection):
+            for row in sql.stat_replication(connection):
                 behind: dict[str, Any] = {
                     f"{name}_behind_bytes": now - parse_lsn(row[f"{name}_lsn"])
                     for name in ("sent", "write", "flush", "replay")
@@ -118,7 +121,7 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
                 }
                 lags = {name: row[name] for name in ("write_lag_s", "flush_lag_s", "replay_lag_s")}
                 run.note(
-                    Position(
+                    LagSample(
                         second=elapsed,
                         node=row["application_name"],
                         wal_bytes=now,
@@ -127,7 +130,7 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
                         **lags,
                     )
                 )
-            time.sleep(WATCH_INTERVAL_S)  # the sampling interval
+            time.sleep(SAMPLE_INTERVAL_S)  # the sampling interval
     writer.join(DEADLINE_S)
     cluster.wait_for_catchup(DEADLINE_S)
 
@@ -169,7 +172,7 @@ def _time_visibility(run: Run, cluster: Cluster, p: StreamingReplication, number
             watcher.join()
     latency_ms = [(done - begun) / 1e6 for begun, done in zip(sent_ns, acknowledged_ns, strict=True)]
     seconds = (to_ns - from_ns) / 1e9
-    run.note(Commits(level=level, synchronous=replicas[0].name, latency_ms=latency_ms, seconds=seconds))
+    run.note(CommitLatencies(level=level, synchronous=replicas[0].name, latency_ms=latency_ms, seconds=seconds))
     for watcher in watchers:
         run.note(
             Visibility(
@@ -278,7 +281,7 @@ def _provoke_conflict(run: Run, cluster: Cluster) -> None:
         if not error.message_primary:
             raise ClusterError("replay did not cancel the long read", node=replica.name)
         run.note(
-            Conflict(
+            RecoveryConflict(
                 node=replica.name,
                 after_s=time.monotonic() - begun,
                 sqlstate=error.sqlstate,
@@ -294,14 +297,14 @@ def _lose_slot(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
     """Stop a replica and write WAL until its slot is lost. Then start it, record its error, and rebuild it."""
     primary = cluster.primary()
     replica = cluster.nodes[-1] if cluster.nodes[-1] is not primary else cluster.nodes[0]
-    keeper = providers.provider(p.provider)
-    assert isinstance(keeper, ReplicaKeeper)
+    keeper = providers.get_provider(p.provider)
+    assert isinstance(keeper, SupportsReplicaRebuild)
     replica.control.stop()
     limits = {"max_slot_wal_keep_size": f"{p.slot_keep_mb}MB", "wal_keep_size": "0"}
     with _temporary_settings(primary, limits), primary.session() as connection:
-        for _ in range(MOST_STEPS):
+        for _ in range(MAX_SLOT_STEPS):
             status, safe, retained = connection.execute(_SLOT_SQL, (replica.name,)).fetchone() or (None, None, None)
-            run.note(SlotStep(node=replica.name, wal_status=status, safe_wal_bytes=safe, retained_bytes=retained))
+            run.note(SlotSample(node=replica.name, wal_status=status, safe_wal_bytes=safe, retained_bytes=retained))
             if status in ("lost", None):
                 break
             connection.execute("SELECT pg_logical_emit_message(true, 'labkit', repeat('x', %s))", (8 * MIB,))
@@ -311,10 +314,10 @@ def _lose_slot(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
         replica.wait_ready(DEADLINE_S)
         line = wait_until(lambda: _find_missing_wal_error(replica), DEADLINE_S, "the replica to miss its WAL", replica)
         assert line is not None
-        run.note(Broken(node=replica.name, line=line, role=replica.role()))
+        run.note(SlotLost(node=replica.name, line=line, role=replica.role()))
     begun = time.monotonic()
     keeper.rebuild(cluster.name, replica.name)
-    run.note(Rebuilt(node=replica.name, seconds=time.monotonic() - begun))
+    run.note(ReplicaRebuilt(node=replica.name, seconds=time.monotonic() - begun))
     cluster.wait_for_catchup(DEADLINE_S)
 
 

@@ -11,17 +11,27 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
 from labkit._internal.units import MIB
-from labkit.analysis.frames.rows import grouped
-from labkit.analysis.plots.style import BLACK, BLUE, GREEN, ORANGE, PLAIN, VERMILLION, Sheet, level_style, new_sheet
-from labkit.experiments.streaming_replication.findings import missed_for_ms, noted
-from labkit.results.schema.events import Commits, Position, Visibility
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.plots.style import (
+    BLACK,
+    BLUE,
+    GREEN,
+    ORANGE,
+    PLAIN_FORMATTER,
+    VERMILLION,
+    Sheet,
+    level_style,
+    new_sheet,
+)
+from labkit.experiments.streaming_replication.findings import missed_for_ms, require_events
+from labkit.results.schema.events import CommitLatencies, LagSample, Visibility
 from labkit.results.store import Run
 
 T = TypeVar("T")
 _LINE_STYLES = {"sent": (BLUE, "-"), "write": (ORANGE, "--"), "flush": (GREEN, "-."), "replay": (VERMILLION, ":")}
 
 
-def behind(frame: pd.DataFrame, ax: Axes) -> Axes:
+def plot_bytes_behind(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Plot how far one replica's WAL positions are behind the primary. `frame` holds its `position` events."""
     for name, (colour, dashes) in _LINE_STYLES.items():
         ax.plot(frame["second"], frame[f"{name}_behind_bytes"] / MIB, dashes, label=name, color=colour)
@@ -33,7 +43,7 @@ def behind(frame: pd.DataFrame, ax: Axes) -> Axes:
 def positions(run: Run) -> Sheet:
     """Plot sent, written, flushed and replayed WAL under write load, one panel per replica."""
     alt = "WAL positions of each replica behind the primary under write load"
-    return _stack_panels(_positions_by_replica(run), behind, _TIME_LABEL, alt)
+    return _stack_panels(_positions_by_replica(run), plot_bytes_behind, _TIME_LABEL, alt)
 
 
 def lags(run: Run) -> Sheet:
@@ -55,7 +65,7 @@ _TIME_LABEL = "seconds since the writing began"
 
 def _positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
     """Return each replica's name and WAL positions over time. Values that the primary did not report are NaN."""
-    frame = pd.DataFrame([position.model_dump() for position in noted(run, Position)])
+    frame = pd.DataFrame([position.model_dump() for position in require_events(run, LagSample)])
     numbers = [name for name in frame if str(name).endswith(("_behind_bytes", "_lag_s"))]
     return [(str(node), of_node) for node, of_node in frame.astype(dict.fromkeys(numbers, float)).groupby("node")]
 
@@ -66,7 +76,7 @@ def visible(run: Run) -> Sheet:
     There is one panel per replica and one line per level, based on `missed_for_ms`. The value at 0 is the share that
     the table reports as found at once.
     """
-    longest_ms = max(1.0, *(missed_for_ms(visibility).max() for visibility in noted(run, Visibility)))
+    longest_ms = max(1.0, *(missed_for_ms(visibility).max() for visibility in require_events(run, Visibility)))
 
     def draw(of_node: Sequence[Visibility], ax: Axes) -> Axes:
         for visibility in of_node:
@@ -77,14 +87,14 @@ def visible(run: Run) -> Sheet:
             ax.step(x, y, where="post", label=visibility.level, **level_style(visibility.level))
         ax.axvline(0, color=BLACK, linewidth=0.8)
         ax.set_xscale("symlog", linthresh=1)
-        ax.xaxis.set_major_formatter(PLAIN)
+        ax.xaxis.set_major_formatter(PLAIN_FORMATTER)
         ax.set_ylabel("share found")
         ax.set_ylim(0, 1.05)
         ax.yaxis.set_major_formatter(PercentFormatter(1))
         return ax
 
-    synchronous = {commits.synchronous for commits in noted(run, Commits)}
-    nodes = grouped(noted(run, Visibility), lambda visibility: visibility.node)
+    synchronous = {commits.synchronous for commits in require_events(run, CommitLatencies)}
+    nodes = group_by(require_events(run, Visibility), lambda visibility: visibility.node)
     panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", of_node) for node, of_node in nodes.items()]
     words = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
     alt = "Share of rows that reads found on each replica, by the time between commit and read"

@@ -11,20 +11,20 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit._internal.percentiles import percentile, percentiles
 from labkit._internal.units import MIB
-from labkit.analysis.frames.rows import each
-from labkit.analysis.words import UNKNOWN, Words, number
+from labkit.analysis.formatting import UNKNOWN, TextTable, number
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.errors import RunDamaged, RunUnreadable
-from labkit.results.checkers import evidence
+from labkit.results.checkers import completeness
 from labkit.results.schema import Event
 from labkit.results.schema.events import (
-    Broken,
-    Commits,
-    Conflict,
-    FollowerSeen,
-    NodeSeen,
-    Rebuilt,
-    SlotSeen,
-    SlotStep,
+    CommitLatencies,
+    NodeSnapshot,
+    RecoveryConflict,
+    ReplicaRebuilt,
+    ReplicationSnapshot,
+    SlotLost,
+    SlotSample,
+    SlotSnapshot,
     Visibility,
 )
 from labkit.results.store import Run
@@ -38,7 +38,7 @@ _WAL_STATUS_MEANINGS = {
 }
 
 
-def noted(run: Run, kind: type[E]) -> list[E]:
+def require_events(run: Run, kind: type[E]) -> list[E]:
     """Return the events of one kind, in order.
 
     If there are none, raises RunDamaged for a complete run and RunUnreadable for any other.
@@ -61,9 +61,9 @@ def differences(run: Run) -> pd.DataFrame:
     too low. answered_p50_ms is an upper bound: the time to the first response that contained the row, including the
     round trip and the pause before it.
     """
-    synchronous = {commits.level: commits.synchronous for commits in noted(run, Commits)}
+    synchronous = {commits.level: commits.synchronous for commits in require_events(run, CommitLatencies)}
     rows = []
-    for visibility in noted(run, Visibility):
+    for visibility in require_events(run, Visibility):
         missed = missed_for_ms(visibility)
         p50, p95, p99, slowest = percentiles(missed, 50, 95, 99, 100).tolist()
         rows.append(
@@ -91,7 +91,7 @@ def missed_for_ms(seen: Visibility) -> npt.NDArray[np.float64]:
 def headline(run: Run) -> pd.DataFrame:
     """Return the commit cost of each level: workload (`commit`), arm (the level), requests_per_s, p50_ms, p99_ms."""
     rows = []
-    for commits in noted(run, Commits):
+    for commits in require_events(run, CommitLatencies):
         count = len(commits.latency_ms)
         p50, p99 = percentiles(commits.latency_ms, 50, 99).tolist()
         rows.append(
@@ -103,7 +103,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 def table(run: Run) -> pd.DataFrame:
     """Return `differences` formatted for display, next to the commit latency."""
-    cost = {row.arm: row.p50_ms for row in each(headline(run))}
+    cost = {row.arm: row.p50_ms for row in iter_rows(headline(run))}
     rows = {
         (row.level, f"{row.node}{' (synchronous)' if row.synchronous else ''}"): {
             "commit, p50 ms": number(cost[row.level]),
@@ -114,7 +114,7 @@ def table(run: Run) -> pd.DataFrame:
             "max ms": number(row.max_ms),
             "a read every, ms": number(row.resolution_ms),
         }
-        for row in each(differences(run))
+        for row in iter_rows(differences(run))
     }
     return pd.DataFrame.from_dict(rows, orient="index")
 
@@ -122,18 +122,18 @@ def table(run: Run) -> pd.DataFrame:
 def topology(run: Run, when: str = "before") -> pd.DataFrame:
     """Return each node's role, WAL position, replication state and slot. `when` is `before` or `after` the steps."""
     rows: dict[str, dict[str, object]] = {}
-    for node in noted(run, NodeSeen):
+    for node in require_events(run, NodeSnapshot):
         if node.when == when:
             rows[node.node] = {"role": node.role, "position": node.position}
-    for follower in noted(run, FollowerSeen):
+    for follower in require_events(run, ReplicationSnapshot):
         if follower.when == when and follower.application_name in rows:
             rows[follower.application_name] |= {"state": follower.state, "sync_state": follower.sync_state}
-    for slot in noted(run, SlotSeen):
+    for slot in require_events(run, SlotSnapshot):
         if slot.when == when and slot.slot in rows:
             rows[slot.slot] |= {"slot active": slot.active, "slot wal_status": slot.wal_status}
     columns = ["role", "position", "state", "sync_state", "slot active", "slot wal_status"]
     frame = pd.DataFrame.from_dict(rows, orient="index", columns=columns, dtype=object)
-    return Words(frame.rename_axis("node").fillna(UNKNOWN))
+    return TextTable(frame.rename_axis("node").fillna(UNKNOWN))
 
 
 def slot_steps(run: Run) -> pd.DataFrame:
@@ -145,9 +145,9 @@ def slot_steps(run: Run) -> pd.DataFrame:
             "wal_status": step.wal_status,
             "meaning": _WAL_STATUS_MEANINGS.get(step.wal_status or "", ""),
         }
-        for step in noted(run, SlotStep)
+        for step in require_events(run, SlotSample)
     ]
-    return Words(rows)
+    return TextTable(rows)
 
 
 def _format_mib(size_bytes: int | None) -> str:
@@ -156,17 +156,17 @@ def _format_mib(size_bytes: int | None) -> str:
 
 def broken(run: Run) -> pd.DataFrame:
     """Return the error that the replica logged after it lost its slot, and how long rebuilding it took."""
-    failure, rebuilt = noted(run, Broken)[0], noted(run, Rebuilt)[0]
+    failure, rebuilt = require_events(run, SlotLost)[0], require_events(run, ReplicaRebuilt)[0]
     facts = {"node": failure.node, "its log": failure.line.strip(), "role meanwhile": failure.role}
-    return Words({"": facts | {"rebuilt in": f"{number(rebuilt.seconds)} s"}})
+    return TextTable({"": facts | {"rebuilt in": f"{number(rebuilt.seconds)} s"}})
 
 
 def conflict(run: Run) -> pd.DataFrame:
     """Return the details of the read that a recovery conflict cancelled."""
-    cancelled = noted(run, Conflict)[0]
+    cancelled = require_events(run, RecoveryConflict)[0]
     error = {name: getattr(cancelled, name) for name in ("node", "sqlstate", "message", "detail")}
     settings = {name: getattr(cancelled, name) for name in ("hot_standby_feedback", "max_standby_streaming_delay")}
-    return Words({"": error | {"after": f"{number(cancelled.after_s)} s"} | settings})
+    return TextTable({"": error | {"after": f"{number(cancelled.after_s)} s"} | settings})
 
 
 def _format_found_at_once(row: Any) -> str:
@@ -176,9 +176,9 @@ def _format_found_at_once(row: Any) -> str:
 
 def validity(run: Run) -> list[str]:
     """Return the problems that invalidate the run: it did not finish, or the slot was never lost."""
-    if problems := evidence.problems(run):
+    if problems := completeness.find_problems(run):
         return problems
-    last = noted(run, SlotStep)[-1].wal_status
+    last = require_events(run, SlotSample)[-1].wal_status
     return [] if last == "lost" else [f"the slot was never lost, its status stayed {last}"]
 
 

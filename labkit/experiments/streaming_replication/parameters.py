@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from labkit._internal.replication import LEVELS, Level
-from labkit.clusters.powers import ReplicaKeeper
-from labkit.experiments.declared import Experiment
-from labkit.experiments.parameters import like, param
-from labkit.experiments.server_parameters import OnACluster
-from labkit.experiments.values import Several, joined
+from labkit.clusters.capabilities import SupportsReplicaRebuild
+from labkit.experiments.parameter_types import OneOrMore, join_list
+from labkit.experiments.parameters import param, param_like
+from labkit.experiments.server_parameters import ClusterParameters
+from labkit.experiments.spec import Experiment
 from labkit.results.schema import LessonBlock
 
 
-class StreamingReplication(OnACluster):
+class StreamingReplication(ClusterParameters):
     """Observe streaming replication: WAL positions, lag, stale reads, a recovery conflict, and a lost slot."""
 
     experiment = "streaming-replication"
 
-    cluster: str = like(OnACluster, "cluster", "replication")
-    replicas: int = like(OnACluster, "replicas", 2, low=1)
-    levels: Several[Level] = param(joined(LEVELS), "levels of synchronous_commit")
+    cluster: str = param_like(ClusterParameters, "cluster", "replication")
+    replicas: int = param_like(ClusterParameters, "replicas", 2, low=1)
+    levels: OneOrMore[Level] = param(join_list(LEVELS), "levels of synchronous_commit")
     commits: int = param(200, "commits whose visibility on each replica is timed, at each level", low=2, high=100_000)
     interval_ms: float = param(10.0, "milliseconds between two of these commits", low=0, high=10_000)
     write_load_s: float = param(
@@ -29,7 +29,7 @@ class StreamingReplication(OnACluster):
     slot_keep_mb: int = param(64, "max_slot_wal_keep_size while a replica is down, in MB", low=32, high=4096)
 
     def needs(self) -> Mapping[type, str]:
-        return {ReplicaKeeper: "slot_keep_mb: a replica that is recreated"}
+        return {SupportsReplicaRebuild: "slot_keep_mb: a replica that is recreated"}
 
 
 EXPERIMENT = Experiment(

@@ -33,7 +33,7 @@ from labkit.ha.failover import rules
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.rules import Loss, Rule
 from labkit.ha.failover.rules import SurveyedReplica as SurveyedReplica
-from labkit.results.schema import Standing
+from labkit.results.schema import CandidateRow
 
 PATRONI_MAX_LAG_BYTES = MIB
 PG_AUTO_FAILOVER_MAX_LAG_BYTES = 16 * MIB
@@ -66,11 +66,11 @@ class Decision:
     unconfirmed: Loss | None = None
     unproven: str = ""
 
-    def table(self) -> list[Standing]:
+    def table(self) -> list[CandidateRow]:
         """Return one row per survivor: its LSNs, its lag, and the managers that would choose it."""
         best = max((survivor.has for survivor in self.survivors if not survivor.stray), default=0)
         return [
-            Standing(
+            CandidateRow(
                 node=s.name,
                 answers=s.answers,
                 received=s.received,
@@ -87,7 +87,7 @@ class Decision:
 
 
 @dataclass(frozen=True)
-class Evidence:
+class PrimaryEvidence:
     """The facts known about the failed primary, apart from its last LSN.
 
     Attributes:
@@ -112,7 +112,7 @@ def decide(
     replication: Replication,
     primary_lsn: int | None = None,
     max_lag_bytes: int = Policy.max_lag_bytes,
-    evidence: Evidence | None = None,
+    evidence: PrimaryEvidence | None = None,
     to: str | None = None,
 ) -> Decision:
     """Choose the replica to promote. `survivors` must include unresponsive replicas.
@@ -120,25 +120,29 @@ def decide(
     `replication` is the failed primary's synchronous replication setting, and `primary_lsn` its last known LSN. If `to`
     is given, that replica is evaluated instead of the best one.
     """
-    known = evidence or Evidence()
-    choices = {manager: rule(survivors, primary_lsn, replication) for manager, rule in RULES.items()}
-    best = rules.best(survivors)
-    chosen = best if to is None else rules.best(s for s in survivors if s.name == to)
+    known = evidence or PrimaryEvidence()
+    choices = {manager: rule(survivors, primary_lsn, replication) for manager, rule in MANAGER_RULES.items()}
+    best = rules.best_candidate(survivors)
+    chosen = best if to is None else rules.best_candidate(s for s in survivors if s.name == to)
     if chosen is None:
         impossible, remedies = _explain_no_candidate(survivors) if best is None else _explain_ineligible(str(to), best)
         return Decision(None, tuple(survivors), choices, (), impossible, remedies, primary_lsn)
     promised = known.promised or (replication,)
     behind = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
-    timeline_problems = rules.outdated(chosen, survivors, known.timeline)
+    timeline_problems = rules.timeline_refusals(chosen, survivors, known.timeline)
     loss = known.lacks(chosen) if known.lacks else Loss(behind) if behind else None
     unconfirmed, unproven = None, ""
     # The quorum only guarantees that the replica with the most WAL has every commit, and that one may be ineligible.
-    has_most = not rules.ahead_of(chosen, survivors)
-    if not timeline_problems and has_most and rules.is_on_one_of(survivors, rules.weakest(promised), chosen):
+    has_most = not rules.replicas_ahead_of(chosen, survivors)
+    if (
+        not timeline_problems
+        and has_most
+        and rules.is_quorum_proven(survivors, rules.weakest_setting(promised), chosen)
+    ):
         unproven = known.why_unproven(loss) if known.why_unproven else ""
         if not unproven:
             loss, unconfirmed = None, loss if loss and loss.commits else None
-    refusals = timeline_problems or rules.doubts(
+    refusals = timeline_problems or rules.data_loss_refusals(
         chosen, survivors, promised, primary_lsn if known.is_end else None, loss
     )
     if unproven and not known.is_end:  # as with asynchronous replication, only a loss of known size is accepted
@@ -152,12 +156,16 @@ def decide(
         lost = "data that only the primary has" if chosen is best else f"data that {chosen.name} lacks"
         refusals.append(f"a failover would lose {lost}: {loss}")
     if known.rivals:
-        refusals = [*refusals, rules.rivalled(known.rivals)]
+        refusals = [*refusals, rules.second_primary_refusal(known.rivals)]
         loss = Loss(0, node=" or ".join(sorted({*known.rivals, *([loss.node] if loss else [])})))
     missing = [s.name for s in survivors if not s.answers]
     suggestions = [advice("start the old primary again")] if timeline_problems else []
     suggestions += [advice(f"start {' and '.join(missing)}")] if refusals and missing else []
-    suggestions += [advice(f"let {name} replay all of its WAL") for name in rules.untold(survivors, chosen) if refusals]
+    suggestions += [
+        advice(f"let {name} replay all of its WAL")
+        for name in rules.replicas_with_unknown_wal(survivors, chosen)
+        if refusals
+    ]
     suggestions += [advice(f"choose {best.name}")] if refusals and best and best.has > chosen.has else []
     return Decision(
         chosen,
@@ -173,15 +181,20 @@ def decide(
     )
 
 
-def keeping_choice(decision: Decision, name: str) -> Decision:
+def keep_earlier_choice(decision: Decision, name: str) -> Decision:
     """Keep the earlier choice `name` if the new choice is better only in how much WAL it has replayed."""
     earlier, chosen = next((s for s in decision.survivors if s.name == name), None), decision.chosen
-    if earlier and chosen and rules.may_be_promoted(earlier) and rules.rank(earlier) == rules.rank(chosen):
+    if (
+        earlier
+        and chosen
+        and rules.may_be_promoted(earlier)
+        and rules.candidate_rank(earlier) == rules.candidate_rank(chosen)
+    ):
         return replace(decision, chosen=earlier)
     return decision
 
 
-def as_begun(decision: Decision, promoting: str | None) -> Decision:
+def prefer_pending_promotion(decision: Decision, promoting: str | None) -> Decision:
     """Choose the replica that an interrupted failover began to promote: promoting another would cause split brain."""
     pending = next((s for s in decision.survivors if s.name == promoting), None)
     if pending is None:
@@ -217,7 +230,7 @@ def _labkit_choice(
     survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
 ) -> str | None:
     del primary_lsn, replication
-    chosen = rules.best(survivors)
+    chosen = rules.best_candidate(survivors)
     return chosen.name if chosen else None
 
 
@@ -259,7 +272,7 @@ def _repmgr_choice(
     return _highest_ranked([s for s in responsive if s.priority > 0], lambda s: (s.received or 0, s.priority))
 
 
-RULES: dict[str, Callable[[Sequence[SurveyedReplica], int | None, Replication], str | None]] = {
+MANAGER_RULES: dict[str, Callable[[Sequence[SurveyedReplica], int | None, Replication], str | None]] = {
     "labkit": _labkit_choice,
     "Patroni": _patroni_choice,
     "pg_auto_failover": _pg_auto_failover_choice,

@@ -6,22 +6,22 @@ import time
 from typing import assert_never, get_args
 
 from labkit.clusters import sql
+from labkit.clusters.capabilities import Isolatable, Killable, SignalTiming
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Isolatable, Killable, Signalled
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
-from labkit.ha.failover.fault import NEEDS, Injection
+from labkit.ha.failover.fault_spec import REQUIRED_CAPABILITY, Injection
 
 
-def check(node: Node, fault: Injection) -> None:
+def check_supported(node: Node, fault: Injection) -> None:
     """Raise BadInput if the fault is unknown, or if the node's provider does not support it."""
     if fault not in get_args(Injection):
         raise BadInput(f"fault: {fault!r} is not among {', '.join(get_args(Injection))}")
-    if fault in NEEDS and not isinstance(node.control, NEEDS[fault]):
+    if fault in REQUIRED_CAPABILITY and not isinstance(node.control, REQUIRED_CAPABILITY[fault]):
         raise BadInput(f"fault: {fault} needs a provider that can do it; {type(node.control).__name__} cannot")
 
 
-def inject(node: Node, fault: Injection) -> Signalled:
+def inject(node: Node, fault: Injection) -> SignalTiming:
     """Inject a fault into the node, and return when it took effect. Raises BadInput, ClusterError.
 
     kill: send SIGKILL to all processes of the server or container at once.
@@ -30,9 +30,9 @@ def inject(node: Node, fault: Injection) -> Signalled:
     isolate: partition the node from the network, and leave it running.
     switchover: stop cleanly, which first sends all committed WAL to the replicas.
     """
-    check(node, fault)
+    check_supported(node, fault)
     control = node.control
-    signalled = Signalled(time.monotonic_ns())
+    signalled = SignalTiming(time.monotonic_ns())
     match fault:
         case "switchover":
             control.stop("fast")
@@ -55,4 +55,4 @@ def stop_receiving(node: Node, deadline_s: float = 10.0) -> None:
     with node.session() as connection:
         if sql.settings(connection, ["primary_conninfo"])["primary_conninfo"]:
             sql.configure(connection, {"primary_conninfo": ""})
-        wait_until(lambda: not sql.receives(connection), deadline_s, "the WAL receiver to stop", node)
+        wait_until(lambda: not sql.has_wal_receiver(connection), deadline_s, "the WAL receiver to stop", node)

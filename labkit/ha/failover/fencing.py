@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 
+from labkit.clusters.capabilities import Killable, Repairable
 from labkit.clusters.node import Node, role_or_none
-from labkit.clusters.powers import Killable, Repairable
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import offline_state, rules
@@ -13,7 +13,7 @@ from labkit.ha.failover import offline_state, rules
 _SHUTDOWN_S = 10.0
 
 
-def end(node: Node) -> bool:
+def kill_server(node: Node) -> bool:
     """Kill all processes of the node's server, including orphaned backends, and return whether there were any.
 
     A backend whose postmaster was killed keeps acknowledging commits until it notices. Raises ClusterError if the
@@ -28,13 +28,13 @@ def end(node: Node) -> bool:
     return isinstance(control, Killable) and control.end_orphans()
 
 
-def call_off_promotion(node: Node) -> None:
+def cancel_promotion(node: Node) -> None:
     """Remove the promote file of a stopped server and restore its standby.signal. Raises ClusterError.
 
     The server may have run for a moment before it was killed, and deleted standby.signal.
     """
     if isinstance(control := node.control, Repairable):
-        control.remove(offline_state.PROMOTE)
+        control.remove_file(offline_state.PROMOTE_FILE)
         control.put("standby.signal", "")
 
 
@@ -47,8 +47,8 @@ def withdraw_crashed_candidate(node: Node) -> bool:
         wait_until(lambda: not node.control.running(), _SHUTDOWN_S, "the server to end")
     if node.control.running() or not (offline_state.has_standby_signal(node) or offline_state.promotion_crashed(node)):
         return False
-    end(node)
-    call_off_promotion(node)
+    kill_server(node)
+    cancel_promotion(node)
     return True
 
 
@@ -58,11 +58,11 @@ def could_be_primary(node: Node, *, promote_requested: bool) -> bool:
     `promote_requested` means that a failover has asked the node to promote.
     """
     signal = offline_state.has_standby_signal(node)
-    requested = promote_requested or (bool(signal) and offline_state.is_told_to_promote(node))
+    requested = promote_requested or (bool(signal) and offline_state.has_promote_request(node))
     return rules.could_be_primary(has_standby_signal=signal, was_told_to_promote=requested)
 
 
-def mark(node: Node) -> str:
+def write_standby_signal(node: Node) -> str:
     """Create standby.signal on the node. Return "" on success, otherwise why it could restart as a second primary."""
     control = node.control
     if not isinstance(control, Repairable):
@@ -74,7 +74,7 @@ def mark(node: Node) -> str:
     return ""
 
 
-def unmark(node: Node) -> bool:
+def remove_standby_signal(node: Node) -> bool:
     """Remove standby.signal again after an aborted failover.
 
     Returns False if the file cannot be removed, or if the node is already running as a replica.
@@ -82,7 +82,7 @@ def unmark(node: Node) -> bool:
     if role_or_none(node) == "replica" or not isinstance(node.control, Repairable):
         return False
     try:
-        node.control.remove("standby.signal")
+        node.control.remove_file("standby.signal")
     except ClusterError:
         return False
     return True

@@ -11,16 +11,16 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 
 from labkit._internal.remedies import Remedy
-from labkit.clusters import conflicts, history, sql, standstill
+from labkit.clusters import replay_blockers, sql, timeline_history
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.following import beyond, starved
 from labkit.clusters.node import Node
+from labkit.clusters.streaming_check import describe_divergence, describe_missing_wal
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import strays
-from labkit.ha.failover.answering import STATEMENTS_S, within
+from labkit.ha.failover import divergence
+from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
 from labkit.ha.failover.rules import SurveyedReplica
-from labkit.ha.failover.survivors import DELAY, is_delayed
+from labkit.ha.failover.survivors import APPLY_DELAY_SETTING, has_apply_delay
 
 _SHORT_QUERY_S = 1.0
 """A replica is not left behind for a recovery conflict that ends within this time."""
@@ -55,10 +55,10 @@ class Followers:
         self._need_rejoin.clear()
         for survivor in responsive:
             with self._leaving_behind_on_error(survivor.name, new) as (node, session):
-                if why := never(self._cluster, survivor, session, new, source):
+                if why := why_needs_rejoin(self._cluster, survivor, session, new, source):
                     self._need_rejoin.add(survivor.name)
                     raise why
-                if why := held_up(node, session, new, source):
+                if why := why_replay_stalls(node, session, new, source):
                     raise why
                 if (survivor.replayed or 0) < survivor.has and (why := _lasting_conflict(node, session)):
                     raise why
@@ -67,7 +67,7 @@ class Followers:
         """Point every replica that needs no rejoin at `new`, and wait until the available ones stream."""
         source = self._sessions[new.name]
         # A diverged replica would report the end of its own WAL, and so acknowledge commits that it never receives.
-        excluded = {*strays.noted(self._cluster), *self._need_rejoin}
+        excluded = {*divergence.read_diverged(self._cluster), *self._need_rejoin}
         for name in [*self.available, *(name for name in self._names if name in self.left_behind.keys() - excluded)]:
             with self._leaving_behind_on_error(name, new) as (node, session):
                 node.follow(new, session, source)
@@ -84,7 +84,7 @@ class Followers:
         """Yield a replica's node and session. An error leaves the replica behind, unless `new` itself has failed."""
         session = self._sessions[name]
         try:
-            with within(wait_s + STATEMENTS_S, {name: session}):
+            with enforce_timeout(wait_s + STATEMENT_TIMEOUT_S, {name: session}):
                 yield self._cluster.node(name), session
         except ClusterError as error:
             if self._sessions[new.name].broken:
@@ -95,33 +95,35 @@ class Followers:
             self.left_behind.setdefault(name, error)
 
 
-def never(
+def why_needs_rejoin(
     cluster: Cluster, replica: SurveyedReplica, session: sql.Connection, new: Node, source: sql.Connection
 ) -> ClusterError | None:
     """Return why a replica needs a rejoin to follow `new`, or None: it has diverged, or needs WAL that is gone.
 
     `source` is a connection to `new`.
     """
-    shared = 0 if replica.name in strays.noted(cluster) else history.shared_until(source, session)
-    if problem := beyond(replica.replayed or 0, shared, new.name):
+    shared = (
+        0 if replica.name in divergence.read_diverged(cluster) else timeline_history.common_wal_end(source, session)
+    )
+    if problem := describe_divergence(replica.replayed or 0, shared, new.name):
         remedy = cluster.remedy("rejoin", "rewinds it", node=replica.name)
         return ClusterError(problem, node=replica.name, remedy=remedy)
-    if not replica.may_have_more and replica.has < sql.oldest_wal(source):
-        return ClusterError(starved(replica.has, new.name), node=replica.name)
+    if not replica.may_have_more and replica.has < sql.oldest_wal_lsn(source):
+        return ClusterError(describe_missing_wal(replica.has, new.name), node=replica.name)
     return None
 
 
-def held_up(node: Node, session: sql.Connection, new: Node, source: sql.Connection) -> ClusterError | None:
+def why_replay_stalls(node: Node, session: sql.Connection, new: Node, source: sql.Connection) -> ClusterError | None:
     """Return why a replica will not immediately replay the WAL that `new` sends, or None if it will."""
-    paused, too_low = sql.replay_paused(session), standstill.lower_than(source, session)
+    paused, too_low = sql.is_replay_paused(session), replay_blockers.settings_lower_than_primary(source, session)
     if paused or too_low:
-        too_low = standstill.too_low(node.control, session) | too_low
-        remedy = standstill.ends_with(too_low, f"lets it follow {new.name}", node.name)
-        return ClusterError(standstill.why(too_low), node=node.name, remedy=remedy)
-    if is_delayed(session):
-        statement = f"ALTER SYSTEM SET {DELAY} = 0; SELECT pg_reload_conf()"
+        too_low = replay_blockers.settings_too_low(node.control, session) | too_low
+        remedy = replay_blockers.resume_remedy(too_low, f"lets it follow {new.name}", node.name)
+        return ClusterError(replay_blockers.describe_pause(too_low), node=node.name, remedy=remedy)
+    if has_apply_delay(session):
+        statement = f"ALTER SYSTEM SET {APPLY_DELAY_SETTING} = 0; SELECT pg_reload_conf()"
         return ClusterError(
-            f"it applies commits later than it receives them ({DELAY}), and follows once it has replayed its backlog",
+            f"it applies commits later than it receives them ({APPLY_DELAY_SETTING}), and follows once it has replayed its backlog",
             node=node.name,
             remedy=Remedy("sql", "removes the delay", statement=statement),
         )
@@ -131,6 +133,10 @@ def held_up(node: Node, session: sql.Connection, new: Node, source: sql.Connecti
 def _lasting_conflict(node: Node, session: sql.Connection) -> ClusterError | None:
     """Return an error naming the sessions that keep blocking replay. No WAL receiver starts until they end."""
     with contextlib.suppress(WaitTimeout):
-        wait_until(lambda: conflicts.blocked_replay(session, node.name) is None, _SHORT_QUERY_S, "replay to continue")
+        wait_until(
+            lambda: replay_blockers.find_recovery_conflict(session, node.name) is None,
+            _SHORT_QUERY_S,
+            "replay to continue",
+        )
         return None
-    return conflicts.blocked_replay(session, node.name)
+    return replay_blockers.find_recovery_conflict(session, node.name)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 
 from labkit._internal.progress import log
-from labkit._internal.units import all_of
+from labkit._internal.units import join_and
+from labkit.clusters.capabilities import Repairable
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Repairable
 from labkit.errors import ClusterError
 from labkit.ha.failover import offline_state
 
@@ -16,23 +16,23 @@ from labkit.ha.failover import offline_state
 _DATABASE_OFFSET = 16 + 64
 
 
-def of_node(node: Node) -> list[str]:
+def read_slot_names(node: Node) -> list[str]:
     """Return the names of a node's logical slots, from its files: the server may be down."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError):
-            others = [name for name in offline_state.slots(node) if not name.removeprefix("pg").isdigit()]
-            return sorted(n for n in others if any(control.read(f"pg_replslot/{n}/state", _DATABASE_OFFSET, 4)))
+            others = [name for name in offline_state.read_slot_names(node) if not name.removeprefix("pg").isdigit()]
+            return sorted(n for n in others if any(control.read_file(f"pg_replslot/{n}/state", _DATABASE_OFFSET, 4)))
     return []
 
 
 def warn_if_lost(slots: list[str], old: Node, new: Node) -> list[str]:
     """Warn about the old primary's logical `slots` that the new primary lacks, and return their names."""
-    lost = sorted(set(slots) - set(of_node(new))) if slots else []
+    lost = sorted(set(slots) - set(read_slot_names(new))) if slots else []
     if lost:
         log.warning(
             "%s does not have the logical replication slots of %s: %s. Create them there; their consumers miss the "
             "changes that they had not read by then",
-            *(new.name, old.name, all_of(lost)),
+            *(new.name, old.name, join_and(lost)),
         )
     return lost

@@ -10,13 +10,13 @@ from functools import partial
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.replication import Replication
 from labkit.clusters import wal
-from labkit.clusters.history import History, of_files
+from labkit.clusters.capabilities import Repairable
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Repairable
-from labkit.clusters.wal import PAGE, header_bytes, is_segment
+from labkit.clusters.timeline_history import TimelineHistory, read_from_files
+from labkit.clusters.wal import PAGE_BYTES, header_bytes, is_segment
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover.rules import Loss, SurveyedReplica
-from labkit.ha.failover.sync_history import time_in
+from labkit.ha.failover.sync_history import parse_timestamp
 
 _REDO = re.compile(r"^Latest checkpoint's REDO location:\s+([0-9A-F]+/[0-9A-F]+)$", re.MULTILINE)
 _SEGMENT = re.compile(r"^Bytes per WAL segment:\s+(\d+)$", re.MULTILINE)
@@ -29,11 +29,11 @@ _DAMAGED = re.compile(r"data checksum|prev-link|resource manager ID|contrecord (
 _COMMITS = ("COMMIT", "COMMIT_PREPARED", "PREPARE")
 _STARTUP_FAILED = re.compile(r"LOG:  startup process \(PID \d+\) exited with exit code 1")
 _LOG_LINES = 2000
-PROMOTE = "promote"
+PROMOTE_FILE = "promote"
 """The signal file with which pg_ctl and pg_promote() ask a server to promote."""
 
 
-def last_lsn(node: Node) -> int | None:
+def read_last_lsn(node: Node) -> int | None:
     """Return the end of the node's last WAL record, or None if its files cannot be read.
 
     If the server only hangs, it may write more WAL later.
@@ -41,12 +41,12 @@ def last_lsn(node: Node) -> int | None:
     return _read_to_end(node)[0]
 
 
-def sure_end(node: Node) -> int | None:
+def read_primary_wal_end(node: Node) -> int | None:
     """Return the end of a primary's WAL, or None if the WAL is unreadable or continues past a damaged record."""
     end, has_more = _read_to_end(node)
     if not has_more:
         return end
-    reread = last_lsn(node)
+    reread = read_last_lsn(node)
     return None if reread == end else reread  # a moving end means that the WAL is still being written
 
 
@@ -60,11 +60,11 @@ def _read_to_end(node: Node) -> tuple[int | None, bool]:
         redo, timeline, segment = (pattern.search(controldata) for pattern in (_REDO, _TIMELINE, _SEGMENT))
         if redo and timeline and segment:
             size = int(segment[1])
-            if written := segments(control.names("pg_wal"), int(timeline[1]), size):
+            if written := segment_range(control.list_files("pg_wal"), int(timeline[1]), size):
                 newest, first, end = written
                 # After a promotion, pg_control shows the new timeline only from the next checkpoint on.
                 start = parse_lsn(redo[1]) if newest == int(timeline[1]) else first
-                return _find_end_of_valid_wal(partial(wal.dump, control, size, newest), start, end, size)
+                return _find_end_of_valid_wal(partial(wal.run_waldump, control, size, newest), start, end, size)
     return None, False
 
 
@@ -84,9 +84,9 @@ def _find_end_of_valid_wal(
     if _DAMAGED.search(message):
         return stop, True
     # A zeroed range looks like the end of WAL, so check the following pages. It may cover the next page's header too.
-    for page in range(stop // PAGE + 1, min(stop // PAGE + 3, end // PAGE)):
+    for page in range(stop // PAGE_BYTES + 1, min(stop // PAGE_BYTES + 3, end // PAGE_BYTES)):
         with contextlib.suppress(ClusterError):
-            return stop, bool(dump((page * PAGE, end), "--limit=1"))
+            return stop, bool(dump((page * PAGE_BYTES, end), "--limit=1"))
     return stop, False
 
 
@@ -97,13 +97,13 @@ def record_end(start: int, length: int, segment_bytes: int) -> int:
     xlogreader.c).
     """
     at, left = start, length
-    while left > (room := PAGE - at % PAGE):
+    while left > (room := PAGE_BYTES - at % PAGE_BYTES):
         at, left = at + room, left - room
         at += header_bytes(at, segment_bytes)
     return -(-(at + left) // 8) * 8
 
 
-def lacking(node: Node, end: int | None, survivor: SurveyedReplica) -> Loss | None:
+def measure_loss(node: Node, end: int | None, survivor: SurveyedReplica) -> Loss | None:
     """Return the WAL and commits that a failed primary has, up to LSN `end`, and `survivor` lacks.
 
     Returns None if the survivor lacks nothing, or if the primary's files cannot be read.
@@ -111,55 +111,57 @@ def lacking(node: Node, end: int | None, survivor: SurveyedReplica) -> Loss | No
     control, replica_end = node.control, survivor.has
     if survivor.stray:
         return Loss(0, node=node.name)
-    if end is None or not isinstance(control, Repairable) or (primary_history := history(node)) is None:
+    if end is None or not isinstance(control, Repairable) or (primary_history := read_history(node)) is None:
         return None
     newest = primary_history.timeline
     if survivor.timeline is not None and survivor.timeline < newest:
         replica_end = min(
             [replica_end, *(fork.at for number, fork in primary_history.forks.items() if number > survivor.timeline)]
         )
-        if not primary_history.was_on(survivor.timeline):
+        if not primary_history.includes_timeline(survivor.timeline):
             return Loss(0, node=node.name)
     if replica_end >= end:
         return None
     try:
         size = _segment_bytes(control)
         # Read from the start of the segment: the survivor may have only the first part of a record.
-        text = wal.dump(control, size, newest, ((replica_end - 1) // size * size, end), "--rmgr=Transaction")
+        text = wal.run_waldump(control, size, newest, ((replica_end - 1) // size * size, end), "--rmgr=Transaction")
     except ClusterError:
         return Loss(end - replica_end, node=node.name)
     commits = [record for record in _RECORD.finditer(text) if record[3] in _COMMITS]
     times = [
-        time_in(record[4]) for record in commits if record_end(parse_lsn(record[2]), int(record[1]), size) > replica_end
+        parse_timestamp(record[4])
+        for record in commits
+        if record_end(parse_lsn(record[2]), int(record[1]), size) > replica_end
     ]
     oldest = None if None in times else min(filter(None, times), default=None)
     return Loss(end - replica_end, len(times), node.name, oldest)
 
 
-def history(node: Node) -> History | None:
+def read_history(node: Node) -> TimelineHistory | None:
     """Return the node's timeline history from pg_wal, or None if its files cannot be read."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError, ValueError):
-            return of_files(control.names("pg_wal"), control.read)
+            return read_from_files(control.list_files("pg_wal"), control.read_file)
     return None
 
 
-def slots(node: Node) -> list[str]:
+def read_slot_names(node: Node) -> list[str]:
     """Return the names of the node's replication slots, or an empty list if its files cannot be read."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError):
-            return control.names("pg_replslot")
+            return control.list_files("pg_replslot")
     return []
 
 
-def timeline(node: Node) -> int | None:
+def read_timeline(node: Node) -> int | None:
     """Return the newest timeline in the node's pg_wal, or None if its files cannot be read."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError):
-            return max((int(name[:8], 16) for name in control.names("pg_wal") if is_segment(name)), default=None)
+            return max((int(name[:8], 16) for name in control.list_files("pg_wal") if is_segment(name)), default=None)
     return None
 
 
@@ -168,16 +170,16 @@ def has_standby_signal(node: Node) -> bool | None:
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError):
-            return "standby.signal" in control.names(".")
+            return "standby.signal" in control.list_files(".")
     return None
 
 
-def is_told_to_promote(node: Node) -> bool:
+def has_promote_request(node: Node) -> bool:
     """Return whether a replica has a pending promote request, or is in the middle of a promotion."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError):
-            if PROMOTE in control.names("."):
+            if PROMOTE_FILE in control.list_files("."):
                 return True
     return control.running() and has_begun_promotion(node)
 
@@ -205,9 +207,9 @@ def promotion_crashed(node: Node) -> bool:
     return bool(request and _STARTUP_FAILED.search(since)) and "ready to accept connections" not in since
 
 
-def waldump(control: Repairable, timeline: int, start: int, end: int, *options: str) -> str:
+def run_waldump(control: Repairable, timeline: int, start: int, end: int, *options: str) -> str:
     """Return the output of pg_waldump for the WAL between two LSNs. Raises ClusterError."""
-    return wal.dump(control, _segment_bytes(control), timeline, (start, end), *options)
+    return wal.run_waldump(control, _segment_bytes(control), timeline, (start, end), *options)
 
 
 def _segment_bytes(control: Repairable) -> int:
@@ -216,7 +218,7 @@ def _segment_bytes(control: Repairable) -> int:
     return int(size[1])
 
 
-def segments(names: Iterable[str], timeline: int, segment_bytes: int) -> tuple[int, int, int] | None:
+def segment_range(names: Iterable[str], timeline: int, segment_bytes: int) -> tuple[int, int, int] | None:
     """Return the newest timeline in pg_wal, the start LSN of its first segment and the end LSN of its last.
 
     Returns None if there are no segments, or if all are older than `timeline`, the timeline in pg_control.
@@ -236,13 +238,13 @@ def segments(names: Iterable[str], timeline: int, segment_bytes: int) -> tuple[i
     return newest, min(numbers) * segment_bytes, (max(numbers) + 1) * segment_bytes
 
 
-def promised(node: Node) -> Replication | None:
+def read_sync_setting(node: Node) -> Replication | None:
     """Return the synchronous replication setting in the node's configuration files, or None if they are unreadable."""
     control = node.control
     if not isinstance(control, Repairable):
         return None
     try:
-        names, level = control.setting("synchronous_standby_names"), control.setting("synchronous_commit")
+        names, level = control.read_setting("synchronous_standby_names"), control.read_setting("synchronous_commit")
         return Replication.from_setting(names, level)
     except (ClusterError, BadInput):
         return None

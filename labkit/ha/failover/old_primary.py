@@ -9,13 +9,13 @@ from functools import partial
 from labkit._internal import replication
 from labkit._internal.remedies import Remedy, advice
 from labkit._internal.replication import Replication
-from labkit.clusters import history, missed, sql, synchronize
+from labkit.clusters import pending_sync_config, sql, sync_replication, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, role_or_none
 from labkit.errors import ClusterError
-from labkit.ha.failover import candidates, note, offline_state, rules, strays, sync_history
-from labkit.ha.failover.answering import answers
-from labkit.ha.failover.candidates import Decision, Evidence, SurveyedReplica
+from labkit.ha.failover import candidates, divergence, journal, offline_state, rules, sync_history
+from labkit.ha.failover.candidates import Decision, PrimaryEvidence, SurveyedReplica
+from labkit.ha.failover.liveness import is_responding
 from labkit.ha.failover.rules import Rule
 from labkit.ha.failover.sync_history import SyncHistory
 
@@ -28,7 +28,7 @@ SELECT extract(epoch FROM greatest(pg_last_xact_replay_timestamp(),
 """
 
 
-def find(cluster: Cluster) -> Node:
+def identify(cluster: Cluster) -> Node:
     """Identify the failed primary: the only unresponsive node, or the only unresponsive one without standby.signal.
 
     Raises ClusterError if the cluster has a primary, or if the node cannot be identified.
@@ -55,7 +55,7 @@ def find(cluster: Cluster) -> Node:
     return cluster.node(unresponsive[0])
 
 
-def check(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[Node] = ()) -> None:
+def check_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[Node] = ()) -> None:
     """Raise ClusterError if `old` responds, because a failover would kill it, or if it was not the primary.
 
     A `fenced` node may be running as a replica. With `certain`, `old` is accepted even if it has standby.signal, unless
@@ -70,7 +70,7 @@ def check(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[No
         remedies = advice("name the node that was the primary")
         raise ClusterError(Rule.FENCING.cite("it is a replica, and is running"), node=old.name, remedy=remedies)
     if is_running and role is None:
-        check_silent(old)
+        check_unresponsive(old)
     if not fenced and offline_state.has_standby_signal(old):
         unresponsive = [node for node in others if role_or_none(node) is None]
         possible_primaries = [node.name for node in unresponsive if not offline_state.has_standby_signal(node)]
@@ -85,15 +85,15 @@ def check(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[No
         raise ClusterError(Rule.FENCING.cite(reason), node=old.name, remedy=named or unnamed)
 
 
-def check_silent(node: Node) -> None:
+def check_unresponsive(node: Node) -> None:
     """Raise ClusterError if a server responds, even with an error: no replica may be promoted while it is alive."""
-    if answers(node):
+    if is_responding(node):
         reason = "it responds, though it may refuse connections: it is not dead"
         remedies = advice("wait until it accepts them, or stop it first")
         raise ClusterError(Rule.FENCING.cite(reason), node=node.name, remedy=remedies)
 
 
-def serves_again(cluster: Cluster, old: Node) -> bool:
+def is_only_primary(cluster: Cluster, old: Node) -> bool:
     """Return whether `old` is the only primary, so that its replicas can follow it as before."""
     roles = cluster.roles()
     return roles[old.name] == "primary" and list(roles.values()).count("primary") == 1
@@ -111,7 +111,7 @@ class OldPrimary:
         self.node, self.lsn, self.sync_setting, self._timeline = node, lsn, sync_setting, timeline
         self.was_monitored = sync_setting is not None
         self._last_log_line = ""
-        self._evidence = Evidence()
+        self._evidence = PrimaryEvidence()
         self.diverged: set[str] = set()
 
     def mark_diverged(
@@ -121,9 +121,9 @@ class OldPrimary:
 
         They are compared with the old primary's timeline history, or with that of a survivor that is already promoted.
         """
-        if any((s.timeline or 1) > 1 or not s.answers for s in survivors) or strays.noted(cluster):
+        if any((s.timeline or 1) > 1 or not s.answers for s in survivors) or divergence.read_diverged(cluster):
             primary = next((cluster.node(s.name) for s in survivors if s.role == "primary"), self.node)
-            self.diverged = strays.find(cluster, primary, sessions, last=self.was_monitored)
+            self.diverged = divergence.find_diverged(cluster, primary, sessions, last=self.was_monitored)
         return [replace(s, stray=s.name in self.diverged) for s in survivors]
 
     def diverged_after_promoting(self, new: Node, survivors: Sequence[SurveyedReplica]) -> set[str]:
@@ -147,47 +147,53 @@ class OldPrimary:
         """
         self._last_log_line = self.node.control.log_tail(1)
         unresponsive = [cluster.node(s.name) for s in survivors if not s.answers]
-        rejoin_states = [note.returning(cluster, s.name) for s in survivors]
+        rejoin_states = [journal.read_rejoin(cluster, s.name) for s in survivors]
         lowered = any(rejoin.replication is not None for rejoin in rejoin_states)
         if self.was_monitored and self.sync_setting is not None:
             settings = [self.sync_setting]
         else:
-            in_files = offline_state.promised(self.node) or (Replication("off") if lowered or unresponsive else None)
-            replica_settings = {name: synchronize.current(session) for name, session in sessions.items()}
+            in_files = offline_state.read_sync_setting(self.node) or (
+                Replication("off") if lowered or unresponsive else None
+            )
+            replica_settings = {name: sync_replication.read_setting(session) for name, session in sessions.items()}
             primary_settings = [in_files] if in_files is not None else []
             settings = [*replica_settings.values(), *primary_settings]
-            intended = [missed.by(cluster, name) or setting for name, setting in replica_settings.items()]
+            intended = [
+                pending_sync_config.read_pending(cluster, name) or setting for name, setting in replica_settings.items()
+            ]
             self.sync_setting = replication.strictest([*intended, *primary_settings])
         if any(rejoin.raising for rejoin in rejoin_states):
             settings.append(Replication("off"))
         if self._timeline is None:
-            self._timeline = offline_state.timeline(self.node)
-        replayed_until = _replayed_until(survivors, sessions) if rules.weakest(settings).promises else None
+            self._timeline = offline_state.read_timeline(self.node)
+        replayed_until = (
+            _replayed_until(survivors, sessions) if rules.weakest_setting(settings).guaranteed_replicas else None
+        )
         if (
             self.was_monitored
-            and rules.is_on_one_of(survivors, rules.weakest(settings))
+            and rules.is_quorum_proven(survivors, rules.weakest_setting(settings))
             and not _read_sync_history(cluster, self.node, settings).why_unproven(replayed_until, replayed_until)
         ):
-            self._evidence = Evidence(settings, self._timeline, is_end=False)
+            self._evidence = PrimaryEvidence(settings, self._timeline, is_end=False)
             return
-        if self.was_monitored and (in_files := offline_state.promised(self.node)) is not None:  # may be newer
+        if self.was_monitored and (in_files := offline_state.read_sync_setting(self.node)) is not None:  # may be newer
             settings.append(in_files)
             self.sync_setting = replication.strictest(settings)
-        ends = {self.node: offline_state.sure_end(self.node)}
-        ends |= {node: offline_state.last_lsn(node) for node in unresponsive if node.name not in self.diverged}
+        ends = {self.node: offline_state.read_primary_wal_end(self.node)}
+        ends |= {node: offline_state.read_last_lsn(node) for node in unresponsive if node.name not in self.diverged}
         timelines = {s.name: s.timeline or 0 for s in survivors if not s.stray} | {self.node.name: self._timeline or 0}
         newest = max(ends, key=lambda node: (timelines[node.name], ends[node] or 0))
         promoted = next((cluster.node(s.name) for s in survivors if s.role == "primary"), None)
         was_last = promoted or timelines[newest.name] == max(timelines.values())
         end = ends[newest] if was_last and ends[self.node] is not None else None
-        lacks = partial(offline_state.lacking, newest, end)
-        rivals = strays.rivals(cluster, self.diverged, ends, promoted or newest)
+        lacks = partial(offline_state.measure_loss, newest, end)
+        rivals = divergence.find_rival_nodes(cluster, self.diverged, ends, promoted or newest)
         if promoted and rivals == [self.node.name]:  # `decide_after_promotion` counts its commits
             rivals = []
         why_unproven = partial(
             _why_unproven, _read_sync_history(cluster, newest, settings), replayed_until, end is not None
         )
-        self._evidence = Evidence(settings, self._timeline, end is not None, lacks, rivals, why_unproven)
+        self._evidence = PrimaryEvidence(settings, self._timeline, end is not None, lacks, rivals, why_unproven)
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
 
     def has_restarted(self) -> bool:
@@ -208,19 +214,21 @@ class OldPrimary:
 
         If the node was promoted `by_hand`, the old primary may have kept committing, with other replicas as its quorum.
         """
-        on_quorum = rules.is_on_one_of(decision.survivors, rules.weakest(self._evidence.promised), decision.chosen)
+        on_quorum = rules.is_quorum_proven(
+            decision.survivors, rules.weakest_setting(self._evidence.promised), decision.chosen
+        )
         on_quorum = on_quorum and not by_hand and self.node.name not in self.diverged
         why_unproven = self._evidence.why_unproven
         if self._evidence.rivals or (on_quorum and why_unproven is None):
             return decision
-        old_history = None if self.node.name in self.diverged else offline_state.history(self.node)
-        fork_lsn = history.of_server(promoted).shared_until(old_history) if old_history else 0
+        old_history = None if self.node.name in self.diverged else offline_state.read_history(self.node)
+        fork_lsn = timeline_history.read_from_server(promoted).common_wal_end(old_history) if old_history else 0
         if fork_lsn is None:  # it has rejoined already
             return decision
-        end = offline_state.sure_end(self.node)
+        end = offline_state.read_primary_wal_end(self.node)
         loss: rules.Loss | None = rules.Loss(0, node=self.node.name)
         if fork_lsn and end is not None:
-            loss = offline_state.lacking(
+            loss = offline_state.measure_loss(
                 self.node, end, SurveyedReplica("", received=fork_lsn, timeline=self._timeline)
             )
         unproven = why_unproven(loss) if on_quorum and why_unproven else ""
@@ -231,12 +239,12 @@ class OldPrimary:
 
 def _read_sync_history(cluster: Cluster, primary: Node, settings: Sequence[Replication]) -> SyncHistory:
     """Parse a primary's log, checking it against the weakest of the `settings` that it may have had."""
-    needed = rules.weakest(settings).promises
+    needed = rules.weakest_setting(settings).guaranteed_replicas
     if not needed:
         return SyncHistory()
     for lines in _LOG_LINES:
         log = primary.control.log_tail(lines)
-        if sync_history.STARTED in log:
+        if sync_history.STARTUP_MESSAGE in log:
             break
     return sync_history.parse(log, [node.name for node in cluster.nodes], needed)
 

@@ -8,15 +8,15 @@ from collections.abc import Callable, Iterator
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, advice
 from labkit._internal.units import count
-from labkit.clusters import sql, synchronize
+from labkit.clusters import sql, sync_replication
+from labkit.clusters.capabilities import Isolatable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, role_or_none
-from labkit.clusters.powers import Isolatable
 from labkit.errors import ClusterError
-from labkit.ha.failover import FailoverSteps, Policy, Refused, logical_slots, note, rejoining, switchover
-from labkit.ha.failover.rules import commits_in_words
-from labkit.ha.managers.builtin.returning import bring_back
-from labkit.results.event_types import event
+from labkit.ha.failover import FailoverSteps, Policy, Refused, journal, logical_slots, rejoining, switchover
+from labkit.ha.failover.rules import format_commit_count
+from labkit.ha.managers.builtin.node_recovery import recover_node
+from labkit.results.event_types import build_event
 
 
 def fail_over(
@@ -34,7 +34,7 @@ def fail_over(
             if on_promoted is not None:
                 on_promoted(new)
 
-        if not failed and note.read(cluster) is None and "primary" in cluster.roles().values():
+        if not failed and journal.read_failover(cluster) is None and "primary" in cluster.roles().values():
             remedies = [advice("kill, freeze or partition it first"), advice("`cluster.switchover()` replaces it")]
             serving = next(name for name, role in cluster.roles().items() if role == "primary")
             raise ClusterError(
@@ -57,10 +57,10 @@ def fail_over(
     loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
     cluster.lost_commits = loss.commits if loss else None if unproven else 0
     if cluster.lost_commits != 0:
-        log.warning("the failover to %s has lost %s", new.name, commits_in_words(cluster.lost_commits))
+        log.warning("the failover to %s has lost %s", new.name, format_commit_count(cluster.lost_commits))
     for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
         log.warning("%s", warning)
-    logical_slots.warn_if_lost(logical_slots.of_node(steps.old), steps.old, new)
+    logical_slots.warn_if_lost(logical_slots.read_slot_names(steps.old), steps.old, new)
     return new
 
 
@@ -75,25 +75,25 @@ def switch_over(cluster: Cluster, successor: str) -> Node:
     except Refused:
         old.start()
         raise
-    logical_slots.warn_if_lost(logical_slots.of_node(old), old, new)
+    logical_slots.warn_if_lost(logical_slots.read_slot_names(old), old, new)
     rejoin(cluster, old)
     return new
 
 
 def rejoin(cluster: Cluster, node: Node) -> str:
     """Heal, resume, start or rewind a node until it streams from the primary; return what was done."""
-    with note.alone_on(cluster):
-        primary = rejoining.source(cluster, node)
+    with journal.failover_lock(cluster):
+        primary = rejoining.find_source_primary(cluster, node)
         cluster.check_connected(primary, f"{node.name} cannot follow it")
         cluster.heal(node)
         if node.control.running():
             node.resume()
             if role_or_none(node) is None:  # it refuses connections, and would be waited for
                 node.kill()
-        outcome = bring_back(cluster, node, primary) or "it follows again"
+        outcome = recover_node(cluster, node, primary) or "it follows again"
         with node.session() as connection:
             node.wait_following(primary, connection)
-        rejoining.raise_promise(cluster, node, primary)
+        rejoining.restore_sync_if_lowered(cluster, node, primary)
     log.info("%s: %s", node.name, outcome)
     return outcome
 
@@ -114,9 +114,9 @@ def check_all_reachable(cluster: Cluster, consequence: str) -> None:
 def _check_quorum_survives(cluster: Cluster, primary: Node) -> None:
     """Raise ClusterError if too few replicas would follow a new primary for `synchronous_standby_names`."""
     with primary.session() as connection:
-        setting, streaming = synchronize.current(connection), sql.followers(connection, 0)
+        setting, streaming = sync_replication.read_setting(connection), sql.streaming_replicas(connection, 0)
     not_streaming = [n for n in cluster.nodes if n is not primary and not (n.name in streaming and n.control.running())]
-    if (left := len(cluster.nodes) - 1 - len(not_streaming)) < setting.promises:
+    if (left := len(cluster.nodes) - 1 - len(not_streaming)) < setting.guaranteed_replicas:
         reason = f"a switchover would lower {setting}: {count(left, 'replica')} would follow the new primary"
         remedies = [
             *(rejoin_remedy(cluster, node) for node in not_streaming),
@@ -145,4 +145,4 @@ def _partitioned_nodes_frozen(cluster: Cluster) -> Iterator[None]:
 
 def _log_step(kind: str, **details: object) -> None:
     if "took_ms" in details:
-        log.info("%s: %s", kind, event(kind, **details).says())
+        log.info("%s: %s", kind, build_event(kind, **details).describe())

@@ -9,29 +9,31 @@ from psycopg.sql import SQL, Identifier
 
 from labkit._internal.remedies import advice
 from labkit._internal.replication import Replication
-from labkit.clusters import logins, sql
+from labkit.clusters import connection_reuse, sql
+from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Signalled
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.loadgen.generator import writing
-from labkit.loadgen.generator.writing import WriteLoad
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.generator.write_load import WriteLoad
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.results.checkers import acknowledged, audit
-from labkit.results.event_types import event
+from labkit.results.checkers import audit, outages
+from labkit.results.event_types import build_event
 from labkit.results.layout import View
 from labkit.results.schema import RowCounts, trial_events
 from labkit.results.store import Run
 
-Keys = np.ndarray[Any, np.dtype[np.int64]]
+Int64Array = np.ndarray[Any, np.dtype[np.int64]]
 
 # COPY's binary format: a header of 19 bytes, then for each row the number of fields and each field with its length.
 _HEADER_BYTES = 19
 _ROW = np.dtype([("fields", ">i2"), ("key_bytes", ">i4"), ("key", ">i8"), ("xid_bytes", ">i4"), ("xid", ">i8")])
 
 
-def rows(connection: sql.Connection, table: str = AppendRows.table, load: str = "") -> tuple[Keys, Keys]:
+def read_rows(
+    connection: sql.Connection, table: str = AppendRows.table, load: str = ""
+) -> tuple[Int64Array, Int64Array]:
     """Read the keys and transaction ids of all visible rows, or of those of one `load`, in no order."""
     query = SQL("COPY (SELECT key, xmin::text::bigint FROM {} {}) TO STDOUT (FORMAT binary)")
     condition = SQL("WHERE load = {}").format(load) if load else SQL("")
@@ -42,7 +44,7 @@ def rows(connection: sql.Connection, table: str = AppendRows.table, load: str = 
     return parsed["key"].astype(np.int64), parsed["xid"].astype(np.int64)
 
 
-def promoted(node: Node, table: str = AppendRows.table) -> tuple[Keys, Keys]:
+def read_primary_rows(node: Node, table: str = AppendRows.table) -> tuple[Int64Array, Int64Array]:
     """Return the keys and transaction ids of the rows on a new primary.
 
     Raises ClusterError if the node is still in recovery, because rows may then be missing.
@@ -55,10 +57,10 @@ def promoted(node: Node, table: str = AppendRows.table) -> tuple[Keys, Keys]:
                 node=node.name,
                 remedy=advice("promote it first"),
             )
-        return rows(connection, table)
+        return read_rows(connection, table)
 
 
-class Snapshot:
+class ReplicaSnapshot:
     """A REPEATABLE READ transaction on a replica, held open so that its current rows can be read later."""
 
     def __init__(
@@ -78,13 +80,13 @@ class Snapshot:
         self._connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
         self._connection.execute("SELECT 1")  # the snapshot is taken with the first query
 
-    def read(self) -> tuple[Keys, Keys]:
+    def read(self) -> tuple[Int64Array, Int64Array]:
         """Return the keys and transaction ids that the snapshot sees, and close the connection."""
         with self._connection as connection:
-            return rows(connection)
+            return read_rows(connection)
 
 
-def record(run: Run, block: int, view: View, node: str, keys: Keys, xids: Keys) -> None:
+def record_rows(run: Run, block: int, view: View, node: str, keys: Int64Array, xids: Int64Array) -> None:
     """Write the rows read from a node to the run's `survivors` table."""
     with run.writer("survivors", block, view) as writer:
         writer.write(
@@ -98,7 +100,7 @@ def record(run: Run, block: int, view: View, node: str, keys: Keys, xids: Keys) 
         )
 
 
-class TrialRecord:
+class TrialRecorder:
     """The recorder of one failover trial: its events, the rows read from the nodes, and the audit's verdict.
 
     `views` maps each view that was read to its node, keys and transaction ids. `record_fault` sets `done`, and
@@ -107,26 +109,28 @@ class TrialRecord:
 
     def __init__(self, run: Run, block: int, replication: Replication, fault: str, seed: int) -> None:
         self.run, self.block, self.replication, self.fault, self.seed = run, block, replication, fault, seed
-        self.views: dict[View, tuple[str, Keys, Keys]] = {}
-        self.done: Signalled | None = None
+        self.views: dict[View, tuple[str, Int64Array, Int64Array]] = {}
+        self.done: SignalTiming | None = None
 
-    def event(self, kind: str, **details: object) -> None:
-        self.run.note(event(kind, block=self.block, **details))
+    def record_event(self, kind: str, **details: object) -> None:
+        self.run.note(build_event(kind, block=self.block, **details))
 
-    def note(self, moment: type[trial_events.StepEvent], **details: object) -> None:
-        self.event(moment.named(), **details)
+    def record_step(self, moment: type[trial_events.StepEvent], **details: object) -> None:
+        self.record_event(moment.default_kind(), **details)
 
-    @logins.shared()
+    @connection_reuse.reuse_connections()
     def prepare(self, cluster: Cluster, workload: AppendRows, deadline_s: float) -> None:
         """Set synchronous replication for this trial, and create the empty table. Raises ClusterError, WaitTimeout."""
         setting = self.replication
         states = cluster.synchronous(setting.mode, setting.k, setting.level, deadline_s)
-        writing.prepare(cluster, workload, deadline_s)
-        self.note(trial_events.Synchronous, mode=str(setting), level=setting.level, states=states)
+        write_load.create_table(cluster, workload, deadline_s)
+        self.record_step(trial_events.Synchronous, mode=str(setting), level=setting.level, states=states)
 
-    def note_fault(self, node: Node, done: Signalled) -> None:
+    def record_fault(self, node: Node, done: SignalTiming) -> None:
         self.done = done
-        self.note(trial_events.Fault, fault=self.fault, node=node.name, at_ns=self.fault_ns, signalled_ms=done.took_ms)
+        self.record_step(
+            trial_events.Fault, fault=self.fault, node=node.name, at_ns=self.fault_ns, signalled_ms=done.took_ms
+        )
 
     @property
     def fault_ns(self) -> int:
@@ -134,25 +138,29 @@ class TrialRecord:
         assert self.done is not None
         return self.done.first_ns - self.run.epoch_ns
 
-    def end(self, load: WriteLoad) -> None:
+    def stop_writers(self, load: WriteLoad) -> None:
         """Stop the writers, and record how many writes had each outcome. Raises LoadError."""
         load.stop()
         outcomes = self.run.table("writes", ["outcome"], self.block)["outcome"].value_counts()
-        self.note(trial_events.Written, outcomes={str(outcome): int(count) for outcome, count in outcomes.items()})
+        self.record_step(
+            trial_events.WritersStopped, outcomes={str(outcome): int(count) for outcome, count in outcomes.items()}
+        )
 
     def read_primary(self, node: Node, table: str = AppendRows.table) -> None:
         """Read the primary's rows, against which the ledger of writes is audited. Raises ClusterError."""
-        keys, xids = promoted(node, table)
-        self.note(trial_events.ReadBack, node=node.name, rows=len(keys))
+        keys, xids = read_primary_rows(node, table)
+        self.record_step(trial_events.ReadBack, node=node.name, rows=len(keys))
         self.views.pop("promoted", None)  # left by an interrupted attempt
         self.views = {"promoted": (node.name, keys, xids), **self.views}
 
     @property
-    def present(self) -> Keys | None:
+    def primary_keys(self) -> Int64Array | None:
         """Return the keys on the final primary, or None if it was not read."""
         return self.views["promoted"][1] if "promoted" in self.views else None
 
-    def facts(self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_unread: str = "") -> dict[str, Any]:
+    def audit_block(
+        self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_unread: str = ""
+    ) -> dict[str, Any]:
         """Store all views, audit every write in the ledger, and return the fields of an `AuditedBlock`.
 
         Call `stop_writers` first.
@@ -161,16 +169,16 @@ class TrialRecord:
         assert result is not None
         assert self.done is not None
         for view, read in self.views.items():
-            record(self.run, self.block, view, *read)
-        self.writes, present = self.run.table("writes", block=self.block), self.present
+            record_rows(self.run, self.block, view, *read)
+        self.writes, present = self.run.table("writes", block=self.block), self.primary_keys
         self.judged = judged = (
-            audit.unread(why_unread) if present is None else audit.judge(self.writes, present, read_ns)
+            audit.unknown_audit(why_unread) if present is None else audit.audit_writes(self.writes, present, read_ns)
         )
-        self.note(trial_events.Audited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
+        self.record_step(trial_events.Audited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
         if load.serving is None:  # the writers looked for the primary themselves
-            outage = acknowledged.longest_outage(self.writes, self.fault_ns, result.to_ns)
+            outage = outages.longest_outage(self.writes, self.fault_ns, result.to_ns)
         else:
-            outage = acknowledged.outage(self.writes, self.fault_ns)
+            outage = outages.outage(self.writes, self.fault_ns)
         return outage.as_json() | {
             "block": self.block,
             "mode": str(self.replication),

@@ -16,13 +16,20 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit._internal import replication
 from labkit._internal.remedies import advice
 from labkit._internal.replication import Replication
-from labkit.clusters import history, logins, missed, sql, standstill, synchronize
+from labkit.clusters import (
+    connection_reuse,
+    pending_sync_config,
+    replay_blockers,
+    sql,
+    sync_replication,
+    timeline_history,
+)
+from labkit.clusters.base_backup_capability import SupportsBaseBackup
+from labkit.clusters.capabilities import Isolatable, Repairable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.copyable import Copyable
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Isolatable, Repairable
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import followers, note, offline_state, rules, strays
+from labkit.ha.failover import divergence, followers, journal, offline_state, rules
 from labkit.ha.failover.rules import SurveyedReplica
 from labkit.results.schema import trial_events
 
@@ -52,18 +59,18 @@ def rejoin(
     """
     control = _stop_for_rejoin(old, new)
     if _lacks_program(old, "pg_rewind"):
-        check_copy(old, new)
-    strays.beside(cluster, new)
-    progress = note.returning(cluster, old.name)
+        check_can_copy(old, new)
+    divergence.refresh_diverged(cluster, new)
+    progress = journal.read_rejoin(cluster, old.name)
     if keep is not None and progress.kept != str(keep):
         if progress.replacing:
             remedy = advice("do not ask for a copy")
             raise ClusterError("its old data is gone: a rejoin was interrupted", node=old.name, remedy=remedy)
         control.copy_to(keep)
     kept = str(keep) if keep else progress.kept
-    wanted = replication or missed.by(cluster, old.name) or progress.replication
+    wanted = replication or pending_sync_config.read_pending(cluster, old.name) or progress.replication
     progress = replace(progress, replication=wanted, begun=True, kept=kept)
-    note.write_return(cluster, old.name, progress)
+    journal.write_rejoin(cluster, old.name, progress)
     with new.session() as connection:
         since = sql.flush_wal(connection)
         sql.create_slot(connection, old.name)
@@ -71,7 +78,7 @@ def rejoin(
         connection.execute("CHECKPOINT")
 
     def mark_consistent() -> None:
-        note.write_return(cluster, old.name, replace(progress, replacing=False, stray=False))
+        journal.write_rejoin(cluster, old.name, replace(progress, replacing=False, stray=False))
 
     method = "pg_rewind"
     try:
@@ -82,37 +89,37 @@ def rejoin(
         if progress.stray and not _timeline_shows_divergence(old, new):
             raise ClusterError(f"its timeline ID may stand for a different history on {new.name}", node=old.name)
         _stop_cleanly(old, control, deadline_s)
-        note.write_return(cluster, old.name, replace(progress, replacing=True))
+        journal.write_rejoin(cluster, old.name, replace(progress, replacing=True))
         _rewind(new, control)
         _start_following(old, new, control, deadline_s, mark_consistent)
     except ClusterError as error:
         if log is not None:
-            log(trial_events.RewindFailed.named(), reason=str(error))
+            log(trial_events.RewindFailed.default_kind(), reason=str(error))
         new.role()  # raises if the new primary has failed meanwhile, before any data is deleted
-        check_copy(old, new)
+        check_can_copy(old, new)
         method = "a copy" if _lacks_program(old, "pg_basebackup") else "pg_basebackup"
-        note.write_return(cluster, old.name, replace(progress, replacing=True))
-        _copy(new, old, control)
+        journal.write_rejoin(cluster, old.name, replace(progress, replacing=True))
+        _replace_with_base_backup(new, old, control)
         _start_following(old, new, control, deadline_s, mark_consistent)
     if progress.replication is not None:
-        promise_again(cluster, new, progress.replication, since, old, deadline_s)
-    note.remove_return(cluster, old.name)
-    failover = note.read(cluster)
+        restore_sync_replication(cluster, new, progress.replication, since, old, deadline_s)
+    journal.remove_rejoin(cluster, old.name)
+    failover = journal.read_failover(cluster)
     if failover and failover.old == old.name and not cluster.detached_replicas():
-        note.remove(cluster)  # the failover was interrupted at its very end, so nothing is left to resume
+        journal.remove_failover(cluster)  # the failover was interrupted at its very end, so nothing is left to resume
     if log is not None:
-        log(trial_events.Rejoined.named(), node=old.name, how=method)
+        log(trial_events.Rejoined.default_kind(), node=old.name, how=method)
     return method
 
 
-def check_copy(old: Node, new: Node) -> None:
+def check_can_copy(old: Node, new: Node) -> None:
     """Raise ClusterError if the data directory of `old` cannot be replaced with a copy of `new`."""
-    if isinstance(old.control, Copyable):
+    if isinstance(old.control, SupportsBaseBackup):
         with new.session() as connection:
-            old.control.check_copy(connection)
+            old.control.check_base_backup(connection)
 
 
-def source(cluster: Cluster, old: Node) -> Node:
+def find_source_primary(cluster: Cluster, old: Node) -> Node:
     """Return the primary that `old` should follow. Raises WaitTimeout, and ClusterError if there is none.
 
     If that primary is down and `old` has no standby.signal either, the primary is started here. No other command starts
@@ -129,22 +136,22 @@ def source(cluster: Cluster, old: Node) -> Node:
         return others[0]
 
 
-def discarded(cluster: Cluster, old: Node, new: Node) -> int | None:
+def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | None:
     """Stop `old`, and count its commits that `new` never had, which a rejoin discards.
 
     Returns None if the number cannot be determined. Raises ClusterError, WaitTimeout.
     """
     _stop_for_rejoin(old, new)
-    has_diverged = old.name in strays.beside(cluster, new)
-    if note.returning(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
+    has_diverged = old.name in divergence.refresh_diverged(cluster, new)
+    if journal.read_rejoin(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
         return 0  # its data is gone already
-    old_history = offline_state.history(old)
+    old_history = offline_state.read_history(old)
     if old_history is None or (has_diverged and not _timeline_shows_divergence(old, new)):
         return None
     with new.session() as connection:
-        new_history, flushed = history.of_server(connection), sql.wal_position(connection).flushed
+        new_history, flushed = timeline_history.read_from_server(connection), sql.wal_position(connection).flushed
     shared, old_timeline, new_timeline = (
-        new_history.shared_until(old_history),
+        new_history.common_wal_end(old_history),
         old_history.timeline,
         new_history.timeline,
     )
@@ -152,16 +159,16 @@ def discarded(cluster: Cluster, old: Node, new: Node) -> int | None:
         return 0
     if not shared and new_timeline > old_timeline:  # the two nodes were promoted independently
         return None
-    if (end := offline_state.sure_end(old)) is None:
+    if (end := offline_state.read_primary_wal_end(old)) is None:
         return None
     new_position = SurveyedReplica(
         new.name, received=shared or flushed, timeline=old_timeline if shared else new_timeline
     )
-    loss = offline_state.lacking(old, end, new_position)
+    loss = offline_state.measure_loss(old, end, new_position)
     return loss.commits if loss else 0
 
 
-def promised(cluster: Cluster, old: Node, new: Node) -> Replication:
+def sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) -> Replication:
     """Return the synchronous replication setting from before the failover lowered it.
 
     This is the strictest of the settings on the responsive nodes, in the files of `old`, and in the journal of an
@@ -171,17 +178,20 @@ def promised(cluster: Cluster, old: Node, new: Node) -> Replication:
     settings = []
     for node in (new, *(node for node in cluster.replicas() if node is not old)):
         with node.session() as connection:
-            settings.append((node is not new and missed.by(cluster, node.name)) or synchronize.current(connection))
-    if later := missed.by(cluster, old.name):
+            settings.append(
+                (node is not new and pending_sync_config.read_pending(cluster, node.name))
+                or sync_replication.read_setting(connection)
+            )
+    if later := pending_sync_config.read_pending(cluster, old.name):
         settings.append(later)
     else:
-        recorded = note.returning(cluster, old.name).replication
-        settings += [setting for setting in (offline_state.promised(old), recorded) if setting is not None]
+        recorded = journal.read_rejoin(cluster, old.name).replication
+        settings += [setting for setting in (offline_state.read_sync_setting(old), recorded) if setting is not None]
     return replication.strictest(settings)  # the new primary's setting wins a tie
 
 
-@logins.shared()
-def promise_again(
+@connection_reuse.reuse_connections()
+def restore_sync_replication(
     cluster: Cluster, new: Node, wanted: Replication, since: int, back: Node | None = None, deadline_s: float = 120.0
 ) -> None:
     """Set synchronous replication on `new` to `wanted`, capped at the replicas that stream and have reached `since`.
@@ -194,17 +204,19 @@ def promise_again(
     roles = cluster.roles()
     responsive = [node for node in cluster.nodes if roles[node.name] is not None]  # a hung node cannot be configured
     with new.session() as source:
-        streaming = sql.followers(source, since) - cluster.cut_from(new)
+        streaming = sql.streaming_replicas(source, since) - cluster.cut_from(new)
         counted = [
             node.name for node in responsive if node.name in streaming and _can_acknowledge(node, wanted, new, source)
         ]
-        capped = rules.promised_again(wanted, len(counted))
-        is_stricter = capped.promises > synchronize.current(source).promises
-        with _recording_raise(cluster, back if is_stricter else None), synchronize.undone_on_timeout([new]):
+        capped = rules.cap_sync_setting(wanted, len(counted))
+        is_stricter = capped.guaranteed_replicas > sync_replication.read_setting(source).guaranteed_replicas
+        with _recording_raise(cluster, back if is_stricter else None), sync_replication.restore_on_timeout([new]):
             for node in responsive:
-                others = rules.listed([other.name for other in cluster.nodes if other is not node], counted)
-                node.configure(synchronize.settings(capped if node is new else wanted, others))
-            synchronize.wait_kept(new, source, capped, deadline_s)
+                others = rules.order_followers_first(
+                    [other.name for other in cluster.nodes if other is not node], counted
+                )
+                node.configure(sync_replication.node_settings(capped if node is new else wanted, others))
+            sync_replication.wait_until_enforced(new, source, capped, deadline_s)
 
 
 @contextlib.contextmanager
@@ -213,24 +225,24 @@ def _recording_raise(cluster: Cluster, back: Node | None) -> Iterator[None]:
     if back is None:
         yield
         return
-    before = note.returning(cluster, back.name)
-    note.write_return(cluster, back.name, replace(before, raising=True))
+    before = journal.read_rejoin(cluster, back.name)
+    journal.write_rejoin(cluster, back.name, replace(before, raising=True))
     try:
         yield
     except WaitTimeout:
-        note.write_return(cluster, back.name, before)
+        journal.write_rejoin(cluster, back.name, before)
         raise
 
 
-def raise_promise(cluster: Cluster, back: Node, new: Node) -> None:
+def restore_sync_if_lowered(cluster: Cluster, back: Node, new: Node) -> None:
     """Restore a lowered synchronous replication setting after `back` has resumed streaming by itself.
 
     Raises ClusterError, WaitTimeout.
     """
     with new.session() as connection:
-        now = synchronize.current(connection)
-    if promised(cluster, back, new).promises > now.promises:
-        with promise_kept(cluster, back, new), back.session() as session:
+        now = sync_replication.read_setting(connection)
+    if sync_setting_before_failover(cluster, back, new).guaranteed_replicas > now.guaranteed_replicas:
+        with restoring_sync_afterwards(cluster, back, new), back.session() as session:
             back.wait_following(new, session)
 
 
@@ -239,22 +251,24 @@ def _can_acknowledge(replica: Node, wanted: Replication, new: Node, source: sql.
     if wanted.level != "remote_apply":
         return True
     with replica.session() as session:
-        return followers.held_up(replica, session, new, source) is None
+        return followers.why_replay_stalls(replica, session, new, source) is None
 
 
 @contextlib.contextmanager
-def promise_kept(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
+def restoring_sync_afterwards(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
     """Restore synchronous replication after the with-block, in which the caller makes `old` a replica.
 
     Raises ClusterError, WaitTimeout.
     """
-    before = promised(cluster, old, new)
-    note.write_return(cluster, old.name, replace(note.returning(cluster, old.name), replication=before, begun=True))
+    before = sync_setting_before_failover(cluster, old, new)
+    journal.write_rejoin(
+        cluster, old.name, replace(journal.read_rejoin(cluster, old.name), replication=before, begun=True)
+    )
     with new.session() as connection:
         since = sql.flush_wal(connection)
     yield
-    promise_again(cluster, new, before, since, old)
-    note.remove_return(cluster, old.name)
+    restore_sync_replication(cluster, new, before, since, old)
+    journal.remove_rejoin(cluster, old.name)
 
 
 def _stop_for_rejoin(old: Node, new: Node) -> Repairable:
@@ -278,17 +292,17 @@ def _stop_for_rejoin(old: Node, new: Node) -> Repairable:
 
 
 def _lacks_program(node: Node, program: str) -> bool:
-    return isinstance(node.control, Copyable) and not node.control.has(program)
+    return isinstance(node.control, SupportsBaseBackup) and not node.control.has_program(program)
 
 
 def _timeline_shows_divergence(old: Node, new: Node) -> bool:
     """Return whether the timeline ID alone shows that `old` has diverged, which is all that pg_rewind checks."""
     with new.session() as connection:
-        new_history, old_history = history.of_server(connection), offline_state.history(old)
+        new_history, old_history = timeline_history.read_from_server(connection), offline_state.read_history(old)
     return (
         old_history is not None
-        and new_history.contradicts(old_history) is False
-        and not new_history.was_on(old_history.timeline)
+        and new_history.conflicts_with(old_history) is False
+        and not new_history.includes_timeline(old_history.timeline)
     )
 
 
@@ -326,15 +340,15 @@ def _no_sync_option(new: Node) -> list[str]:
     return ["--no-sync"] if new.settings(["fsync"])["fsync"] == "off" else []
 
 
-def _copy(new: Node, old: Node, control: Repairable) -> None:
+def _replace_with_base_backup(new: Node, old: Node, control: Repairable) -> None:
     """Replace the data directory of `old` with a base backup of `new`."""
     old.control.stop("immediate")
     control.clear()
     with new.session() as connection:
         # If the node requested WAL that was already removed, its slot may have moved back to that LSN and be lost.
         sql.create_slot(connection, old.name)
-        if isinstance(control, Copyable) and not control.has("pg_basebackup"):
-            control.copy_from(connection, old.following(new))
+        if isinstance(control, SupportsBaseBackup) and not control.has_program("pg_basebackup"):
+            control.take_base_backup(connection, old.following(new))
             return
     source = conninfo_to_dict(old.source(new))
     parameters = {name: value for name, value in source.items() if name not in ("password", "passfile", "dbname")}
@@ -367,7 +381,7 @@ def _start_following(
     old.wait_ready(deadline_s)
     on_consistent()
     with old.session() as connection, new.session() as source:
-        too_low = standstill.lower_than(source, connection)
+        too_low = replay_blockers.settings_lower_than_primary(source, connection)
     if too_low:  # if pg_rewind has nothing to rewind, it does not copy the configuration either
         with old.session() as connection:
             sql.configure(connection, {name: str(value) for name, value in too_low.items()})

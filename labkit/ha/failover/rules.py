@@ -22,7 +22,7 @@ from enum import Enum
 from labkit._internal.remedies import Remedy
 from labkit._internal.replication import Replication
 from labkit._internal.units import count
-from labkit.clusters import standstill
+from labkit.clusters import replay_blockers
 from labkit.clusters.sql import Role
 
 DEFAULT_PRIORITY = 100
@@ -74,11 +74,11 @@ class SurveyedReplica:
 
     @property
     def why_paused(self) -> str:
-        return standstill.why(self.lacks)
+        return replay_blockers.describe_pause(self.lacks)
 
     def resume_remedy(self, effect: str) -> Remedy:
         """Return the remedy that resumes the replica's paused replay."""
-        return standstill.ends_with(self.lacks, effect, self.name)
+        return replay_blockers.resume_remedy(self.lacks, effect, self.name)
 
 
 @dataclass(frozen=True)
@@ -99,10 +99,10 @@ class Loss:
 
     def __str__(self) -> str:
         wal = f"{count(self.wal_bytes, 'byte')} of WAL" if self.wal_bytes else "WAL"
-        return f"{wal} with {commits_in_words(self.commits)}"
+        return f"{wal} with {format_commit_count(self.commits)}"
 
 
-def commits_in_words(number: int | None) -> str:
+def format_commit_count(number: int | None) -> str:
     """Format a number of commits for a message. None means that the number is unknown."""
     return "an unknown number of commits" if number is None else count(number, "commit")
 
@@ -114,22 +114,24 @@ def may_be_promoted(survivor: SurveyedReplica) -> bool:
     return survivor.answers and not survivor.replay_paused and survivor.priority > 0
 
 
-def best(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
+def best_candidate(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
     """Choose the replica to promote.
 
     Ties are broken by priority, then by having no apply delay, then by the most WAL replayed, then by name. A promotion
     must finish replay first, and a reader may be blocking the replica that has replayed less.
     """
     eligible = sorted(filter(may_be_promoted, survivors), key=lambda s: s.name)
-    return max(eligible, key=lambda s: (rank(s), s.replayed or 0), default=None)
+    return max(eligible, key=lambda s: (candidate_rank(s), s.replayed or 0), default=None)
 
 
-def rank(survivor: SurveyedReplica) -> tuple[int, ...]:
+def candidate_rank(survivor: SurveyedReplica) -> tuple[int, ...]:
     """Return a sort key for candidates that does not change as replay progresses."""
     return not survivor.stray, survivor.timeline or 0, survivor.has, survivor.priority, not survivor.delayed
 
 
-def outdated(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica], primary_timeline: int | None) -> list[str]:
+def timeline_refusals(
+    chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica], primary_timeline: int | None
+) -> list[str]:
     """Return the refusals for a candidate whose timeline has diverged or is older than another node's."""
     if chosen.stray:
         reason = f"{chosen.name} is on a timeline that the primary was never on: it lacks the primary's commits"
@@ -146,33 +148,33 @@ def outdated(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica], prim
 # --- 2. Proof of no data loss -------------------------------------------------------------------------------------
 
 
-def weakest(promised: Iterable[Replication]) -> Replication:
+def weakest_setting(promised: Iterable[Replication]) -> Replication:
     """Return the synchronous replication setting that waits for the fewest replicas."""
-    return min(promised, key=lambda setting: setting.promises)
+    return min(promised, key=lambda setting: setting.guaranteed_replicas)
 
 
-def untold(survivors: Iterable[SurveyedReplica], chosen: SurveyedReplica | None) -> list[str]:
+def replicas_with_unknown_wal(survivors: Iterable[SurveyedReplica], chosen: SurveyedReplica | None) -> list[str]:
     """Return the replicas whose end of WAL is unknown, except `chosen`, whose promotion replays all of its WAL."""
     return [s.name for s in survivors if s.may_have_more and not (chosen and chosen.name == s.name)]
 
 
-def is_on_one_of(
+def is_quorum_proven(
     survivors: Sequence[SurveyedReplica], setting: Replication, chosen: SurveyedReplica | None = None
 ) -> bool:
     """Return whether every commit acknowledged under `setting` is on a responsive replica with a known end of WAL.
 
     A diverged replica does not count: when it streams, it acknowledges WAL that it cannot replay.
     """
-    unknown = untold(survivors, chosen)
-    return setting.promises > sum(s.stray or not s.answers or s.name in unknown for s in survivors)
+    unknown = replicas_with_unknown_wal(survivors, chosen)
+    return setting.guaranteed_replicas > sum(s.stray or not s.answers or s.name in unknown for s in survivors)
 
 
-def ahead_of(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica]) -> list[SurveyedReplica]:
+def replicas_ahead_of(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica]) -> list[SurveyedReplica]:
     """Return the replicas that have more WAL than `chosen` on the same timeline."""
     return [s for s in survivors if s.has > chosen.has and (s.timeline, s.stray) == (chosen.timeline, chosen.stray)]
 
 
-def rivalled(rivals: Sequence[str]) -> str:
+def second_primary_refusal(rivals: Sequence[str]) -> str:
     """Return the refusal for `rivals`, the nodes with commits of a second primary.
 
     No failover or rejoin has abandoned their history yet, so it may be the one that clients wrote to.
@@ -181,7 +183,7 @@ def rivalled(rivals: Sequence[str]) -> str:
     return Rule.NO_DATA_LOSS.cite(reason)
 
 
-def doubts(
+def data_loss_refusals(
     chosen: SurveyedReplica,
     survivors: Sequence[SurveyedReplica],
     promised: Sequence[Replication],
@@ -196,21 +198,23 @@ def doubts(
     if primary_end is not None and (chosen.has >= primary_end or (loss is not None and loss.commits == 0)):
         return []
     reasons = []
-    weakest_known = weakest(promised)
+    weakest_known = weakest_setting(promised)
     missing = [s.name for s in survivors if not s.answers]
-    if any(setting.promises for setting in promised) and not is_on_one_of(survivors, weakest_known, chosen):
+    if any(setting.guaranteed_replicas for setting in promised) and not is_quorum_proven(
+        survivors, weakest_known, chosen
+    ):
         unresponsive = f"{', '.join(missing)} {'does' if len(missing) == 1 else 'do'} not respond"
         where = f"{unresponsive} and may have a commit's only copy" if missing else "so they may be nowhere else"
-        if not missing and (unknown := untold(survivors, chosen)):
+        if not missing and (unknown := replicas_with_unknown_wal(survivors, chosen)):
             where = f"a commit's only copy may be on {' or '.join(unknown)}, whose WAL cannot be read after a restart"
         waited = (
             f"commits waited for {weakest_known}"
-            if weakest_known.promises
+            if weakest_known.guaranteed_replicas
             else "some commits may have waited for no replica"
         )
         reasons.append(f"the quorum cannot be proven: {waited}, and {where}")
-    ahead = ahead_of(chosen, survivors)
-    if better := best(ahead):
+    ahead = replicas_ahead_of(chosen, survivors)
+    if better := best_candidate(ahead):
         reasons.append(f"{chosen.name} has {count(better.has - chosen.has, 'byte')} of WAL less than {better.name}")
     elif ahead:
         paused = [s.why_paused for s in ahead if s.replay_paused]
@@ -219,7 +223,7 @@ def doubts(
             f"{max(s.has for s in ahead) - chosen.has:,} bytes of WAL more and is not eligible"
             + (f": {paused[0]}" if paused else "")
         )
-    if primary_end is None and not weakest_known.promises:
+    if primary_end is None and not weakest_known.guaranteed_replicas:
         reasons.append(
             f"how far {chosen.name} is behind is not known: the primary's WAL cannot be read, and commits waited for "
             "no replica"
@@ -242,20 +246,20 @@ def could_be_primary(*, has_standby_signal: bool | None, was_told_to_promote: bo
 # --- 4. Synchronous replication afterwards ------------------------------------------------------------------------
 
 
-def promised_again(strictest: Replication, followers: int) -> Replication:
+def cap_sync_setting(strictest: Replication, followers: int) -> Replication:
     """Return the synchronous replication setting `strictest`, capped at `followers` replicas."""
     k = min(strictest.k, followers)
     return replace(strictest, mode=strictest.mode if k else "off", k=k)
 
 
-def weakened(before: Replication, now: Replication) -> str:
+def describe_weakened_sync(before: Replication, now: Replication) -> str:
     """Return a warning if commits now wait for fewer replicas than before, otherwise ""."""
-    if now.promises >= before.promises:
+    if now.guaranteed_replicas >= before.guaranteed_replicas:
         return ""
     return f"replication is now {now} instead of {before}, as too few replicas follow; a rejoin raises it again"
 
 
-def listed(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:
+def order_followers_first(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:
     """Order replicas for synchronous_standby_names, with the followers first.
 
     FIRST waits for the first connected standbys in the list, whether or not they keep up.

@@ -7,21 +7,21 @@ from dataclasses import dataclass
 
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.remedies import advice
-from labkit.clusters import history, sql, wal
+from labkit.clusters import sql, timeline_history, wal
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.history import History
 from labkit.clusters.node import Node
+from labkit.clusters.timeline_history import TimelineHistory
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import offline_state
-from labkit.ha.failover.rules import SurveyedReplica, commits_in_words
+from labkit.ha.failover.rules import SurveyedReplica, format_commit_count
 
 _ASYNC_FLUSH_S = 0.7
 """With synchronous_commit = off, a commit is on disk within three times wal_writer_delay."""
 
 
 @dataclass(frozen=True)
-class Primary:
+class CompetingPrimary:
     """One of several primaries. `own_commits` counts the commits that no other has, or is None if that is unknown."""
 
     node: str
@@ -29,7 +29,7 @@ class Primary:
     own_commits: int | None
 
 
-def primaries(cluster: Cluster) -> list[Primary]:
+def find_primaries(cluster: Cluster) -> list[CompetingPrimary]:
     """Describe the primaries if there is more than one; else return an empty list. Raises ClusterError."""
     nodes = [cluster.node(name) for name, role in cluster.roles().items() if role == "primary"]
     if len(nodes) < 2:
@@ -38,22 +38,22 @@ def primaries(cluster: Cluster) -> list[Primary]:
     described = []
     for node, (own_history, end) in states.items():
         forks = [
-            own_history.diverges_from(other_history)
+            own_history.divergence_lsn(other_history)
             for other, (other_history, _) in states.items()
             if other is not node
         ]
         commits = None
         if None not in forks:
-            loss = offline_state.lacking(node, end, SurveyedReplica("", received=max(filter(None, forks))))
+            loss = offline_state.measure_loss(node, end, SurveyedReplica("", received=max(filter(None, forks))))
             commits = loss.commits if loss else 0
-        described.append(Primary(node.name, own_history.timeline, commits))
+        described.append(CompetingPrimary(node.name, own_history.timeline, commits))
     return described
 
 
-def problem(cluster: Cluster, competing: list[Primary]) -> ClusterError:
+def build_error(cluster: Cluster, competing: list[CompetingPrimary]) -> ClusterError:
     """Return, without raising it, an error that describes the split brain. The user must choose the primary to keep."""
     facts = "; ".join(
-        f"{p.node} is on timeline {p.timeline} and has {commits_in_words(p.own_commits)} that no other has"
+        f"{p.node} is on timeline {p.timeline} and has {format_commit_count(p.own_commits)} that no other has"
         for p in competing
     )
     rejoins = [
@@ -66,11 +66,11 @@ def problem(cluster: Cluster, competing: list[Primary]) -> ClusterError:
     )
 
 
-def _history_and_end(node: Node) -> tuple[History, int]:
+def _history_and_end(node: Node) -> tuple[TimelineHistory, int]:
     """Return a primary's timeline history, and an LSN up to which all commits so far are in its WAL files."""
     with node.session() as connection:
         ((inserted,),) = connection.execute("SELECT pg_current_wal_insert_lsn()::text")
-        target = wal.written_to(parse_lsn(inserted))
+        target = wal.last_record_end(parse_lsn(inserted))
         with contextlib.suppress(WaitTimeout):  # records after the last commit may stay in memory
             wait_until(lambda: sql.wal_position(connection).furthest >= target, _ASYNC_FLUSH_S, "WAL to be written")
-        return history.of_server(connection), sql.wal_position(connection).furthest
+        return timeline_history.read_from_server(connection), sql.wal_position(connection).furthest

@@ -2,7 +2,7 @@
 
     failover = FailoverSteps(cluster, cluster.node("pg1"))
     failover.survey()
-    ...                     the other steps of labkit.results.steps.FAILOVER, in their order
+    ...                     the other steps of labkit.results.failover_steps.FAILOVER, in their order
     failover.close()
 
 Each step is logged with its duration, and raises an error if its prerequisites have not run. An interrupted failover
@@ -21,34 +21,25 @@ import psycopg
 
 from labkit._internal.remedies import Remedy, advice
 from labkit._internal.replication import Replication
-from labkit.clusters import promotion, sql, standstill, synchronize
+from labkit.clusters import promotion, replay_blockers, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
-from labkit.ha.failover import (
-    candidates,
-    fencing,
-    note,
-    offline_state,
-    old_primary,
-    rules,
-    strays,
-    survivors,
-)
-from labkit.ha.failover.answering import within
+from labkit.ha.failover import candidates, divergence, fencing, journal, offline_state, old_primary, rules, survivors
 from labkit.ha.failover.candidates import Decision, SurveyedReplica
 from labkit.ha.failover.followers import Followers
-from labkit.ha.failover.note import Note
+from labkit.ha.failover.journal import FailoverProgress
+from labkit.ha.failover.liveness import enforce_timeout
 from labkit.ha.failover.old_primary import OldPrimary
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.rules import Rule
-from labkit.results import steps
+from labkit.results import failover_steps
+from labkit.results.failover_steps import Step
 from labkit.results.schema import trial_events
-from labkit.results.steps import Step
 
 Log = Callable[..., None]
 T = TypeVar("T")
-_SPARE_S = 60.0  # added to a step's deadline; only a hung server uses it up
+_STEP_GRACE_S = 60.0  # added to a step's deadline; only a hung server uses it up
 
 
 class Refused(ClusterError):
@@ -109,15 +100,17 @@ class FailoverSteps:
         self._log = log
         self._lock = contextlib.ExitStack()
         try:
-            self._lock.enter_context(note.alone_on(cluster))
-            before = note.read(cluster)
-            self.old = old or (cluster.node(before.old) if before else old_primary.find(cluster))
+            self._lock.enter_context(journal.failover_lock(cluster))
+            before = journal.read_failover(cluster)
+            self.old = old or (cluster.node(before.old) if before else old_primary.identify(cluster))
         except ClusterError:
             self.close()
             raise
         self._old_primary = OldPrimary(self.old, primary_lsn, replication, timeline)
         self._is_resumed = before is not None and before.old == self.old.name
-        self._progress = before if before and self._is_resumed else Note(self.old.name, steps.FAILOVER[0].name)
+        self._progress = (
+            before if before and self._is_resumed else FailoverProgress(self.old.name, failover_steps.FAILOVER[0].name)
+        )
 
     # --- the steps ------------------------------------------------------------------------------------------------
 
@@ -125,8 +118,8 @@ class FailoverSteps:
         """Stop the WAL receivers of all other nodes, and return each node's LSNs, timeline and replay state."""
         if not self._old_primary.was_monitored:
             fenced, certain = self._progress.fenced, self.policy.accept_data_loss
-            old_primary.check(self.old, fenced=fenced, certain=certain, others=self._others)
-        with self._step(steps.SURVEY) as details:
+            old_primary.check_has_failed(self.old, fenced=fenced, certain=certain, others=self._others)
+        with self._step(failover_steps.SURVEY) as details:
             promoting = self._progress.promoting
             if promoting and offline_state.promotion_crashed(self.cluster.node(promoting)):
                 fencing.withdraw_crashed_candidate(self.cluster.node(promoting))
@@ -140,7 +133,7 @@ class FailoverSteps:
 
     def decide(self) -> Decision:
         """Choose the replica to promote. Raises Refused, after which the replicas keep waiting for the old primary."""
-        with self._step(steps.DECIDE) as details:
+        with self._step(failover_steps.DECIDE) as details:
             self.decision = decision = self._make_decision()
             details["loss"] = str(decision.loss or "")
             if self._promoted is not None:
@@ -159,7 +152,7 @@ class FailoverSteps:
 
     def preflight(self) -> list[str]:
         """Check for problems that would make the promotion crash or fail. Raises Refused if there are any."""
-        with self._step(steps.PREFLIGHT) as details:
+        with self._step(failover_steps.PREFLIGHT) as details:
             new = self._chosen()
             if self._promoted is None and sql.role(self._session(new)) == "primary":
                 self._promoted = new  # a promotion requested by an interrupted failover has finished
@@ -180,7 +173,7 @@ class FailoverSteps:
         Every unresponsive node that could be a primary is fenced in the same way. Raises Refused if one of these nodes
         responds by now, or if the decision no longer holds.
         """
-        with self._step(steps.FENCE) as details:
+        with self._step(failover_steps.FENCE) as details:
             if not self.policy.fences:
                 details["unfenced"] = [f"{self.old.name} is not fenced, as was asked"]
                 return
@@ -196,16 +189,18 @@ class FailoverSteps:
                 details["replica"] = self.old.name
             else:
                 suspects = [self.old, *suspects]
-            self._for_each_or_refuse(suspects, old_primary.check_silent)
-            strays.remember(self.cluster, self._old_primary.diverged)  # fencing hides which nodes were primaries
+            self._for_each_or_refuse(suspects, old_primary.check_unresponsive)
+            divergence.record_diverged(
+                self.cluster, self._old_primary.diverged
+            )  # fencing hides which nodes were primaries
             unmarked = [node for node in suspects if node not in replicas]  # a refusal unfences only these
             details["unfenced"] = unfenced = [
                 problem for node in unmarked if (problem := self._write_standby_signal(node))
             ]
             if unfenced and not self.policy.accept_data_loss:
                 self._refuse([Rule.FENCING.cite(problem) for problem in unfenced], overridable=True)
-            ended = any(self._for_each_or_refuse(suspects, fencing.end))
-            self._for_each_or_refuse(replicas, fencing.call_off_promotion)
+            ended = any(self._for_each_or_refuse(suspects, fencing.kill_server))
+            self._for_each_or_refuse(replicas, fencing.cancel_promotion)
             if self._promoted is None and (ended or self._old_primary.has_restarted()):
                 details["loss"] = str(self._recheck_decision().loss or "")
 
@@ -215,7 +210,7 @@ class FailoverSteps:
         Raises ClusterError with the last lines of the server log, Refused if the next candidate would lose commits, and
         WaitTimeout.
         """
-        with self._step(steps.PROMOTE) as details:
+        with self._step(failover_steps.PROMOTE) as details:
             crashed: dict[str, ClusterError] = {}
             while self._promoted is None and (crash := self._promote(self._chosen())):
                 crashed[self._chosen().name] = crash
@@ -233,13 +228,13 @@ class FailoverSteps:
 
         Returns the settings that were changed.
         """
-        with self._step(steps.REPAIR) as details:
+        with self._step(failover_steps.REPAIR) as details:
             new = self._chosen()
-            note.remove_return(self.cluster, new.name)  # left by a rejoin that was interrupted near its end
+            journal.remove_rejoin(self.cluster, new.name)  # left by a rejoin that was interrupted near its end
             if not self._old_has_rejoined():
-                note.promise(self.cluster, self.old.name, self._wanted_replication())
-            wanted = synchronize.settings(self._quorum(held=self.policy.hold_writes), self._standby_names())
-            inherited = sql.known_settings(self._session(new), wanted)
+                journal.record_sync_setting(self.cluster, self.old.name, self._wanted_replication())
+            wanted = sync_replication.node_settings(self._quorum(held=self.policy.hold_writes), self._standby_names())
+            inherited = sql.read_settings_fast(self._session(new), wanted)
             changes = {name: value for name, value in wanted.items() if value != inherited[name]}
             if changes:
                 sql.configure(self._session(new), changes)
@@ -248,7 +243,7 @@ class FailoverSteps:
 
     def route(self, send: Callable[[Node], None]) -> None:
         """Redirect the writers by calling `send` with the new primary."""
-        with self._step(steps.ROUTE):
+        with self._step(failover_steps.ROUTE):
             send(self._chosen())
 
     def repoint(self) -> list[str]:
@@ -257,19 +252,22 @@ class FailoverSteps:
         Replicas in `left_behind` are not waited for, and are not repointed if they need a rejoin. A replica that does
         not stream in time is left behind too, and no commit waits for it.
         """
-        with self._step(steps.REPOINT) as details:
+        with self._step(failover_steps.REPOINT) as details:
             new = self._chosen()
             held = len(self._followers.available)
             self._followers.repoint(new, self.policy.deadline_s)
             followers = self._followers.available
             # Reset the standby settings: they would apply again after a demotion, and in base backups of this node.
-            sql.configure(self._session(new), dict.fromkeys(("primary_conninfo", "primary_slot_name", survivors.DELAY)))
+            sql.configure(
+                self._session(new),
+                dict.fromkeys(("primary_conninfo", "primary_slot_name", survivors.APPLY_DELAY_SETTING)),
+            )
             quorum = self._quorum(held=True)
             if not self.policy.hold_writes or len(followers) < held:
-                sql.configure(self._session(new), synchronize.settings(quorum, self._standby_names()))
-            self.weakened = rules.weakened(self._wanted_replication(), quorum)
+                sql.configure(self._session(new), sync_replication.node_settings(quorum, self._standby_names()))
+            self.weakened = rules.describe_weakened_sync(self._wanted_replication(), quorum)
             details |= {"followers": followers, "left_behind": self._followers.reasons()}
-        note.remove(self.cluster)
+        journal.remove_failover(self.cluster)
         return followers
 
     def close(self) -> None:
@@ -282,21 +280,21 @@ class FailoverSteps:
 
     def serves_again(self) -> bool:
         """Return whether `old` is the only primary again after an interrupted failover. If so, call `give_up`."""
-        return self._is_resumed and old_primary.serves_again(self.cluster, self.old)
+        return self._is_resumed and old_primary.is_only_primary(self.cluster, self.old)
 
     def give_up(self) -> None:
         """Abort the failover because the old primary is back, and point the replicas at it again."""
         survivors.connect(self._others, self._sessions)
-        survivors.follow_again(self.old, self.cluster, self._sessions)
-        note.remove(self.cluster)
+        survivors.reattach_to_old_primary(self.old, self.cluster, self._sessions)
+        journal.remove_failover(self.cluster)
 
     def run(self, on_promoted: Callable[[Node], None] | None = None) -> Node:
         """Execute all steps and return the new primary. `on_promoted` is called with it, to redirect the writers.
 
         Raises Refused, ClusterError, WaitTimeout.
         """
-        for step in steps.FAILOVER:
-            if step is not steps.ROUTE:
+        for step in failover_steps.FAILOVER:
+            if step is not failover_steps.ROUTE:
                 getattr(self, step.name)()
             elif on_promoted is not None:
                 self.route(on_promoted)
@@ -325,7 +323,7 @@ class FailoverSteps:
 
     def _save_progress(self, **changes: str | bool | None) -> None:
         self._progress = replace(self._progress, **changes)  # type: ignore[arg-type]
-        note.write(self.cluster, self._progress)
+        journal.write_failover(self.cluster, self._progress)
 
     @contextlib.contextmanager
     def _step(self, step: Step) -> Iterator[dict[str, object]]:
@@ -336,7 +334,7 @@ class FailoverSteps:
         began = time.monotonic_ns()
         details: dict[str, object] = {}
         try:
-            with within(self.policy.deadline_s + _SPARE_S, self._sessions):
+            with enforce_timeout(self.policy.deadline_s + _STEP_GRACE_S, self._sessions):
                 yield details
         except BaseException as error:
             self._log_event(step.failed, problem=f"{type(error).__name__}: {error}", **details)
@@ -363,7 +361,7 @@ class FailoverSteps:
         self._for_each_or_refuse(
             [self.old], lambda old: survivors.stop_receivers(old, others, self._sessions, self.policy.deadline_s)
         )
-        surveyed = survivors.look_at_all(others, self._sessions, self.policy.priorities)
+        surveyed = survivors.survey_nodes(others, self._sessions, self.policy.priorities)
         self._survivors = self._old_primary.mark_diverged(self.cluster, surveyed, self._sessions)
         self._old_primary.gather_evidence(self.cluster, self._survivors, self._sessions)
         self.primary_lsn, self.replication = self._old_primary.lsn, self._old_primary.sync_setting
@@ -371,14 +369,14 @@ class FailoverSteps:
     def _make_decision(self) -> Decision:
         decision = self._old_primary.decide(self._survivors, self.policy.max_lag_bytes, self.policy.to)
         if self._promoted is None:
-            return candidates.as_begun(decision, self._progress.promoting)
+            return candidates.prefer_pending_promotion(decision, self._progress.promoting)
         by_hand = self._promoted.name != self._progress.promoting
         return self._old_primary.decide_after_promotion(decision, self._session(self._promoted), by_hand=by_hand)
 
     def _recheck_decision(self) -> Decision:
         """Survey and decide again, because the old primary may have committed more since the first survey."""
         self._survey_nodes()
-        self.decision = decision = candidates.keeping_choice(self._make_decision(), self._chosen().name)
+        self.decision = decision = candidates.keep_earlier_choice(self._make_decision(), self._chosen().name)
         if decision.chosen is None or decision.chosen.name != self._chosen().name:
             reason = f"{self._chosen().name} no longer has the most WAL"
             self._refuse(
@@ -397,9 +395,9 @@ class FailoverSteps:
     def _promote(self, new: Node) -> ClusterError | None:
         """Promote a replica. If it dies while still in recovery, leave it a replica and return the error."""
         self._save_progress(new=new.name, promoting=new.name)
-        strays.remember(self.cluster, self._old_primary.diverged_after_promoting(new, self._survivors))
-        promotion.pass_over_timelines(self._session(new), self._old_primary.newest_timeline(self._survivors))
-        self._log_event(trial_events.PromoteCalled.named(), node=new.name)
+        divergence.record_diverged(self.cluster, self._old_primary.diverged_after_promoting(new, self._survivors))
+        promotion.skip_timelines(self._session(new), self._old_primary.newest_timeline(self._survivors))
+        self._log_event(trial_events.PromoteCalled.default_kind(), node=new.name)
         try:
             promotion.promote(new, self._session(new), self.policy.deadline_s)
         except ClusterError as error:
@@ -426,35 +424,37 @@ class FailoverSteps:
 
     def _standby_names(self) -> list[str]:
         """Return the names for the new primary's synchronous_standby_names, with the available replicas first."""
-        return rules.listed((n.name for n in self.cluster.nodes if n is not self._chosen()), self._followers.available)
+        return rules.order_followers_first(
+            (n.name for n in self.cluster.nodes if n is not self._chosen()), self._followers.available
+        )
 
     def _quorum(self, *, held: bool) -> Replication:
         """Return the synchronous replication setting for the new primary. It is off unless writes are `held`."""
         followers = (
             len(self._followers.available) + (self.policy.old_returns or self._old_has_rejoined()) if held else 0
         )
-        return rules.promised_again(self._wanted_replication(), followers)
+        return rules.cap_sync_setting(self._wanted_replication(), followers)
 
     def _old_has_rejoined(self) -> bool:
         """Return whether the old primary already streams from the new one, as after a late interruption."""
-        return self._promoted is not None and self.old.name in sql.followers(self._session(self._promoted), 0)
+        return self._promoted is not None and self.old.name in sql.streaming_replicas(self._session(self._promoted), 0)
 
     def _refuse(self, reasons: list[str], *, overridable: bool, remedies: Sequence[Remedy] = ()) -> NoReturn:
         """Undo the failover's changes and raise Refused. Nodes stay fenced if a promotion was already requested."""
-        survivors.follow_again(self.old, self.cluster, self._sessions)
+        survivors.reattach_to_old_primary(self.old, self.cluster, self._sessions)
         if self._progress.promoting is None:
             marked = {*self._fenced_nodes, *([self.old] if self._progress.fenced else [])}
-            if self.old in {node for node in marked if fencing.unmark(node)}:
+            if self.old in {node for node in marked if fencing.remove_standby_signal(node)}:
                 self._save_progress(fenced=False)
         if not self._progress.fenced:
-            note.remove(self.cluster)
+            journal.remove_failover(self.cluster)
         raise Refused(reasons, self.decision, overridable=overridable, remedies=remedies)
 
     def _write_standby_signal(self, node: Node) -> str:
         """Create standby.signal on a node. Return "" on success, otherwise the reason for the failure."""
         if node is self.old:
             self._save_progress(fenced=True)  # record it first, so that a resumed failover checks the fence
-        if not (problem := fencing.mark(node)):
+        if not (problem := fencing.write_standby_signal(node)):
             self._fenced_nodes.append(node)
         elif node is self.old:
             self._save_progress(fenced=False)
@@ -475,10 +475,10 @@ def _find_promotion_problems(
 
     `surveyed` is the survey result for `new`. `others` are the other replicas that respond.
     """
-    problems, remedies = [f"{new.name}: {problem}" for problem in promotion.preflight(session)], []
-    if too_low := standstill.ahead(new.control, session, surveyed.has, old.control):
-        problems.append(f"{new.name}: {standstill.why(too_low, yet=False)}")
-        remedies.append(standstill.ends_with(too_low, "lets it be promoted", new.name))
+    problems, remedies = [f"{new.name}: {problem}" for problem in promotion.preflight_problems(session)], []
+    if too_low := replay_blockers.settings_too_low_for_pending_wal(new.control, session, surveyed.has, old.control):
+        problems.append(f"{new.name}: {replay_blockers.describe_pause(too_low, yet=False)}")
+        remedies.append(replay_blockers.resume_remedy(too_low, "lets it be promoted", new.name))
     for node in others:
         if offline_state.has_begun_promotion(node):
             problems.append(f"{node.name} is being promoted, and would be a second primary")

@@ -5,18 +5,18 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 
-from labkit.clusters import conflicts, sql, standstill
+from labkit.clusters import replay_blockers, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import faults, offline_state, rules, strays
-from labkit.ha.failover.answering import STATEMENTS_S, within
+from labkit.ha.failover import divergence, faults, offline_state, rules
+from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
 from labkit.ha.failover.rules import SurveyedReplica
 
 _RECEIVER_EXIT_WAIT_S = 0.1
 _REPLAY_WAIT_S = 0.05
-DELAY = "recovery_min_apply_delay"
+APPLY_DELAY_SETTING = "recovery_min_apply_delay"
 
 Sessions = dict[str, sql.Connection]
 
@@ -24,7 +24,7 @@ Sessions = dict[str, sql.Connection]
 def connect(nodes: Sequence[Node], sessions: Sessions) -> None:
     """Add a connection to `sessions` for each node that responds. Working connections are kept."""
     for node in nodes:
-        if node.name not in sessions or not sql.is_open(sessions[node.name]):
+        if node.name not in sessions or not sql.is_responsive(sessions[node.name]):
             sessions.pop(node.name, None)
             with contextlib.suppress(ClusterError):
                 sessions[node.name] = node.connect(connect_timeout=2)
@@ -44,7 +44,7 @@ def stop_receivers(old: Node, nodes: Sequence[Node], sessions: Mapping[str, sql.
         return
 
     def all_stopped() -> bool:
-        return not any(sql.receives(sessions[node.name]) for node in connected)
+        return not any(sql.has_wal_receiver(sessions[node.name]) for node in connected)
 
     if not old.control.running():
         with contextlib.suppress(WaitTimeout):
@@ -56,36 +56,39 @@ def stop_receivers(old: Node, nodes: Sequence[Node], sessions: Mapping[str, sql.
         faults.stop_receiving(node, deadline_s)
 
 
-def follow_again(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
+def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
     """Point the replicas back at `old` whose primary_conninfo this failover, or an interrupted one, has cleared.
 
     A replica that an earlier failover left behind is skipped: it lacks the timeline of `old`, which has no slot for it.
     """
-    old_timeline = offline_state.timeline(old) or 0
-    diverged = strays.find(cluster, old, {})
+    old_timeline = offline_state.read_timeline(old) or 0
+    diverged = divergence.find_diverged(cluster, old, {})
     for name, session in sessions.items():
         if name in diverged:
             continue
-        with contextlib.suppress(ClusterError), within(STATEMENTS_S, {name: session}):  # the node may be down
+        with (
+            contextlib.suppress(ClusterError),
+            enforce_timeout(STATEMENT_TIMEOUT_S, {name: session}),
+        ):  # the node may be down
             conninfo = sql.settings(session, ["primary_conninfo"])["primary_conninfo"]
-            if sql.role(session) == "replica" and not conninfo and sql.timeline(session) >= old_timeline:
+            if sql.role(session) == "replica" and not conninfo and sql.newest_timeline(session) >= old_timeline:
                 cluster.node(name).follow(old, session)
 
 
-def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str, int]) -> SurveyedReplica:
+def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[str, int]) -> SurveyedReplica:
     """Return a node's LSNs, timeline and replay state. `session` is an admin connection, or None if it is down."""
     priority = priorities.get(node.name, rules.DEFAULT_PRIORITY)
     if session is None:
-        return SurveyedReplica(node.name, answers=False, priority=priority, timeline=offline_state.timeline(node))
-    position, timeline = sql.wal_position(session), sql.timeline(session)
+        return SurveyedReplica(node.name, answers=False, priority=priority, timeline=offline_state.read_timeline(node))
+    position, timeline = sql.wal_position(session), sql.newest_timeline(session)
     if position.role == "primary":
         return SurveyedReplica(
             node.name, role="primary", received=position.flushed, timeline=timeline, priority=priority
         )
-    paused = sql.replay_paused(session)
+    paused = sql.is_replay_paused(session)
     # After a restart, pg_last_wal_receive_lsn() does not cover earlier WAL until the replica has streamed again.
     reports_all_wal = position.received is not None and position.received >= (position.replayed or 0)
-    on_disk = None if reports_all_wal else offline_state.last_lsn(node)
+    on_disk = None if reports_all_wal else offline_state.read_last_lsn(node)
     return SurveyedReplica(
         node.name,
         received=position.received,
@@ -96,19 +99,19 @@ def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str,
         on_disk=on_disk,
         # A replica starts streaming, and reports a received LSN, only after replaying all the WAL on its disk.
         may_have_more=position.received is None and on_disk is None,
-        delayed=is_delayed(session),
-        lacks=standstill.too_low(node.control, session) if paused else {},
+        delayed=has_apply_delay(session),
+        lacks=replay_blockers.settings_too_low(node.control, session) if paused else {},
     )
 
 
-def look_at_all(
+def survey_nodes(
     nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], priorities: Mapping[str, int]
 ) -> list[SurveyedReplica]:
     """Survey all nodes. Replicas with equal WAL get a moment to replay it, so that only lasting lag breaks a tie."""
     surveyed: list[SurveyedReplica] = []
 
     def replay_is_level() -> bool:
-        surveyed[:] = [look_at(node, sessions.get(node.name), priorities) for node in nodes]
+        surveyed[:] = [survey_node(node, sessions.get(node.name), priorities) for node in nodes]
         eligible = [s for s in surveyed if rules.may_be_promoted(s) and not s.delayed and s.role == "replica"]
         most = max((s.has for s in eligible), default=0)
         return len({s.replayed for s in eligible if s.has == most}) < 2
@@ -120,8 +123,12 @@ def look_at_all(
 
 def _is_replay_stalled(session: sql.Connection) -> bool:
     """Return whether its replay is paused, is blocked by a reader, or may wait before it applies a commit."""
-    return sql.replay_paused(session) or is_delayed(session) or conflicts.blocked_replay(session, "") is not None
+    return (
+        sql.is_replay_paused(session)
+        or has_apply_delay(session)
+        or replay_blockers.find_recovery_conflict(session, "") is not None
+    )
 
 
-def is_delayed(session: sql.Connection) -> bool:
-    return sql.known_settings(session, [DELAY])[DELAY] != "0"
+def has_apply_delay(session: sql.Connection) -> bool:
+    return sql.read_settings_fast(session, [APPLY_DELAY_SETTING])[APPLY_DELAY_SETTING] != "0"

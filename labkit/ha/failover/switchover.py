@@ -13,7 +13,7 @@ from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.steps import FailoverSteps, Log
 
 
-def only(cluster: Cluster, to: str) -> dict[str, int]:
+def priorities_for_successor(cluster: Cluster, to: str) -> dict[str, int]:
     """Return priorities that make every node except `to` ineligible, or no priorities if `to` is empty."""
     return {node.name: 0 for node in cluster.nodes if to and node.name != to}
 
@@ -34,7 +34,7 @@ def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Lo
     with a warning. Raises Refused, ClusterError, WaitTimeout.
     """
     old.control.stop("fast")
-    policy = Policy(priorities=only(cluster, to), deadline_s=deadline_s, old_returns=True)
+    policy = Policy(priorities=priorities_for_successor(cluster, to), deadline_s=deadline_s, old_returns=True)
     with contextlib.closing(FailoverSteps(cluster, old, policy, log=log)) as steps:
         new = steps.run()
     for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):

@@ -15,11 +15,11 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
 from labkit._internal.replication import REMOTE_LEVELS, Replication
-from labkit._internal.units import all_of
-from labkit.clusters.synchronize import ANNOUNCED
+from labkit._internal.units import join_and
+from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
 from labkit.errors import BadInput
 
-STARTED = "starting PostgreSQL"
+STARTUP_MESSAGE = "starting PostgreSQL"
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC")
 _CHANGED = re.compile(r'parameter "(synchronous_standby_names|synchronous_commit)" (?:changed to "(.*)"$|removed)')
 _STANDBY_NAMES = "synchronous_standby_names"
@@ -60,7 +60,7 @@ class SyncHistory:
     def evidence_against(self, missing_since: float | None) -> str:
         """Return a reason as `why_unproven` does, but "" if the log is merely inconclusive."""
         if self.outsiders:
-            return f"{all_of(sorted(self.outsiders))}, outside this cluster, could acknowledge commits"
+            return f"{join_and(sorted(self.outsiders))}, outside this cluster, could acknowledge commits"
         if self.lower_until is not None and (missing_since or 0) <= self.lower_until:
             return "commits may have been made while synchronous_standby_names or synchronous_commit was lower"
         return ""
@@ -71,11 +71,15 @@ def parse(log: str, nodes: Collection[str], replicas_needed: int) -> SyncHistory
     history, has_start = SyncHistory(), False
     strengths: dict[str, int] = {}  # setting -> number of standbys that its last logged value allows waiting for
     for prefix, message in _log_entries(log):
-        if message.startswith(STARTED):
+        if message.startswith(STARTUP_MESSAGE):
             was_lower = history.outsiders or min(strengths.values(), default=math.inf) < replicas_needed
-            lower_until = time_in(prefix) if was_lower else history.lower_until
-            history, has_start, strengths = SyncHistory(time_in(prefix) or math.inf, False, lower_until), True, {}
-        elif announced := ANNOUNCED.match(message):
+            lower_until = parse_timestamp(prefix) if was_lower else history.lower_until
+            history, has_start, strengths = (
+                SyncHistory(parse_timestamp(prefix) or math.inf, False, lower_until),
+                True,
+                {},
+            )
+        elif announced := SYNC_STANDBY_LOG_LINE.match(message):
             history.was_announced = True
             history.outsiders |= {announced[1].lower()} - set(nodes)  # standby names are case-insensitive
         elif changed := _CHANGED.match(message):
@@ -83,8 +87,8 @@ def parse(log: str, nodes: Collection[str], replicas_needed: int) -> SyncHistory
             # The value at the start is not logged, but only a list of names makes a standby synchronous.
             at_start = name == _STANDBY_NAMES and history.was_announced
             if strengths.get(name, at_start) < replicas_needed:
-                history.in_force_since, history.was_announced = time_in(prefix) or math.inf, False
-                history.lower_until = time_in(prefix) or history.lower_until
+                history.in_force_since, history.was_announced = parse_timestamp(prefix) or math.inf, False
+                history.lower_until = parse_timestamp(prefix) or history.lower_until
             strengths[name] = _replicas_waited_for(name, value, replicas_needed)
     if min(strengths.values(), default=math.inf) < replicas_needed:  # the files were changed without a reload
         history.lower_until = math.inf
@@ -101,7 +105,7 @@ def _log_entries(log: str) -> Iterator[tuple[str, str]]:
             yield prefix, message.removeprefix("00000: ")  # the SQLSTATE, with log_error_verbosity = verbose
 
 
-def time_in(text: str) -> float | None:
+def parse_timestamp(text: str) -> float | None:
     """Return the first UTC timestamp in a line of the server log or of pg_waldump, in epoch seconds, or None."""
     found = _TIME.search(text)
     return dt.datetime.fromisoformat(found[1]).replace(tzinfo=dt.UTC).timestamp() if found else None
@@ -112,6 +116,6 @@ def _replicas_waited_for(name: str, value: str, replicas_needed: int) -> int:
     if name != _STANDBY_NAMES:
         return replicas_needed if value.lower() in (*REMOTE_LEVELS, "true", "yes", "1") else 0
     try:
-        return Replication.from_setting(value).promises
+        return Replication.from_setting(value).guaranteed_replicas
     except BadInput:
         return 0

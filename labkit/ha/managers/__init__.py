@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 from labkit._internal import names
 from labkit.errors import BadInput, ProviderUnavailable
-from labkit.ha.managers import record
+from labkit.ha.managers import manager_record
 
 if TYPE_CHECKING:
-    from labkit.ha.managers.embedded_manager import EmbeddedManager
+    from labkit.ha.managers.base_manager import EmbeddedManager
     from labkit.ha.managers.managed_cluster import ManagedCluster
 
 _MANAGER_CLASSES: dict[names.Manager, tuple[str, str]] = {
@@ -27,7 +27,7 @@ _MANAGER_CLASSES: dict[names.Manager, tuple[str, str]] = {
 """Manager name -> its module in this package and its class. Only the requested manager is imported."""
 
 
-def manager(name: str) -> EmbeddedManager[ManagedCluster]:
+def get_manager(name: str) -> EmbeddedManager[ManagedCluster]:
     """Return the manager of that name. Raises BadInput, listing the valid names."""
     for manager_name, (module, class_name) in _MANAGER_CLASSES.items():
         if manager_name == name:
@@ -37,21 +37,21 @@ def manager(name: str) -> EmbeddedManager[ManagedCluster]:
     raise BadInput(f"there is no manager {name!r}; there are: {', '.join(_MANAGER_CLASSES)}")
 
 
-def found(name: str) -> ManagedCluster | None:
+def find_managed_cluster(name: str) -> ManagedCluster | None:
     """Return the managed cluster, running or not; None if it has no manager.
 
     Raises ClusterError if its manager.json is corrupt.
     """
-    stored = record.read(name)
-    return manager(stored.manager).find(name) if stored else None
+    stored = manager_record.read(name)
+    return get_manager(stored.manager).find(name) if stored else None
 
 
-def installed() -> dict[names.Manager, str | ProviderUnavailable]:
+def check_installed() -> dict[names.Manager, str | ProviderUnavailable]:
     """Return, for each manager, its installed versions or the error that says what is missing and how to get it."""
     versions: dict[names.Manager, str | ProviderUnavailable] = {}
     for name in _MANAGER_CLASSES:
         try:
-            versions[name] = manager(name).check()
+            versions[name] = get_manager(name).check()
         except ProviderUnavailable as error:
             versions[name] = error
     return versions

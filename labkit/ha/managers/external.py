@@ -11,18 +11,18 @@ from collections.abc import Iterator
 from typing import NoReturn
 
 from labkit._internal import interrupts
-from labkit._internal.progress import notice
+from labkit._internal.progress import print_notice
 from labkit._internal.remedies import advice
 from labkit._internal.replication import Replication
-from labkit.clusters import marks, stalls, synchronize
+from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, role_or_none
-from labkit.clusters.providers.attach.connection_strings import VARIABLE
+from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE
 from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.managers.managed_cluster import ManagedCluster, Member, Said
-from labkit.loadgen.generator import limits
+from labkit.ha.managers.managed_cluster import FailoverLogEntry, ManagedCluster, Member
+from labkit.loadgen.generator import server_limits
 from labkit.loadgen.workloads.append_rows import AppendRows
 
 TABLE = "labkit_written"
@@ -65,7 +65,7 @@ class ExternalCluster(ManagedCluster):
     def start_agent(self, node: str) -> None:  # noqa: ARG002
         self.check_owned("managed")
 
-    def _parse_logs(self) -> list[Said]:
+    def _parse_logs(self) -> list[FailoverLogEntry]:
         return []
 
     def _health_problem(self) -> str:
@@ -73,24 +73,24 @@ class ExternalCluster(ManagedCluster):
         return "" if roles.count("primary") == 1 and None not in roles else "one primary, and all others as replicas"
 
 
-def attached(name: str) -> Cluster:
+def attach_cluster(name: str) -> Cluster:
     """Return the cluster that $LABKIT_ATTACH names. Raises BadInput, listing all its problems; ClusterError."""
     cluster = AttachProvider().find(name)
     if cluster is None:
-        raise BadInput("no servers are named", remedy=advice(f"name all hosts of the cluster in {VARIABLE}"))
+        raise BadInput("no servers are named", remedy=advice(f"name all hosts of the cluster in {ATTACH_VARIABLE}"))
     problems = list(cluster.problems)
     if len(cluster.nodes) < 2:
         problems.append(
-            f"{VARIABLE} names one server: with one address it is unknown which node acknowledged a row; name all "
+            f"{ATTACH_VARIABLE} names one server: with one address it is unknown which node acknowledged a row; name all "
             "hosts of the cluster"
         )
     if problems:
-        raise BadInput(problems, subject=f"servers of {VARIABLE}")
+        raise BadInput(problems, subject=f"servers of {ATTACH_VARIABLE}")
     check_table(cluster.primary())
     return cluster
 
 
-def last_primary(cluster: Cluster) -> Node | None:
+def newest_primary(cluster: Cluster) -> Node | None:
     """Return the primary with the newest timeline; None if there is no primary, or if two share a timeline."""
     timelines: dict[str, Node] = {}
     for node in [node for node in cluster.nodes if role_or_none(node) == "primary"]:
@@ -103,7 +103,7 @@ def last_primary(cluster: Cluster) -> Node | None:
     return timelines[max(timelines)] if timelines else None
 
 
-def wait_whole(cluster: Cluster, replication: Replication, deadline_s: float) -> Node:
+def wait_healthy(cluster: Cluster, replication: Replication, deadline_s: float) -> Node:
     """Wait until there is one primary with the `replication` setting and all other nodes follow it. Return the primary.
 
     Call this inside `scratch_table`. Raises WaitTimeout, with the remaining problem.
@@ -141,7 +141,7 @@ def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Nod
         )
     primary = cluster.node(primaries[0])
     with primary.session() as connection:
-        if (current := synchronize.current(connection)) != replication:
+        if (current := sync_replication.read_setting(connection)) != replication:
             raise ClusterError(
                 f"it commits with {current}/{current.level}, not {replication}/{replication.level} as before"
             )
@@ -152,12 +152,12 @@ def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Nod
         with node.session(connect_timeout=2) as connection:
             if connection.execute(_READ_MARK_SQL).fetchone() != (mark,):
                 raise ClusterError(f"it does not follow {primary.name}")
-    stalls.check_commits(primary)
+    stall_diagnosis.check_sync_replicas(primary)
     return primary
 
 
 @contextlib.contextmanager
-def own_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows]:
+def scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows]:
     """Create labkit's empty table, wait until every replica has it, and yield the workload that writes to it.
 
     On exit the table is dropped on every primary. Raises BadInput if a table of that name exists that labkit did not
@@ -171,17 +171,19 @@ def own_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows
         with connection.transaction():
             for statement in workload.schema:
                 connection.execute(statement)
-            marks.mark(connection, TABLE, "rows of managed-failover")
+            table_ownership.mark_table(connection, TABLE, "rows of managed-failover")
     try:
         wait_until(lambda: all(map(_has_table, cluster.replicas())), deadline_s, f"every replica to have {TABLE}")
         yield workload
     finally:
-        with interrupts.shielded():
+        with interrupts.defer_sigterm():
             primaries = [node for node in cluster.nodes if role_or_none(node) == "primary"]
             for node in primaries:
                 _drop_table(node)
             if not primaries:
-                notice(f"no primary responds, so {TABLE} stays; the next run removes it, as does DROP TABLE {TABLE}")
+                print_notice(
+                    f"no primary responds, so {TABLE} stays; the next run removes it, as does DROP TABLE {TABLE}"
+                )
 
 
 def check_table(primary: Node) -> None:
@@ -189,7 +191,7 @@ def check_table(primary: Node) -> None:
     query = "SELECT current_schema(), has_schema_privilege(current_schema(), 'CREATE')"
     with primary.session() as connection:
         row = connection.execute(query).fetchone()
-        is_own = marks.is_marked(connection, TABLE)
+        is_own = table_ownership.is_marked(connection, TABLE)
     assert row is not None
     if is_own is False:
         remedy = advice("rename it, or attach another database")
@@ -199,13 +201,13 @@ def check_table(primary: Node) -> None:
         raise BadInput(f"{primary.name}: its user may not create a table there", remedy=remedy)
 
 
-def check_room(cluster: Cluster, writers: int) -> None:
+def check_free_connections(cluster: Cluster, writers: int) -> None:
     """Raise BadInput if the writers need more than half of the free connections on any server.
 
     Every server is checked, because any may become the primary. Raises ClusterError.
     """
     name, (free, limit) = min(
-        ((node.name, limits.free_connections(node)) for node in cluster.nodes), key=lambda item: item[1]
+        ((node.name, server_limits.free_connections(node)) for node in cluster.nodes), key=lambda item: item[1]
     )
     if writers > (max_writers := max(0, free - _MONITORING_CONNECTIONS) // 2):
         raise BadInput(
@@ -217,7 +219,7 @@ def check_room(cluster: Cluster, writers: int) -> None:
 
 def _has_table(node: Node) -> bool:
     with node.session() as connection:
-        return bool(marks.is_marked(connection, TABLE))
+        return bool(table_ownership.is_marked(connection, TABLE))
 
 
 def _drop_table(node: Node) -> None:
@@ -225,8 +227,8 @@ def _drop_table(node: Node) -> None:
     try:
         with node.session(connect_timeout=2) as connection:
             connection.execute("SET lock_timeout = '5s'; SET synchronous_commit = local")  # the replicas may be down
-            if marks.is_marked(connection, TABLE):
+            if table_ownership.is_marked(connection, TABLE):
                 connection.execute(_TERMINATE_WRITERS_SQL)
                 connection.execute(f"DROP TABLE {TABLE}")
     except ClusterError as error:
-        notice(f"{TABLE} could not be removed from {node.name} ({error.reason}); run DROP TABLE {TABLE} there")
+        print_notice(f"{TABLE} could not be removed from {node.name} ({error.reason}); run DROP TABLE {TABLE} there")

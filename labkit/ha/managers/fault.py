@@ -9,11 +9,11 @@ from typing import Literal, get_args
 
 from labkit._internal import names
 from labkit.errors import BadInput
-from labkit.ha.managers.declared import DECLARED, Part
+from labkit.ha.managers.declarations import MANAGER_DECLARATIONS, Component
 
 
 @dataclass(frozen=True)
-class Kind:
+class FaultType:
     """A type of fault. `ManagedCluster.inject` performs the actions in its fields, and `heal` undoes them.
 
     Attributes:
@@ -35,44 +35,44 @@ class Kind:
     most: float = 0
 
     @property
-    def serves(self) -> bool:
+    def keeps_serving(self) -> bool:
         """Whether the old primary could keep serving clients, which makes any failover a false one."""
         return not self.server
 
     @property
-    def needs(self) -> list[Part]:
+    def required_components(self) -> list[Component]:
         """The components that the manager must have. An agent is optional if it only fails together with its server."""
-        return [part for part in get_args(Part) if getattr(self, part) and not (part == "agent" and self.server)]
+        return [part for part in get_args(Component) if getattr(self, part) and not (part == "agent" and self.server)]
 
 
-KINDS: Mapping[str, Kind] = {
-    "postgres-killed": Kind("the primary's server processes are killed, its agent lives", server="kill"),
-    "node-killed": Kind(
+FAULT_TYPES: Mapping[str, FaultType] = {
+    "postgres-killed": FaultType("the primary's server processes are killed, its agent lives", server="kill"),
+    "node-killed": FaultType(
         "the primary's server and its agent are killed at the same moment, its host lives and refuses connections",
         server="kill",
         agent="kill",
     ),
-    "host-silent": Kind(
+    "host-silent": FaultType(
         "the primary's host answers nobody any more, neither clients nor the others, and refuses nothing",
         server="pause",
         agent="pause",
         links="cut",
     ),
-    "agent-killed": Kind("the primary's agent is killed, its server goes on", agent="kill"),
-    "agent-paused": Kind(
+    "agent-killed": FaultType("the primary's agent is killed, its server goes on", agent="kill"),
+    "agent-paused": FaultType(
         "the primary's agent stands still for so long, its server goes on", agent="pause", unit="s", usual=30, most=3600
     ),
-    "store-gone": Kind("every member of the manager's store is killed", store="kill"),
-    "primary-cut-off": Kind("the primary is cut off from replicas and store, its clients reach it", links="cut"),
-    "replica-cut-off": Kind("a replica is cut off from the others and the store", links="cut", to="replica"),
-    "slow-link": Kind(
+    "store-gone": FaultType("every member of the manager's store is killed", store="kill"),
+    "primary-cut-off": FaultType("the primary is cut off from replicas and store, its clients reach it", links="cut"),
+    "replica-cut-off": FaultType("a replica is cut off from the others and the store", links="cut", to="replica"),
+    "slow-link": FaultType(
         "what the primary sends to replicas and store, and they to it, arrives so much later",
         links="slow",
         unit="ms",
         usual=200,
         most=60_000,
     ),
-    "lossy-link": Kind(
+    "lossy-link": FaultType(
         "so many of the connections between the primary, replicas and store break in every second",
         links="lossy",
         unit="%",
@@ -91,8 +91,8 @@ class ManagedFault:
     amount: float = 0
 
     @property
-    def kind(self) -> Kind:
-        return KINDS[self.name]
+    def kind(self) -> FaultType:
+        return FAULT_TYPES[self.name]
 
     def __str__(self) -> str:
         return f"{self.name}-{self.amount:g}{self.kind.unit}" if self.kind.unit else self.name
@@ -101,9 +101,9 @@ class ManagedFault:
     def parse(cls, text: str) -> ManagedFault:
         """Parse `slow-link-200ms`, or `slow-link` for the default amount. Raises BadInput."""
         match = _FAULT_PATTERN.fullmatch(text.strip())
-        if match is None or match[1] not in KINDS:
-            raise BadInput(f"{text!r} is not among {', '.join(KINDS)}")
-        name, kind, amount = match[1], KINDS[match[1]], float(match[2] or 0)
+        if match is None or match[1] not in FAULT_TYPES:
+            raise BadInput(f"{text!r} is not among {', '.join(FAULT_TYPES)}")
+        name, kind, amount = match[1], FAULT_TYPES[match[1]], float(match[2] or 0)
         if match[3] and match[3] != kind.unit:
             hint = f"its amount is in {kind.unit}" if kind.unit else "it has no amount"
             raise BadInput(f"{text!r} is not possible: {hint}")
@@ -111,7 +111,7 @@ class ManagedFault:
             raise BadInput(f"{text!r} is out of range, it must be above 0 and at most {kind.most:g}{kind.unit}")
         return cls(name, amount or kind.usual)
 
-    def why_not(self, manager: names.Manager) -> str | None:
+    def why_unsupported(self, manager: names.Manager) -> str | None:
         """Return why this fault cannot be injected under that manager; None if it can."""
-        unsupported = DECLARED[manager].lacks
-        return next((unsupported[part] for part in self.kind.needs if part in unsupported), None)
+        unsupported = MANAGER_DECLARATIONS[manager].lacks
+        return next((unsupported[part] for part in self.kind.required_components if part in unsupported), None)

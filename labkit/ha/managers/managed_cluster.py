@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING, NoReturn
 from labkit._internal import names
 from labkit._internal.remedies import Argument, Remedy, Verb, advice
 from labkit.clusters import sql
+from labkit.clusters.capabilities import Killable, Network, SignalTiming
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Killable, Network, Signalled
-from labkit.clusters.system.agents import Agent
+from labkit.clusters.system.background_agents import Agent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover import logical_slots
-from labkit.ha.managers.declared import DECLARED
+from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
 from labkit.ha.managers.fault import ManagedFault
 
 if TYPE_CHECKING:
-    from labkit.ha.managers.links import Relays
+    from labkit.clusters.relays.control import Relays
 
 
 @dataclass(frozen=True)
@@ -59,12 +59,12 @@ class Member:
 
 
 @dataclass(frozen=True)
-class Said:
+class FailoverLogEntry:
     """An entry of a manager's log that reports a failover phase. `at_s` is Unix time in seconds."""
 
     at_s: float
     node: str
-    phase: names.Phase
+    phase: names.FailoverPhase
     text: str
 
 
@@ -103,18 +103,18 @@ class ManagedCluster(Cluster):
         self.agents, self.stores, self.links = agents, stores, links
         if links is not None:
             for node in self.nodes:
-                node.peer = links.peer(node.name)
+                node.peer = links.peer_address(node.name)
 
     @property
     def title(self) -> str:
         """The manager's display name."""
-        return DECLARED[self.manager].title
+        return MANAGER_DECLARATIONS[self.manager].title
 
     def check_owned(self, verb: str) -> None:
         """Raise ClusterError: if labkit and the manager both promoted nodes, there could be two primaries."""
-        raise self.refusal(verb)
+        raise self.role_change_error(verb)
 
-    def refusal(self, verb: str) -> ClusterError:
+    def role_change_error(self, verb: str) -> ClusterError:
         """Build the error which explains that only the manager may change the roles of these servers."""
         return ClusterError(
             f"cluster {self.name} cannot be {verb} by hand: its primary is chosen by {self.title}",
@@ -134,17 +134,17 @@ class ManagedCluster(Cluster):
         """Return the node that the manager reports as primary; None if there is none. Raises ClusterError."""
         return next((member.node for member in self.members() if member.role == "primary"), None)
 
-    def said(self, since_s: float) -> list[Said]:
+    def read_failover_log(self, since_s: float) -> list[FailoverLogEntry]:
         """Return the failover entries in the manager's logs since a wall-clock time, in time order."""
         return [entry for entry in self._parse_logs() if entry.at_s >= since_s]
 
     @abstractmethod
-    def _parse_logs(self) -> Iterable[Said]:
+    def _parse_logs(self) -> Iterable[FailoverLogEntry]:
         """Return all failover entries in the manager's logs, in time order."""
 
     def failover(self, *_: object, **__: object) -> NoReturn:
         """Raise ClusterError: the manager itself promotes a replica when the primary fails."""
-        raise self.refusal("failed over")
+        raise self.role_change_error("failed over")
 
     def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> str:  # type: ignore[override]
         """Have the manager switch over to `to`, or to a node of its choice. Return the new primary's name.
@@ -153,7 +153,7 @@ class ManagedCluster(Cluster):
         """
         with self._operation("switchover"):
             primaries = [self.node(name) for name, role in self.roles().items() if role == "primary"]
-            slots = {old: logical_slots.of_node(old) for old in primaries}  # the manager may delete them
+            slots = {old: logical_slots.read_slot_names(old) for old in primaries}  # the manager may delete them
             new = self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
         for old, old_slots in slots.items():
             logical_slots.warn_if_lost(old_slots, old, self.node(new))
@@ -168,7 +168,7 @@ class ManagedCluster(Cluster):
             raise ClusterError(reason, remedy=advice("the experiment managed-failover injects network faults"))
         return self.links
 
-    def wait_whole(self, deadline_s: float = 120.0) -> None:
+    def wait_healthy(self, deadline_s: float = 120.0) -> None:
         """Wait until one node is primary, all others stream from it, and the manager reports the same.
 
         Raises WaitTimeout with the remaining problem, or ClusterError immediately if waiting cannot help.
@@ -217,14 +217,14 @@ class ManagedCluster(Cluster):
     def start_agent(self, node: str) -> None:
         """Restart a node's killed agent. The agent then decides whether and how to start the server."""
 
-    def start_stores(self) -> None:
+    def start_dcs(self) -> None:
         """Restart the killed DCS processes."""
         for store in self.stores:
-            store.start_again()
+            store.relaunch()
 
     # --- faults: starting and promoting servers is left to the manager ---------------------------------------------
 
-    def concerned(self, fault: ManagedFault) -> Node:
+    def fault_target(self, fault: ManagedFault) -> Node:
         """Return the node that a fault targets: the primary, or the first replica. Raises ClusterError."""
         if fault.kind.to == "primary":
             return self.primary()
@@ -232,20 +232,20 @@ class ManagedCluster(Cluster):
             raise ClusterError(f"cluster {self.name} has no replica that responds")
         return replicas[0]
 
-    def inject(self, fault: ManagedFault, node: Node) -> Signalled:
+    def inject(self, fault: ManagedFault, node: Node) -> SignalTiming:
         """Inject a fault into a node, and return the time of the injection.
 
         Raises BadInput if the cluster or its manager lacks a component that the fault needs; ClusterError.
         """
         kind, links = fault.kind, self.links
-        if reason := fault.why_not(self.manager):
+        if reason := fault.why_unsupported(self.manager):
             raise BadInput(f"fault: {fault} is not possible: {reason}")
         if kind.links and links is None:
             reason = f"fault: {fault} needs relays between the nodes, and cluster {self.name} has none"
             raise BadInput(reason, remedy=advice("bring the cluster up with links"))
         assert isinstance(node.control, Killable)
         agent = self.agents.get(node.name) if kind.agent else None
-        signalled = Signalled(time.monotonic_ns())
+        signalled = SignalTiming(time.monotonic_ns())
         if agent and (kind.server or kind.agent == "pause"):
             agent.pause()  # pause the agent first, so that it cannot react to its server's failure
         if kind.server:
@@ -258,11 +258,11 @@ class ManagedCluster(Cluster):
             for store in self.stores:
                 store.kill()
         if links and kind.links == "cut":
-            links.cut_off(node.name)
+            links.partition(node.name)
         elif links and kind.links == "slow":
-            links.slow(node.name, fault.amount)
+            links.delay(node.name, fault.amount)
         elif links and kind.links == "lossy":
-            links.lossy(node.name, fault.amount / 100)
+            links.drop_connections(node.name, fault.amount / 100)
         return signalled
 
     def heal(self, fault: ManagedFault | Node | str | None = None, node: Node | str | None = None) -> None:  # type: ignore[override]
@@ -282,33 +282,35 @@ class ManagedCluster(Cluster):
             if agent:
                 agent.kill()
         if self.links and kind.links:
-            self.links.mend()
+            self.links.heal()
         if kind.store:
-            self.start_stores()
+            self.start_dcs()
         if agent and kind.agent == "pause" and not kind.server:
             agent.resume()
         elif agent:
             self.start_agent(node.name)
 
 
-def streaming_from(primary: Node) -> set[str]:
+def streaming_replicas(primary: Node) -> set[str]:
     """Return the application_name of each streaming replica in pg_stat_replication. Raises ClusterError."""
     with primary.session() as connection:
-        return {row["application_name"] for row in sql.replication(connection) if row["state"] == "streaming"}
+        return {row["application_name"] for row in sql.stat_replication(connection) if row["state"] == "streaming"}
 
 
-def log_lines(file: Path) -> Iterator[str]:
+def read_log_lines(file: Path) -> Iterator[str]:
     """Yield the lines of a log file; nothing if the file does not exist."""
     with contextlib.suppress(FileNotFoundError), file.open(encoding="utf-8", errors="replace") as opened:
         yield from opened
 
 
-def dated(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
+def parse_timestamped_lines(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
     """Yield (Unix time, text) for each log line that begins with a UTC timestamp. Continuation lines are skipped."""
     for match in filter(None, map(_TIMESTAMPED_LINE.match, lines)):
         yield datetime.fromisoformat(match[1]).replace(tzinfo=UTC).timestamp(), match[2]
 
 
-def messages(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
+def parse_server_messages(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
     """Return (Unix time, message) for each LOG-level line of a PostgreSQL log, without its log_line_prefix."""
-    return ((at_s, match[1]) for at_s, text in dated(lines) if (match := _SERVER_LOG_LINE.match(text)))
+    return (
+        (at_s, match[1]) for at_s, text in parse_timestamped_lines(lines) if (match := _SERVER_LOG_LINE.match(text))
+    )

@@ -14,19 +14,19 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import Argument, Remedy, Verb, advice
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, User, why_detached
+from labkit.clusters.node import Node, User, detached_reason
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S
 from labkit.clusters.providers.embedded.server import server_of
-from labkit.clusters.stalls import SOON_S
+from labkit.clusters.relays import control
+from labkit.clusters.stall_diagnosis import GRACE_PERIOD_S
 from labkit.clusters.system import account, processes
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import note
+from labkit.ha.failover import journal
 from labkit.ha.failover.operations import check_all_reachable, rejoin_remedy
-from labkit.ha.managers import links
-from labkit.ha.temporary.snapshot import KeptFolders, Snapshots, Trash
+from labkit.ha.temporary.snapshot import FolderSnapshot, SnapshotStore, Trash
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
 """labkit command -> the Python call that a test uses instead."""
@@ -50,20 +50,20 @@ class TemporaryNode(Node):
         return Url.of(conninfo_to_dict(super().url_for(user)) | {"host": host, "port": port})
 
     def kill(self) -> None:
-        frozen_time.exempt()
+        frozen_time.use_real_time()
         super().kill()
 
     def stop(self) -> None:
-        frozen_time.exempt()
+        frozen_time.use_real_time()
         super().stop()
 
     def start(self, deadline_s: float = 60.0) -> None:
-        frozen_time.exempt()
+        frozen_time.use_real_time()
         super().start(deadline_s)
 
     def connect(self, user: User = "admin", **kwargs: Any) -> sql.Connection:
         """Connect as `Node.connect` does, but raise ClusterError at once if the node is frozen."""
-        frozen_time.exempt()
+        frozen_time.use_real_time()
         if self.is_frozen():
             raise ClusterError("it is frozen", node=self.name, remedy=advice("its `resume()` unfreezes it"))
         return super().connect(user, **kwargs)
@@ -79,9 +79,9 @@ class TemporaryCluster(Cluster):
     def __init__(self, made: Cluster, folder: Path, port: int, trash: Trash) -> None:
         self._folder, self._port, self._trash, self._data = folder, port, trash, paths.data()
         self._ports = {node.name: node.port for node in made.nodes}
-        self._links = links.up(folder, self._ports, primary=port)
-        self._snapshots = Snapshots(folder / "snapshots", trash)
-        nodes: list[Node] = [TemporaryNode(node, self._links.peer(node.name)) for node in made.nodes]
+        self._links = control.start_relays(folder, self._ports, primary=port)
+        self._snapshots = SnapshotStore(folder / "snapshots", trash)
+        nodes: list[Node] = [TemporaryNode(node, self._links.peer_address(node.name)) for node in made.nodes]
         super().__init__(
             made.name, made.provider, nodes, binaries=made.binaries, version=made.version, network=self._links
         )
@@ -90,7 +90,7 @@ class TemporaryCluster(Cluster):
         return f"TemporaryCluster({self.name!r}, {self.nodes!r})"
 
     @property
-    def relays(self) -> links.Relays:
+    def relays(self) -> control.Relays:
         """Return the TCP relays that carry the traffic between the nodes."""
         return self._links
 
@@ -110,11 +110,13 @@ class TemporaryCluster(Cluster):
             super().wait_for_catchup(deadline_s)
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
-        if reason := why_detached(node, self.without(self.primary().name).nodes):
+        if reason := detached_reason(node, self.without(self.primary().name).nodes):
             # The node may stream from another replica. Its own status is unreliable: it notices a lost WAL sender late.
             try:
                 wait_until(
-                    lambda: (sql.wal_position(connection).replayed or 0) >= target, min(deadline_s, SOON_S), "replay"
+                    lambda: (sql.wal_position(connection).replayed or 0) >= target,
+                    min(deadline_s, GRACE_PERIOD_S),
+                    "replay",
                 )
             except WaitTimeout:
                 raise ClusterError(reason, node=node.name, remedy=rejoin_remedy(self, node)) from None
@@ -129,7 +131,7 @@ class TemporaryCluster(Cluster):
         primary = self.primary()
         check_all_reachable(self, "no snapshot can be taken")
         with primary.session() as connection:
-            following = sql.followers(connection, 0)
+            following = sql.streaming_replicas(connection, 0)
         for node in self.nodes:
             if node is not primary and node.name not in following:
                 reason = f"it does not follow {primary.name}, so no snapshot can be taken"
@@ -146,7 +148,7 @@ class TemporaryCluster(Cluster):
             raise ClusterError("there is no snapshot to go back to", remedy=advice("`cluster.snapshot()` takes one"))
         with self._in_data_folder():
             _kill_servers(self, self._folder)
-            self.network = self._links = links.up(self._folder, self._ports, primary=self._port)
+            self.network = self._links = control.start_relays(self._folder, self._ports, primary=self._port)
             _restore_servers(self, snapshot, self._trash)
         self.lost_commits = 0
 
@@ -165,19 +167,19 @@ class TemporaryCluster(Cluster):
         """Switch to the cluster's data folder: the test may have changed its working directory or environment."""
         if not self._folder.exists():
             raise ClusterError(f"cluster {self.name} is gone: its with-block has ended")
-        frozen_time.exempt()
-        with paths.data_in(self._data):
+        frozen_time.use_real_time()
+        with paths.override_data_folder(self._data):
             yield
 
 
-def _snapshot_servers(cluster: Cluster, snapshots: Snapshots) -> None:
+def _snapshot_servers(cluster: Cluster, snapshots: SnapshotStore) -> None:
     """Stop the servers, and take a snapshot of their folders. Raises ClusterError, WaitTimeout."""
-    servers = sorted(map(server_of, cluster.nodes), key=lambda server: not server.is_primary_by_data)
+    servers = sorted(map(server_of, cluster.nodes), key=lambda server: not server.starts_as_primary)
     for server in servers:  # the primary first, so that it sends its last WAL to the replicas
         server.stop("fast")
         server.state.log.unlink()
     with _reporting_disk_errors("copied"):
-        snapshots.take([server.state.folder for server in servers], account.choose())
+        snapshots.take([server.state.folder for server in servers], account.choose_server_account())
 
 
 def _kill_servers(cluster: Cluster, folder: Path) -> None:
@@ -185,17 +187,17 @@ def _kill_servers(cluster: Cluster, folder: Path) -> None:
     for server in map(server_of, cluster.nodes):
         with contextlib.suppress(ClusterError):  # the server is not running
             server.kill()
-    processes.end_within(folder)
+    processes.kill_in_folder(folder)
 
 
-def _restore_servers(cluster: Cluster, snapshot: KeptFolders, trash: Trash) -> None:
+def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: Trash) -> None:
     """Restore the snapshot on stopped servers, clear the failover journal, and start them.
 
     Raises ClusterError, WaitTimeout.
     """
-    note.remove(cluster)
+    journal.remove_failover(cluster)
     for node in cluster.nodes:
-        note.remove_return(cluster, node.name)
+        journal.remove_rejoin(cluster, node.name)
     with _reporting_disk_errors("restored"), trash.batch() as discarded:
         snapshot.restore(discarded)
         _start_servers(cluster)
@@ -212,4 +214,6 @@ def _reporting_disk_errors(action: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ClusterError(f"the servers' files cannot be {action}: {error}", remedy=checks.FREE_DISK) from error
+        raise ClusterError(
+            f"the servers' files cannot be {action}: {error}", remedy=checks.DISK_FULL_REMEDIES
+        ) from error

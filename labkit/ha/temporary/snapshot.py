@@ -46,7 +46,7 @@ class Trash:
             deleter.join()
 
 
-class KeptFolders:
+class FolderSnapshot:
     """A copy of `folders`, stored in the new folder `place`. Raises OSError.
 
     No process may use the folders while they are copied or restored.
@@ -78,7 +78,7 @@ class KeptFolders:
     def _restore(self, copy: str, folder: str, discarded: Path) -> None:
         Path(folder).mkdir(exist_ok=True)
         shutil.copymode(copy, folder)
-        self._owner.give(Path(folder))
+        self._owner.chown(Path(folder))
         with os.scandir(copy) as copies, os.scandir(folder) as entries:
             saved, current = {entry.name: entry for entry in copies}, list(entries)
         for entry in current:
@@ -94,21 +94,21 @@ class KeptFolders:
                 continue
             shutil.copy(wanted, path, follow_symlinks=False)
             if not wanted.is_symlink():
-                self._owner.give(Path(path))
+                self._owner.chown(Path(path))
                 self._remember_unchanged(path)
 
 
-class Snapshots:
+class SnapshotStore:
     """The snapshots of a cluster, stored in `folder`. Only the latest snapshot of each scope is kept."""
 
     def __init__(self, folder: Path, trash: Trash) -> None:
         self.scope: object = None
         """The scope of the next snapshot. The pytest plugin sets it to the session, module, class or test."""
         self._folder, self._trash = folder, trash
-        self._by_scope: dict[object, KeptFolders] = {}
+        self._by_scope: dict[object, FolderSnapshot] = {}
 
     @property
-    def last(self) -> KeptFolders | None:
+    def last(self) -> FolderSnapshot | None:
         return next(reversed(self._by_scope.values()), None)
 
     def take(self, folders: Sequence[Path], owner: Account) -> None:
@@ -116,7 +116,7 @@ class Snapshots:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         place = self._folder / uuid.uuid4().hex
         try:
-            taken = KeptFolders(folders, place, owner)
+            taken = FolderSnapshot(folders, place, owner)
         except OSError:
             shutil.rmtree(place, ignore_errors=True)
             raise

@@ -7,13 +7,23 @@ from typing import TYPE_CHECKING
 
 import lazy_loader
 
-from labkit.loadgen.dataset.rows import DatasetSpec, Names, copy_text, ids, names
+from labkit.loadgen.dataset.rows import DatasetSpec, UserNames, generate_copy_text, generate_ids, generate_names
 
 if TYPE_CHECKING:
-    from labkit.loadgen.dataset.seeding import find, read_once, remove, seed
+    from labkit.loadgen.dataset.seeding import find, remove, seed, warm_caches
 else:  # imported lazily: code that only reads runs needs this package's locales, and may not have psycopg
     __getattr__, _, _ = lazy_loader.attach(
         __name__, submod_attrs={"seeding": ["find", "remove", "seed", "warm_caches"]}
     )
 
-__all__ = ["DatasetSpec", "Names", "copy_text", "find", "ids", "names", "read_once", "remove", "seed"]
+__all__ = [
+    "DatasetSpec",
+    "UserNames",
+    "find",
+    "generate_copy_text",
+    "generate_ids",
+    "generate_names",
+    "remove",
+    "seed",
+    "warm_caches",
+]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from psycopg import errors
 
 from labkit._internal.remedies import advice
-from labkit.clusters.marks import mark
 from labkit.clusters.node import Node
+from labkit.clusters.table_ownership import mark_table
 from labkit.errors import BadInput, Declined
 
 _TABLES = {
@@ -26,7 +26,7 @@ _TABLES = {
 """For each table: its column definitions, its rows per unit of scale, and the SELECT that generates them."""
 
 
-def scale(node: Node) -> int | None:
+def read_scale(node: Node) -> int | None:
     """Return the scale factor (the rows in pgbench_branches), or None if that table is missing. Raises BadInput."""
     with node.connect("app") as connection:
         try:
@@ -40,9 +40,9 @@ def scale(node: Node) -> int | None:
     return row[0] if row else None
 
 
-def make(node: Node, wanted: int) -> None:
+def create_tables(node: Node, wanted: int) -> None:
     """Create the tables on the primary, unless they exist with that scale. Raises ClusterError, psycopg.Error."""
-    if (existing := scale(node)) is not None:
+    if (existing := read_scale(node)) is not None:
         if existing != wanted:
             reason = f"its pgbench tables have scale {existing}, not {wanted}"
             raise Declined(reason, node=node.name, remedy=advice("ask for that scale, or drop them"))
@@ -51,7 +51,7 @@ def make(node: Node, wanted: int) -> None:
         with connection.transaction():
             for table, (columns, rows, select) in _TABLES.items():
                 connection.execute(f"CREATE TABLE {table} ({columns})")
-                mark(connection, table, f"pgbench's, scale {wanted}")
+                mark_table(connection, table, f"pgbench's, scale {wanted}")
                 if rows:
                     connection.execute(f"INSERT INTO {table} {select} generate_series(1, {rows * wanted}) AS i")
                     key = columns.split()[0]

@@ -67,7 +67,7 @@ class DatasetSpec:
     @functools.cached_property  # once computed, it is pickled to the load generators with the spec
     def ids(self) -> bytes:
         """The ids of all users in order, 16 bytes each."""
-        return ids(self)
+        return generate_ids(self)
 
     def ids_of(self, numbers: Sequence[int] | np.ndarray[Any, Any]) -> list[bytes]:
         """Return the ids of these users. Batching avoids a cache miss per id, about 0.5 µs with a million users."""
@@ -75,9 +75,9 @@ class DatasetSpec:
         return selected
 
     @functools.cached_property
-    def names(self) -> Names:
+    def names(self) -> UserNames:
         """The names of all users."""
-        return names(self)
+        return generate_names(self)
 
     @property
     def fingerprint(self) -> str:
@@ -87,7 +87,7 @@ class DatasetSpec:
 
 
 @dataclass(frozen=True)
-class Names:
+class UserNames:
     """The users' names: user i is `first_pool[first[i]]` `second_pool[second[i]]`.
 
     `first` and `second` are int32 arrays with one entry per user; the pools are lists of words with repetitions.
@@ -118,18 +118,18 @@ class _Pools:
 
 
 @functools.lru_cache(maxsize=1)
-def ids(spec: DatasetSpec) -> bytes:
+def generate_ids(spec: DatasetSpec) -> bytes:
     """Return the ids of all users in order, 16 bytes each: uuids in PostgreSQL's binary format."""
     md5, prefix = hashlib.md5, b"%d:" % spec.seed
     return b"".join([md5(prefix + b"%d" % i, usedforsecurity=False).digest() for i in range(spec.users)])
 
 
 @functools.lru_cache(maxsize=1)
-def names(spec: DatasetSpec) -> Names:
+def generate_names(spec: DatasetSpec) -> UserNames:
     """Return the names of all users, without generating the other columns."""
     pools = _build_pools(spec.locale, spec.seed)
     samples = [_sample_name_indexes(_block_rng(spec, block)) for block in range(_count_blocks(spec))]
-    return Names(
+    return UserNames(
         first_pool=pools.first,
         second_pool=pools.second,
         first=np.concatenate([first for first, _ in samples])[: spec.users],
@@ -139,7 +139,7 @@ def names(spec: DatasetSpec) -> Names:
     )
 
 
-def copy_text(spec: DatasetSpec) -> Iterator[bytes]:
+def generate_copy_text(spec: DatasetSpec) -> Iterator[bytes]:
     """Yield all rows in the text format of COPY, BLOCK_ROWS at a time."""
     pools = _build_pools(spec.locale, spec.seed)
     first, second, city, sentence = (

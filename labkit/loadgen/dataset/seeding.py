@@ -15,13 +15,13 @@ import psycopg
 from psycopg.sql import SQL, Identifier
 
 from labkit._internal.progress import Progress
-from labkit._internal.remedies import advice, setting
+from labkit._internal.remedies import advice, set_variable
 from labkit._internal.units import GIB, count, gib
-from labkit.clusters import in_use, sql
-from labkit.clusters.marks import check_replaceable, is_marked, mark
+from labkit.clusters import sql, table_ownership
+from labkit.clusters.table_ownership import check_replaceable, is_marked, mark_table
 from labkit.errors import ClusterError, Declined
-from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, copy_text
-from labkit.loadgen.workloads.append_rows import Inserts
+from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, generate_copy_text
+from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.results import schema
 from labkit.results.schema import Seeding
 
@@ -108,16 +108,16 @@ def _seed_primary(
         if not _replicas_caught_up(cluster, connection):
             cluster.wait_for_catchup(CATCHUP_DEADLINE_S)
         return Seeding(spec=recorded_spec, already_there=True, **_relation_sizes(connection))
-    check_space(cluster, spec)
+    check_disk_space(cluster, spec)
     stopwatch = _Stopwatch()
-    in_use.check_free(connection, "users", spec.fingerprint)
+    table_ownership.check_not_reserved(connection, "users", spec.fingerprint)
     with connection.transaction():
         connection.execute(_CREATE_SPEC_TABLE)
         connection.execute("DELETE FROM labkit_dataset")
         connection.execute("DROP TABLE IF EXISTS users")
         connection.execute(_CREATE_USERS)
         for table in _TABLES:
-            mark(connection, table, spec.fingerprint)
+            mark_table(connection, table, spec.fingerprint)
         _copy_rows(connection, spec, progress)
         copy_s = stopwatch.lap()
         with progress("indexing the users", 2, "indexes") as bar:
@@ -156,7 +156,7 @@ def _seed_primary(
     )
 
 
-def read_once(nodes: Iterable[Node], *, is_own: bool = False) -> None:
+def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:
     """Scan the users table and its indexes on each node, so that no load has to fetch them from storage first.
 
     Otherwise the first round would compare cold caches with those that an earlier arm has warmed. On labkit's own
@@ -193,9 +193,9 @@ def remove(cluster: Cluster) -> dict[str, bool]:
             connection.execute("SET synchronous_commit = local")  # a missing standby would block the commit
             connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
             connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
-            in_use.check_free(connection, "users")
+            table_ownership.check_not_reserved(connection, "users")
             with connection.transaction():
-                for table in (*_TABLES, Inserts.table):
+                for table in (*_TABLES, InsertWorkload.table):
                     is_labkits = is_marked(connection, table)
                     if is_labkits is not None:
                         dropped[table] = is_labkits
@@ -216,7 +216,7 @@ def _copy_rows(
     # no hint bits and no visibility map are left to be written, and logged, by the first reads and by VACUUM.
     statement = "COPY users FROM STDIN (FORMAT text, FREEZE true)"
     with progress("seeding users", spec.users, "users") as bar, connection.cursor().copy(statement) as copy:
-        for number, block in enumerate(copy_text(spec), start=1):
+        for number, block in enumerate(generate_copy_text(spec), start=1):
             copy.write(block)
             bar.update(min(number * BLOCK_ROWS, spec.users))
 
@@ -231,7 +231,7 @@ def _recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | None:
 
 def _replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:
     """Return whether the primary reports zero replay lag for all replicas. This is cheaper than polling each node."""
-    lags = [row["replay_lag_bytes"] for row in sql.replication(connection)]
+    lags = [row["replay_lag_bytes"] for row in sql.stat_replication(connection)]
     return lags == [0] * (len(cluster.nodes) - 1)
 
 
@@ -241,7 +241,7 @@ def _relation_sizes(connection: psycopg.Connection[Any]) -> dict[str, int]:
     return {"table_bytes": row[0], "index_bytes": row[1]}
 
 
-def check_space(cluster: Cluster, spec: DatasetSpec) -> None:
+def check_disk_space(cluster: Cluster, spec: DatasetSpec) -> None:
     """Raise ClusterError if the file systems of the nodes' data directories have too little free space for the rows.
 
     Nodes whose data directory is not on this machine are not checked; the server reports a full disk itself.
@@ -260,7 +260,11 @@ def check_space(cluster: Cluster, spec: DatasetSpec) -> None:
                 f"{count(spec.users, 'user')} on {', '.join(name for name, _ in nodes)} need about "
                 f"{gib(need_bytes)}, and the file system of {nodes[0][1]} has "
                 f"{gib(free_bytes)} free",
-                remedy=[advice("free some space"), advice("seed fewer users"), setting("LABKIT_DATA", "a larger disk")],
+                remedy=[
+                    advice("free some space"),
+                    advice("seed fewer users"),
+                    set_variable("LABKIT_DATA", "a larger disk"),
+                ],
             )
 
 

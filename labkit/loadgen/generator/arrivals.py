@@ -17,7 +17,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from labkit.errors import BadInput
-from labkit.loadgen.generator.targets import share
+from labkit.loadgen.generator.targets import even_share
 
 ArrivalKind = Literal["poisson", "constant"]
 
@@ -97,7 +97,7 @@ class Schedule:
 
 
 @dataclass(frozen=True)
-class Closed:
+class ClosedLoop:
     """A closed-loop load: each of `users` virtual users sends a request, awaits the response and sleeps `think_s`.
 
     Throughput x mean iteration time = users (Little's law). `stages` change the number of users.
@@ -110,18 +110,20 @@ class Closed:
     def schedule(self) -> Schedule:
         return Schedule(self.users, self.stages)
 
-    def split(self, n: int) -> list[Closed]:
+    def split(self, n: int) -> list[ClosedLoop]:
         """Split the users into n groups, whose sizes add up to the total at the start and at the end of every stage."""
         return [
-            Closed(
-                share(self.users, i, n), self.think_s, tuple(Stage(share(round(v), i, n), s) for v, s in self.stages)
+            ClosedLoop(
+                even_share(self.users, i, n),
+                self.think_s,
+                tuple(Stage(even_share(round(v), i, n), s) for v, s in self.stages),
             )
             for i in range(n)
         ]
 
 
 @dataclass(frozen=True)
-class Open:
+class OpenLoop:
     """An open-loop load: requests arrive at `rate` per second, whether or not earlier ones have completed.
 
     Latency is measured from the scheduled arrival, so a server stall shows in full. An arrival that would exceed
@@ -138,20 +140,20 @@ class Open:
     def schedule(self) -> Schedule:
         return Schedule(self.rate, self.stages)
 
-    def split(self, n: int) -> list[Open]:
+    def split(self, n: int) -> list[OpenLoop]:
         """Split into n loads that add up to this one: constant arrivals are interleaved, Poisson ones superposed."""
         return [
-            Open(
+            OpenLoop(
                 self.rate / n,
                 self.kind,
-                share(self.max_in_flight, i, n),
+                even_share(self.max_in_flight, i, n),
                 tuple(Stage(value / n, seconds) for value, seconds in self.stages),
                 (i + self.phase) / n,
             )
             for i in range(n)
         ]
 
-    def times(self, rng: np.random.Generator) -> Iterator[float]:
+    def arrival_times(self, rng: np.random.Generator) -> Iterator[float]:
         """Yield ascending arrival times in seconds. The sequence ends only if the rate falls to 0 and stays there.
 
         Arrival k occurs when the integral of the rate reaches k (constant arrivals) or the k-th point of a unit-rate
@@ -180,7 +182,7 @@ class Open:
                 yield total
 
 
-Arrivals = Closed | Open
+Arrivals = ClosedLoop | OpenLoop
 
 
 def _time_to_area(area: float, v0: float, slope: float) -> float:

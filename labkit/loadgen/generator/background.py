@@ -11,14 +11,14 @@ from typing import Generic, Self
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LoadError
-from labkit.loadgen.generator import route
-from labkit.loadgen.generator.shards import Generators, S, T
+from labkit.loadgen.generator import target_selection
+from labkit.loadgen.generator.generator_pool import GeneratorPool, S, T
 
 # Grace period for the load of an aborted trial. Jupyter waits only slightly longer for its kernel.
 _ABANDON_TIMEOUT_S = 1.0
 
 
-class Background(Generic[T]):
+class BackgroundJob(Generic[T]):
     """A call of `run(spec)` on a generator process. It starts at once, and stops on leaving the with-block.
 
     `drain_timeout_s` is how long `stop` waits for the last responses. `route` is the file that names the target node,
@@ -26,10 +26,15 @@ class Background(Generic[T]):
     """
 
     def __init__(
-        self, generators: Generators, run: Callable[[S], T], spec: S, drain_timeout_s: float, route: Path | None = None
+        self,
+        generators: GeneratorPool,
+        run: Callable[[S], T],
+        spec: S,
+        drain_timeout_s: float,
+        route: Path | None = None,
     ) -> None:
         assert spec.stop_file is not None
-        self.future, self.stop_file, self.route = generators.begin_other(run, spec), spec.stop_file, route
+        self.future, self.stop_file, self.route = generators.submit_job(run, spec), spec.stop_file, route
         self._generators, self._drain_timeout_s = generators, drain_timeout_s
         self.result: T | None = None
         """The result of the load, set by `stop`."""
@@ -37,7 +42,7 @@ class Background(Generic[T]):
     def follow(self, node: Node) -> None:
         """Route the load to another node. The generator notices within 10 ms."""
         assert self.route is not None
-        route.point(self.route, node.name)
+        target_selection.write_route_file(self.route, node.name)
 
     def wait_until(self, condition: Callable[[], bool], deadline_s: float, what: str) -> None:
         """Wait until `condition` is true. Raises LoadError if the load ends first, or WaitTimeout."""

@@ -12,42 +12,42 @@ import numpy as np
 import numpy.typing as npt
 
 from labkit._internal.progress import Progress
-from labkit.loadgen.generator.arrivals import Arrivals, Open
+from labkit.loadgen.generator.arrivals import Arrivals, OpenLoop
+from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupted
 from labkit.loadgen.generator.live_view import LiveView
-from labkit.loadgen.generator.shards import Generators, LoadInterrupted
-from labkit.loadgen.generator.spec import LoadSpec, merge
-from labkit.loadgen.generator.targets import Target, over_http
-from labkit.loadgen.workloads.append_rows import Inserts
+from labkit.loadgen.generator.spec import LoadSpec, merge_shard_results
+from labkit.loadgen.generator.targets import Target, uses_http
+from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
-from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results import layout, ledger
 from labkit.results.layout import Table
-from labkit.results.schema import BLOCKS, Asked, Cell, LoadBlock, LoadFigures
+from labkit.results.schema import BLOCKS, Cell, LoadBlock, LoadFigures, OfferedLoad
 from labkit.results.store import Run
 
 _KEYS_PER_BLOCK = 10**12
 
 
-class Serves(Protocol):
+class TargetProvider(Protocol):
     """Anything that provides the targets of a load: a set of nodes, or an HTTP service."""
 
     @property
     def targets(self) -> tuple[Target, ...]: ...
 
 
-S = TypeVar("S", bound=Serves, covariant=True)
+S = TypeVar("S", bound=TargetProvider, covariant=True)
 
 
 @runtime_checkable
-class Sends(Protocol):
+class RoutingStrategy(Protocol):
     """A target provider that also decides how requests are routed. Without it, routing is round-robin."""
 
-    def sends(self, load: LoadSpec) -> LoadSpec:
+    def apply_routing(self, load: LoadSpec) -> LoadSpec:
         """Return a copy of the load spec that uses this routing."""
         ...
 
 
-def block_spec(
+def build_block_spec(
     run: Run,
     block: int,
     load: Workload,
@@ -58,24 +58,24 @@ def block_spec(
     seed: int,
 ) -> LoadSpec:
     """Build the spec of a load without warm-up that is recorded as a block and honours the run's stop file."""
-    part, stop = run.tables.new("ops", block), layout.stop(run.path)
+    part, stop = run.tables.new("ops", block), layout.new_stop_path(run.path)
     return LoadSpec(
         load, targets, arrivals, duration_s, 0.0, timeout_s, seed, part, block, run.epoch_ns, stop_file=stop
     )
 
 
-def latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
+def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
     """Read the latencies of the successful requests that were scheduled in a block's measurement window."""
     latencies = [np.empty(0)]
     for batch in run.batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
         latency_ns = batch["latency_ns"].to_numpy()
-        due = block.asked_for(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
+        due = block.due_mask(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
         latencies.append(latency_ns[due] / 1e6)
     return np.concatenate(latencies)
 
 
 @dataclass(frozen=True)
-class Planned(Generic[S]):
+class PlannedBlock(Generic[S]):
     """A block that has not run yet: its cell in the plan, workload, targets, arrival process and duration.
 
     `before` prepares the servers for the block. `checked_share` is the fraction of an HTTP service's responses that are
@@ -92,11 +92,11 @@ class Planned(Generic[S]):
 
 
 @dataclass(frozen=True)
-class Blocks:
+class BlockRunner:
     """Runs the blocks of a run in sequence. Use `dataclasses.replace` to continue with other settings."""
 
     run: Run
-    generators: Generators
+    generators: GeneratorPool
     bar: Progress
     warmup_s: float
     timeout_s: float
@@ -110,7 +110,7 @@ class Blocks:
     def on_measuring(self, from_ns: int, to_ns: int) -> None:
         """Handle the start of a block. The arguments are the bounds of its measurement window, in monotonic time."""
 
-    def drive(self, planned: Planned[Serves]) -> LoadBlock:
+    def run_block(self, planned: PlannedBlock[TargetProvider]) -> LoadBlock:
         """Run one block and record it in the run, even if it is interrupted.
 
         For an HTTP service, the table `timings` gets a latency breakdown of the verified responses. For a mix of
@@ -118,13 +118,15 @@ class Blocks:
         """
         planned.before()
         run, cell, load, serving, number = self.run, planned.cell, planned.load, planned.serving, len(self.run.blocks)
-        extra_table: Table | None = "scripts" if isinstance(load, Scripted) and len(load.scripts) > 1 else None
-        if planned.checked_share and over_http(serving.targets):
+        extra_table: Table | None = "scripts" if isinstance(load, ScriptWorkload) and len(load.scripts) > 1 else None
+        if planned.checked_share and uses_http(serving.targets):
             extra_table = "timings"
         seed = self.seed + cell.round  # all arms of a round get the same requests and arrival times
         live = self.live if self.live and self.live.shows_each_second(planned.duration_s) else None
         spec = replace(
-            block_spec(run, number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed),
+            build_block_spec(
+                run, number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed
+            ),
             warmup_s=self.warmup_s,
             live_file=live.file(number) if live else None,
             checked_share=planned.checked_share,
@@ -132,11 +134,11 @@ class Blocks:
         )
         if self.stop_file is not None:
             spec = replace(spec, stop_file=self.stop_file)
-        if isinstance(load, Inserts):
+        if isinstance(load, InsertWorkload):
             inserts = replace(load, first_key=number * _KEYS_PER_BLOCK)
-            spec = replace(spec, workload=inserts, ledger=layout.ledger(run.path, number))
-        if isinstance(serving, Sends):
-            spec = serving.sends(spec)
+            spec = replace(spec, workload=inserts, ledger=layout.ledger_path(run.path, number))
+        if isinstance(serving, RoutingStrategy):
+            spec = serving.apply_routing(spec)
         files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
         if live:
             live.begin(cell, planned.when, files)
@@ -155,7 +157,7 @@ class Blocks:
             shards = self.generators.load(spec, show_progress, on_start)
         except LoadInterrupted as interrupt:
             if interrupt.results:
-                run.note_block(told(run, spec, cell, interrupt.results, **extra))
+                run.note_block(build_block(run, spec, cell, interrupt.results, **extra))
             raise
         finally:
             if spec.stop_file is not None:
@@ -164,17 +166,17 @@ class Blocks:
                 live.end(files)
         self.bar.update(progress_before_s + length_s)
         if spec.ledger is not None:  # an interrupt skips this: the ledger then stays a file, which is also readable
-            ledger.settle_file(spec.ledger, run, number)
-        block = told(run, spec, cell, shards, **extra)
+            ledger.move_to_table(spec.ledger, run, number)
+        block = build_block(run, spec, cell, shards, **extra)
         run.note_block(block)
         if self.live and not live:
             self.live.add(block)
         return block
 
 
-def told(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadFigures], **extra: Any) -> LoadBlock:
+def build_block(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadFigures], **extra: Any) -> LoadBlock:
     """Build a block record from a load and its shards' results. `extra` holds the experiment's own block fields."""
-    merged = merge(shards)
+    merged = merge_shard_results(shards)
     if spec.policy != "round-robin":
         cell = cell.changed(policy=spec.policy)
     block_class = BLOCKS.get(run.experiment, LoadBlock)
@@ -198,12 +200,12 @@ def _connection_counts(spec: LoadSpec) -> dict[str, int]:
     return {target.name: target.connections for target in spec.targets}
 
 
-def _offered_load(spec: LoadSpec, result: LoadFigures) -> Asked:
+def _offered_load(spec: LoadSpec, result: LoadFigures) -> OfferedLoad:
     begin_s = (result.warm_until_ns - result.from_ns) / 1e9
     end_s = (result.to_ns - result.from_ns) / 1e9
     if end_s <= begin_s:  # interrupted in the warm-up
         begin_s, end_s = 0.0, max(end_s, 1e-9)
     mean = spec.arrivals.schedule().mean(begin_s, end_s)
-    if isinstance(spec.arrivals, Open):
-        return Asked(vus=None, offered_per_s=mean, arrival=spec.arrivals.kind)
-    return Asked(vus=mean, think_s=spec.arrivals.think_s, offered_per_s=None)
+    if isinstance(spec.arrivals, OpenLoop):
+        return OfferedLoad(vus=None, offered_per_s=mean, arrival=spec.arrivals.kind)
+    return OfferedLoad(vus=mean, think_s=spec.arrivals.think_s, offered_per_s=None)

@@ -29,15 +29,15 @@ _MAX_PROBE_INTERVAL_NS = 100_000_000  # maximum delay while requests fail fast, 
 _OPEN_ALL_TIMEOUT_S = 30.0
 _OTHER_FILES = 100  # file descriptors that a process needs besides its connections
 
-BROKEN = (OperationalError, OSError)
+CONNECTION_ERRORS = (OperationalError, OSError)
 """The exceptions that mean a connection is broken."""
 
 
-class Unsent(Exception):
+class RequestNotSent(Exception):
     """The server closed the connection before the request was sent. The request is retried and is not a failure."""
 
 
-class Refusal(NamedTuple):
+class RequestFailure(NamedTuple):
     """The reason why a request did not succeed."""
 
     sqlstate: str
@@ -48,7 +48,7 @@ class Refusal(NamedTuple):
     """Whether the connection is broken."""
 
 
-class Slot(ABC):
+class ConnectionSlot(ABC):
     """A reconnectable connection in a pool, together with its current request.
 
     `send`, `flush`, `consume`, `busy` and `get` mirror libpq's nonblocking interface. They are stored as attributes,
@@ -114,11 +114,11 @@ class Slot(ABC):
         return False
 
     @abstractmethod
-    def begin(self) -> None:
+    def start_connect(self) -> None:
         """Start connecting. Call `poll_connect` once the socket is writable. Raises CONNECTION_ERRORS."""
 
     @abstractmethod
-    def advance(self) -> int:
+    def poll_connect(self) -> int:
         """Continue connecting. Return the events to wait for next, or 0 once ready. Raises CONNECTION_ERRORS."""
 
     def try_next_host(self, problem: str) -> None:
@@ -134,7 +134,7 @@ class Slot(ABC):
         """Read any input on an idle connection, and return False if the server has closed it."""
 
     @abstractmethod
-    def diagnose(self, result: Any, now: int) -> Refusal | None:
+    def diagnose(self, result: Any, now: int) -> RequestFailure | None:
         """Examine a response, read at `now`, that failed the quick check. Return None if it is correct after all."""
 
     @abstractmethod
@@ -148,12 +148,14 @@ class Slot(ABC):
 class NodePool:
     """The connections to one node, and the FIFO queue of requests that wait for a connection."""
 
-    def __init__(self, index: int, name: str, slots: Sequence[Slot], poller: Poller, fails_fast: bool = False) -> None:
+    def __init__(
+        self, index: int, name: str, slots: Sequence[ConnectionSlot], poller: Poller, fails_fast: bool = False
+    ) -> None:
         self.index, self.name, self.slots = index, name, slots
         for slot in slots:
             slot.pool, slot.node = self, index
         self.down = list(slots)
-        self.idle: list[Slot] = []
+        self.idle: list[ConnectionSlot] = []
         self.waiting: deque[int] = deque()
         """The start times of the queued requests, in ns."""
         self.live = 0
@@ -178,10 +180,10 @@ class NodePool:
         return sys.maxsize if self.is_refusing else len(self.waiting) + self.live - len(self.idle)
 
     @property
-    def connecting(self) -> Iterator[Slot]:
+    def connecting(self) -> Iterator[ConnectionSlot]:
         return (slot for slot in self.slots if slot.state == OPENING)
 
-    def open_due_connections(self, now: int, by_fd: dict[int, Slot]) -> bool:
+    def open_due_connections(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
         """Start reopening closed connections once the backoff has passed. Return True if one failed immediately.
 
         An unreachable node is probed with one connection at a time, with exponential backoff and jitter.
@@ -195,7 +197,7 @@ class NodePool:
             failed |= not self._start_connect(self.down.pop(), now, by_fd)
         return failed
 
-    def handle_event(self, slot: Slot, by_fd: dict[int, Slot]) -> bool | None:
+    def handle_event(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> bool | None:
         """Handle a socket event on a connection that is opening or idle.
 
         Return True if the connection has become ready, False if connecting failed, and None if it is still opening or
@@ -206,8 +208,8 @@ class NodePool:
                 self.close(slot, by_fd)
             return None
         try:
-            mask = slot.advance()
-        except BROKEN as error:
+            mask = slot.poll_connect()
+        except CONNECTION_ERRORS as error:
             return self._on_connect_failure(slot, str(error), by_fd)
         self._register_socket(slot, by_fd, mask or IN)
         if mask:
@@ -218,13 +220,13 @@ class NodePool:
         self._failures = 0
         return True
 
-    def reconnect(self, slot: Slot, now: int, by_fd: dict[int, Slot]) -> None:
+    def reconnect(self, slot: ConnectionSlot, now: int, by_fd: dict[int, ConnectionSlot]) -> None:
         """Reopen a connection that ended normally between two requests."""
         self.close(slot, by_fd)
         if not self._failures:
             self._start_connect(self.down.pop(), now, by_fd)
 
-    def expire_connect_attempts(self, now: int, by_fd: dict[int, Slot]) -> bool:
+    def expire_connect_attempts(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
         """Move timed-out connection attempts on to their next host. Return True if one of them has no host left."""
         if self.live + len(self.down) == len(self.slots):
             return False
@@ -234,11 +236,11 @@ class NodePool:
             try:
                 slot.try_next_host(f"no answer within {self.connect_timeout_ns / 1e9:g} s")
                 self._register_socket(slot, by_fd, OUT)
-            except BROKEN as error:
+            except CONNECTION_ERRORS as error:
                 failed |= not self._on_connect_failure(slot, str(error), by_fd)
         return failed
 
-    def close(self, slot: Slot, by_fd: dict[int, Slot]) -> None:
+    def close(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> None:
         """Close a connection and mark its slot as down."""
         if slot.state in (IDLE, BUSY):
             self.live -= 1
@@ -250,20 +252,20 @@ class NodePool:
         slot.fd, slot.state = -1, DOWN
         self.down.append(slot)
 
-    def watch_writes(self, slot: Slot, wanted: bool) -> None:
+    def watch_writes(self, slot: ConnectionSlot, wanted: bool) -> None:
         """Turn polling for writability on or off. It is needed only while a request is partly sent."""
         self._poller.modify(slot.fd, IN | OUT if wanted else IN)
 
-    def _start_connect(self, slot: Slot, now: int, by_fd: dict[int, Slot]) -> bool:
+    def _start_connect(self, slot: ConnectionSlot, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
         slot.since_ns, slot.state = now, OPENING
         try:
-            slot.begin()
-        except BROKEN as error:
+            slot.start_connect()
+        except CONNECTION_ERRORS as error:
             return self._on_connect_failure(slot, str(error), by_fd)
         self._register_socket(slot, by_fd, OUT)
         return True
 
-    def _on_connect_failure(self, slot: Slot, problem: str, by_fd: dict[int, Slot]) -> bool:
+    def _on_connect_failure(self, slot: ConnectionSlot, problem: str, by_fd: dict[int, ConnectionSlot]) -> bool:
         self.problem = problem.strip() or records.CANNOT_CONNECT
         first, longest = _BACKOFF_NS
         pause = min(first << min(self._failures, 10), longest)
@@ -273,7 +275,7 @@ class NodePool:
         self.close(slot, by_fd)
         return False
 
-    def _register_socket(self, slot: Slot, by_fd: dict[int, Slot], mask: int) -> None:
+    def _register_socket(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot], mask: int) -> None:
         """Register the connection's current socket with the poller; libpq may have replaced the socket."""
         fd = slot.fileno()
         if fd == slot.fd:
@@ -286,7 +288,7 @@ class NodePool:
         by_fd[fd] = slot
         self._poller.register(fd, mask)
 
-    def _unregister_socket(self, slot: Slot, by_fd: dict[int, Slot]) -> None:
+    def _unregister_socket(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> None:
         if by_fd.get(slot.fd) is slot:
             del by_fd[slot.fd]
             # If libpq closed the socket itself, epoll has already dropped it, but poll has not.
@@ -294,7 +296,7 @@ class NodePool:
                 self._poller.unregister(slot.fd)
 
 
-def open_all(pools: Sequence[NodePool], poller: Poller, by_fd: dict[int, Slot]) -> None:
+def open_all_connections(pools: Sequence[NodePool], poller: Poller, by_fd: dict[int, ConnectionSlot]) -> None:
     """Open every connection of every pool. Raises LoadError naming each node that cannot be reached, and why."""
     _raise_open_file_limit(sum(len(pool.slots) for pool in pools))
     deadline = time.monotonic_ns() + int(_OPEN_ALL_TIMEOUT_S * 1e9)

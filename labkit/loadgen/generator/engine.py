@@ -20,24 +20,32 @@ import numpy as np
 from psycopg import pq
 
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.arrivals import Closed, Open
-from labkit.loadgen.generator.clients import pools
-from labkit.loadgen.generator.connections import BROKEN, BUSY, IDLE, NodePool, Slot, Unsent, open_all
-from labkit.loadgen.generator.given_up import CANCEL_S
-from labkit.loadgen.generator.ledger_entries import intents
-from labkit.loadgen.generator.live import LiveWriter
-from labkit.loadgen.generator.polling import OUT, ROUNDED_NS, punctual
-from labkit.loadgen.generator.records import Recorder, recording
-from labkit.loadgen.generator.route import RouteFile, chooser, timed
+from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
+from labkit.loadgen.generator.cancellation import CANCEL_TIMEOUT_S
+from labkit.loadgen.generator.client_pools import build_pools
+from labkit.loadgen.generator.connections import (
+    BUSY,
+    CONNECTION_ERRORS,
+    IDLE,
+    ConnectionSlot,
+    NodePool,
+    RequestNotSent,
+    open_all_connections,
+)
+from labkit.loadgen.generator.fast_path import FastPath
+from labkit.loadgen.generator.ledger_writer import open_ledger
+from labkit.loadgen.generator.live_stats import LiveWriter
+from labkit.loadgen.generator.polling import OUT, WAIT_GRANULARITY_NS, minimal_timer_slack
+from labkit.loadgen.generator.records import Recorder, open_recorder
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.straight import Straight
-from labkit.loadgen.generator.transports import protocol
+from labkit.loadgen.generator.target_selection import RouteFile, build_picker_factory, with_latency_tracking
+from labkit.loadgen.generator.transports import create_transport
 from labkit.results.schema import LoadFigures
 
 _TICK_NS = 10_000_000
 _LONG_TIMEOUT_NS = 5_000_000_000  # timeouts of at least this length are checked only every 100 ms
 # Grace periods for requests in flight after a stop: for reads, and for writes.
-_STOPPING_NS, _WRITE_GRACE_NS = 400_000_000, 1_000_000_000
+_READ_GRACE_NS, _WRITE_GRACE_NS = 400_000_000, 1_000_000_000
 # Minimum and maximum backoff of a user whose requests are all refused.
 _REFUSAL_BACKOFF_NS = (100_000_000, 1_000_000_000)
 # Consecutive refusals allowed without backoff: more than a random policy causes by chance.
@@ -51,7 +59,11 @@ def run_load(spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0) -> L
     `wait_for_start` is called once all connections are open, and returns the earliest start time in monotonic ns.
     """
     parent = os.getppid()
-    with recording(spec) as recorder, contextlib.closing(LoadEngine(spec, recorder)) as engine, records.uncollected():
+    with (
+        open_recorder(spec) as recorder,
+        contextlib.closing(LoadEngine(spec, recorder)) as engine,
+        records.gc_disabled(),
+    ):
         return engine.run(
             wait_for_start, lambda: os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists())
         )
@@ -62,17 +74,17 @@ class LoadEngine:
 
     def __init__(self, spec: LoadSpec, recorder: Recorder) -> None:
         self._spec, self._recorder, self._live = spec, recorder, LiveWriter(spec.live_file, recorder)
-        self._by_fd: dict[int, Slot] = {}
-        self._transport = protocol(spec)
+        self._by_fd: dict[int, ConnectionSlot] = {}
+        self._transport = create_transport(spec)
         self._poller = self._transport.poller()
         self._names = [target.name for target in spec.targets]
-        self._pools = pools(spec, self._transport, self._poller)
-        choose = chooser(spec)
+        self._pools = build_pools(spec, self._transport, self._poller)
+        choose = build_picker_factory(spec)
         self._route = RouteFile(spec.route, self._pools, choose) if spec.route else None
         self._pick = self._route.pick if self._route else choose(self._pools)
         if spec.policy == "latency-weighted":
-            recorder.pack_into = timed(recorder.pack_into, self._pools)
-        self._ledger = intents(spec)
+            recorder.pack_into = with_latency_tracking(recorder.pack_into, self._pools)
+        self._ledger = open_ledger(spec)
         rng = np.random.default_rng(spec.seed)
         self._parameters, self._check = self._transport.requests(rng), self._transport.checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
@@ -89,15 +101,15 @@ class LoadEngine:
         self._next_arrival_ns = 0  # ns of the next open arrival, 0 if there is none
         self._users = 0
         self._schedule = spec.arrivals.schedule()
-        if isinstance(spec.arrivals, Open):
-            self._arrivals = spec.arrivals.times(rng)
+        if isinstance(spec.arrivals, OpenLoop):
+            self._arrivals = spec.arrivals.arrival_times(rng)
 
     # -- lifecycle --------------------------------------------------------------------------------------------
 
-    @punctual()
+    @minimal_timer_slack()
     def run(self, wait_for_start: Callable[[], int], should_stop: Callable[[], bool]) -> LoadFigures:
         """Connect, warm up, measure and drain, then return the result. The load ends early if `should_stop()`."""
-        open_all(self._pools, self._poller, self._by_fd)
+        open_all_connections(self._pools, self._poller, self._by_fd)
         spec, self._should_stop = self._spec, should_stop
         next(self._parameters)  # keep the workload's lazy initialisation out of the measurement
         start_ns = max(spec.start_ns, wait_for_start())
@@ -121,7 +133,7 @@ class LoadEngine:
         interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
         if self._stopped and self._outstanding:
-            interrupted, grace_ns = True, _STOPPING_NS if self._ledger is None else _WRITE_GRACE_NS
+            interrupted, grace_ns = True, _READ_GRACE_NS if self._ledger is None else _WRITE_GRACE_NS
             self._loop(until=time.monotonic_ns() + min(self._timeout_ns, grace_ns), drain=True, stopped=True)
         self._time_out_remaining()
         self._recorder.flush()
@@ -142,7 +154,7 @@ class LoadEngine:
         )
 
     def close(self) -> None:
-        slots, until = [slot for pool in self._pools for slot in pool.slots], time.monotonic() + CANCEL_S
+        slots, until = [slot for pool in self._pools for slot in pool.slots], time.monotonic() + CANCEL_TIMEOUT_S
         for slot in slots:
             slot.pool.close(slot, self._by_fd)
         for slot in slots:
@@ -153,7 +165,7 @@ class LoadEngine:
             self._ledger.close()
 
     def _start_arrivals(self) -> None:
-        if isinstance(self._spec.arrivals, Closed):
+        if isinstance(self._spec.arrivals, ClosedLoop):
             self._set_users(round(self._schedule.at(0.0)), self._t0)
         else:
             self._advance_arrival()
@@ -167,7 +179,7 @@ class LoadEngine:
             pool.waiting.clear()
             for slot in pool.slots:
                 if slot.state == BUSY:
-                    self._drop_connection(slot, records.DEADLINE, records.CLIENT_STATES[records.DEADLINE], now)
+                    self._drop_connection(slot, records.DEADLINE, records.CLIENT_ERROR_MESSAGES[records.DEADLINE], now)
 
     # -- event loop -------------------------------------------------------------------------------------------
 
@@ -181,17 +193,17 @@ class LoadEngine:
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
         epoch = self._spec.epoch_ns
         # Only without think time and stages do users resend inline. Other loads use _schedule_user.
-        plain = not drain and isinstance(self._spec.arrivals, Closed) and not self._spec.arrivals.think_s
+        plain = not drain and isinstance(self._spec.arrivals, ClosedLoop) and not self._spec.arrivals.think_s
         plain = plain and not self._spec.arrivals.stages
         if plain and any(slot.bypasses_libpq for slot in by_fd.values()):
-            wait = Straight(
+            wait = FastPath(
                 by_fd, pools, pick, self._parameters, check, recorder, epoch, send, self._dispatch
             ).wrap_wait(wait)
         now = clock()
         tick = now + _TICK_NS
         while now < until and not (drain and not self._outstanding) and (stopped or not self._stopped):
             moment = min(until, self._next_arrival_ns or until, self._timers[0] if self._timers else until)
-            exact = moment < tick + ROUNDED_NS  # an inexact wait for the tick could overshoot that moment
+            exact = moment < tick + WAIT_GRANULARITY_NS  # an inexact wait for the tick could overshoot that moment
             for fd, mask in wait(max((moment if exact else tick) - now, 0) / 1e9, exact):
                 slot = by_fd.get(fd)
                 if slot is None:
@@ -215,7 +227,7 @@ class LoadEngine:
                         else:
                             continue
                         result, slot.result = slot.result, None
-                except BROKEN as error:
+                except CONNECTION_ERRORS as error:
                     self._drop_connection(slot, records.CONNECTION_LOST, str(error), clock())
                     continue
                 now = clock()
@@ -256,7 +268,7 @@ class LoadEngine:
                 self._run_periodic_tasks(now, drain)
                 tick = now + _TICK_NS
 
-    def _send(self, slot: Slot, start: int, now: int, request: Any = None) -> None:
+    def _send(self, slot: ConnectionSlot, start: int, now: int, request: Any = None) -> None:
         slot.start_ns, slot.sent_ns, slot.state = start, now, BUSY
         if now > slot.until_ns:
             self._requeue_and_reconnect(slot, start, now)
@@ -267,12 +279,12 @@ class LoadEngine:
         try:
             if slot.send(parameters):
                 slot.pool.watch_writes(slot, True)
-        except Unsent:
+        except RequestNotSent:
             self._requeue_and_reconnect(slot, start, now)
-        except BROKEN as error:
+        except CONNECTION_ERRORS as error:
             self._drop_connection(slot, records.CONNECTION_LOST, str(error), now)
 
-    def _requeue_and_reconnect(self, slot: Slot, start: int, now: int) -> None:
+    def _requeue_and_reconnect(self, slot: ConnectionSlot, start: int, now: int) -> None:
         """Requeue the request at the front, and reopen a connection that accepts no more requests."""
         slot.pool.waiting.appendleft(start)
         slot.pool.reconnect(slot, now, self._by_fd)
@@ -294,7 +306,7 @@ class LoadEngine:
     def _schedule_user(self, now: int, pause_ns: int = 0) -> None:
         """Schedule a user's next request, for the next loop iteration at the earliest, or retire a surplus user."""
         arrivals = self._spec.arrivals
-        if isinstance(arrivals, Open) or now >= self._to or self._stopped:
+        if isinstance(arrivals, OpenLoop) or now >= self._to or self._stopped:
             return
         if self._users > self._target_users(now):
             self._users -= 1
@@ -315,7 +327,7 @@ class LoadEngine:
 
     def _issue_due_arrivals(self, now: int) -> None:
         """Issue all open-loop arrivals that are due. Latency counts from the scheduled time, not from `now`."""
-        assert isinstance(self._spec.arrivals, Open)
+        assert isinstance(self._spec.arrivals, OpenLoop)
         max_in_flight = self._spec.arrivals.max_in_flight
         while self._next_arrival_ns and self._next_arrival_ns <= now:
             due = self._next_arrival_ns
@@ -333,7 +345,7 @@ class LoadEngine:
 
     # -- failure handling -------------------------------------------------------------------------------------
 
-    def _handle_connection_event(self, slot: Slot, now: int) -> None:
+    def _handle_connection_event(self, slot: ConnectionSlot, now: int) -> None:
         """Handle an event on a connection without a request: it is still opening, or the server has closed it."""
         pool = slot.pool
         ready = pool.handle_event(slot, self._by_fd)
@@ -366,7 +378,7 @@ class LoadEngine:
         shortest, longest = _REFUSAL_BACKOFF_NS
         return min(max(self._users * 1_000_000, shortest), longest)
 
-    def _handle_suspect_response(self, slot: Slot, result: Any, now: int) -> bool:
+    def _handle_suspect_response(self, slot: ConnectionSlot, result: Any, now: int) -> bool:
         """Record a response that failed the quick check. Return False if it turns out to be correct after all."""
         failure = slot.diagnose(result, now)
         if failure is None:
@@ -382,13 +394,13 @@ class LoadEngine:
         self._dispatch(slot.pool, now)
         return True
 
-    def _drop_connection(self, slot: Slot, sqlstate: str, text: str, now: int) -> None:
+    def _drop_connection(self, slot: ConnectionSlot, sqlstate: str, text: str, now: int) -> None:
         """Close a broken or abandoned connection and fail its request. The outcome of a write is unknown."""
         self._problems.setdefault(sqlstate, f"{self._names[slot.node]}: {text.strip()}")
         slot.pool.close(slot, self._by_fd)
         self._fail_request(slot, now, sqlstate, 0, records.UNKNOWN if self._spec.workload.writes else records.FAIL)
 
-    def _fail_request(self, slot: Slot, now: int, sqlstate: str, rows: int, outcome: int) -> None:
+    def _fail_request(self, slot: ConnectionSlot, now: int, sqlstate: str, rows: int, outcome: int) -> None:
         if self._ledger is not None:
             self._ledger.record_failure(slot, now, outcome, sqlstate)
         self._record_failure(
@@ -400,7 +412,7 @@ class LoadEngine:
         rows, outcome, script = sent or (0, records.FAIL, 0)
         self._sqlstates[sqlstate] += 1
         if sqlstate == records.DEADLINE:
-            self._problems.setdefault(sqlstate, f"{self._names[node]}: {records.CLIENT_STATES[sqlstate]}")
+            self._problems.setdefault(sqlstate, f"{self._names[node]}: {records.CLIENT_ERROR_MESSAGES[sqlstate]}")
         self._recorder.add(start - self._spec.epoch_ns, wait, now - start, rows, sqlstate, node, outcome, script)
         self._outstanding -= 1
         is_refused = sqlstate == records.CANNOT_CONNECT and self._spec.fails_fast
@@ -413,7 +425,9 @@ class LoadEngine:
                 self._pools[self._pick()].waiting.append(pool.waiting.popleft())
             for slot in pool.slots if self._spec.workload.writes else ():
                 if slot.state == BUSY:
-                    self._drop_connection(slot, records.ROUTED_AWAY, records.CLIENT_STATES[records.ROUTED_AWAY], now)
+                    self._drop_connection(
+                        slot, records.ROUTED_AWAY, records.CLIENT_ERROR_MESSAGES[records.ROUTED_AWAY], now
+                    )
         for pool in self._pools:
             self._dispatch(pool, now)
 
@@ -431,7 +445,7 @@ class LoadEngine:
             oldest = now - self._timeout_ns
             for slot in pool.slots if is_slow_tick or self._timeout_ns < _LONG_TIMEOUT_NS else ():
                 if slot.state == BUSY and slot.start_ns < oldest:
-                    self._drop_connection(slot, records.DEADLINE, records.CLIENT_STATES[records.DEADLINE], now)
+                    self._drop_connection(slot, records.DEADLINE, records.CLIENT_ERROR_MESSAGES[records.DEADLINE], now)
             while pool.waiting and pool.waiting[0] < oldest:
                 start = pool.waiting.popleft()
                 self._record_failure(start, now - start, now, pool.index, records.DEADLINE)
@@ -440,7 +454,7 @@ class LoadEngine:
             ):
                 self._fail_queued_requests(pool, now)
         self._refusing = [pool for pool in self._pools if pool.is_refusing]
-        if isinstance(self._spec.arrivals, Closed) and not drain and self._spec.arrivals.stages:
+        if isinstance(self._spec.arrivals, ClosedLoop) and not drain and self._spec.arrivals.stages:
             self._set_users(self._target_users(now), now)
         if is_slow_tick:
             self._next_stop_check = now + 100_000_000

@@ -25,13 +25,13 @@ from psycopg import pq
 from labkit._internal.remedies import advice
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.connections import Refusal, Slot, Unsent
-from labkit.loadgen.generator.polling import OUT, Poller, poller
-from labkit.loadgen.generator.postgres import Hosts
-from labkit.loadgen.generator.records import PackedRows
+from labkit.loadgen.generator.connections import ConnectionSlot, RequestFailure, RequestNotSent
+from labkit.loadgen.generator.polling import OUT, Poller, create_poller
+from labkit.loadgen.generator.postgres import HostSelector
+from labkit.loadgen.generator.records import RowBuffer
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.workloads.base import HttpAnswer, HttpRequest, OverHttp
-from labkit.results.parts import PartWriter
+from labkit.loadgen.workloads.base import HttpRequest, HttpResponse, HttpWorkload
+from labkit.results.parquet import PartWriter
 
 _RECV_BYTES = 1 << 16
 _IDLE_CHECK_NS = 1_000_000_000  # check a connection that was idle this long before reusing it; the cost is negligible
@@ -43,22 +43,22 @@ _TIMING_COLUMNS = ("start_ns", "latency_ns", "wait_ns", "way_in_ns", "handler_ns
 _SERVER_TIMING = re.compile(rb"([\w-]+)\s*;\s*dur=([\d.]+)")
 
 
-class Http:
+class HttpTransport:
     """The transport for a load on HTTP services. It holds the state that all connections share.
 
     For the fraction `spec.checked_share` of the requests, it verifies the JSON body and records the timing headers.
     """
 
-    def __init__(self, spec: LoadSpec, workload: OverHttp) -> None:
+    def __init__(self, spec: LoadSpec, workload: HttpWorkload) -> None:
         self.requests, self.checker = workload.http_requests, workload.http_checker
         sampled = np.random.default_rng([spec.seed, 1]).random(_SAMPLE_CYCLE_LENGTH) < spec.checked_share
         self.is_next_sampled: Callable[[], bool] = itertools.cycle(sampled.tolist()).__next__
         """Return whether the next response is to be verified in full."""
         self.check = workload.http_checker()
-        self.judge = workload.http_judge() if spec.checked_share else None
-        self.timings = Timings(spec.beside, spec.block, spec.epoch_ns) if spec.beside else None
+        self.judge = workload.json_checker() if spec.checked_share else None
+        self.timings = TimingRecorder(spec.beside, spec.block, spec.epoch_ns) if spec.beside else None
 
-    def slots(self, target: Target, hosts: Hosts | None = None) -> list[Slot]:
+    def slots(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
         """Create the connections to a service. Raises BadInput for an invalid URL, LoadError for an unknown host."""
         if hosts is not None:
             raise BadInput("an HTTP service picks the node itself, so its clients cannot use a list of hosts")
@@ -79,17 +79,17 @@ class Http:
         family, _, _, _, address = addresses[0]
         prefix = f"GET {url.path.rstrip('/')}".encode()
         suffix = f" HTTP/1.1\r\nHost: {url.netloc}\r\n\r\n".encode()
-        return [HttpSlot(self, family, address, prefix, suffix) for _ in range(target.connections)]
+        return [HttpConnection(self, family, address, prefix, suffix) for _ in range(target.connections)]
 
     def poller(self) -> Poller:
-        return poller()
+        return create_poller()
 
     def close(self) -> None:
         if self.timings is not None:
             self.timings.close()
 
 
-class Timings:
+class TimingRecorder:
     """Writes the table `timings`: a latency breakdown of HTTP requests, from the service's response headers.
 
     `X-Monotonic-Ns: BEGAN ENDED` gives the handler's start and end on this machine's monotonic clock. `Server-Timing`
@@ -99,7 +99,7 @@ class Timings:
 
     def __init__(self, part: Path, block: int, epoch_ns: int) -> None:
         self._writer = PartWriter(part, "timings")
-        self._rows, self._epoch_ns = PackedRows(self._writer, block, dict.fromkeys(_TIMING_COLUMNS, "i8")), epoch_ns
+        self._rows, self._epoch_ns = RowBuffer(self._writer, block, dict.fromkeys(_TIMING_COLUMNS, "i8")), epoch_ns
 
     def record(self, headers: dict[bytes, bytes], start: int, sent: int, now: int) -> None:
         """Record a request that was issued at `start`, was sent at `sent` and got its response at `now`."""
@@ -129,7 +129,7 @@ class _ParserCallbacks:
     on_message_complete: Callable[[], None]
 
 
-class HttpSlot(Slot):
+class HttpConnection(ConnectionSlot):
     """A keep-alive connection to an HTTP service."""
 
     __slots__ = (
@@ -154,18 +154,18 @@ class HttpSlot(Slot):
 
     max_parallel_connects: ClassVar[int] = 64
 
-    def __init__(self, http: Http, family: int, address: Any, prefix: bytes, suffix: bytes) -> None:
+    def __init__(self, http: HttpTransport, family: int, address: Any, prefix: bytes, suffix: bytes) -> None:
         super().__init__()
         self._http, self._family, self._address, self._prefix, self._suffix = http, family, address, prefix, suffix
         self._socket: socket.socket | None = None
-        self._response = HttpAnswer()
+        self._response = HttpResponse()
         self._body_chunks: list[bytes] = []
         self.consume, self.busy, self.get = self._consume, self._busy, self._get
         self.send, self.flush = self._send, self._flush
 
     # -- opening and closing ----------------------------------------------------------------------------------
 
-    def begin(self) -> None:
+    def start_connect(self) -> None:
         self._socket = sock = socket.socket(self._family, socket.SOCK_STREAM)
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -178,7 +178,7 @@ class HttpSlot(Slot):
         self._used_ns = self.since_ns
         _check_errno(sock.connect_ex(self._address))
 
-    def advance(self) -> int:
+    def poll_connect(self) -> int:
         assert self._socket is not None
         _check_errno(self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
         try:
@@ -211,7 +211,7 @@ class HttpSlot(Slot):
     def _send(self, request: HttpRequest) -> int:
         now = self.sent_ns
         if self._server_closes or (now - self._used_ns > _IDLE_CHECK_NS and not self.is_alive()):
-            raise Unsent
+            raise RequestNotSent
         if self._http.is_next_sampled():
             self._collect_headers()
         data = self._prefix + request[0] + self._suffix
@@ -221,7 +221,7 @@ class HttpSlot(Slot):
             sent = 0
         except OSError:
             if self._used_ns > self.since_ns:
-                raise Unsent from None
+                raise RequestNotSent from None
             raise  # a failure on a new connection is a real error, not an expired keep-alive
         self._used_ns = now
         if sent < len(data):
@@ -291,7 +291,7 @@ class HttpSlot(Slot):
         self._parser = self._create_parser(on_header)
         self._feed = self._parser.feed_data
 
-    def diagnose(self, result: HttpAnswer | None, now: int) -> Refusal | None:
+    def diagnose(self, result: HttpResponse | None, now: int) -> RequestFailure | None:
         """Report an error status or a wrong body. Verify a sampled response in full, and record its timings."""
         headers, self._headers = self._headers, None
         if headers is not None:
@@ -299,14 +299,14 @@ class HttpSlot(Slot):
         assert result is not None  # a connection that closes without a response has already raised
         if result.code >= 300:
             body = result.body[: 4 * _MAX_BODY_CHARS].decode(errors="replace")[:_MAX_BODY_CHARS]
-            return Refusal(f"LK{result.code}", f"HTTP status {result.code}: {body}")
+            return RequestFailure(f"LK{result.code}", f"HTTP status {result.code}: {body}")
         if headers is None or not self._http.check(result, self.parameters) or not self._is_json_correct(result):
-            return Refusal(records.WRONG_ANSWER, self.parameters[0].decode(), result.ntuples)
+            return RequestFailure(records.WRONG_ANSWER, self.parameters[0].decode(), result.ntuples)
         if self._http.timings is not None:
             self._http.timings.record(headers, self.start_ns, self.sent_ns, now)
         return None
 
-    def _is_json_correct(self, response: HttpAnswer) -> bool:
+    def _is_json_correct(self, response: HttpResponse) -> bool:
         assert self._http.judge is not None
         try:
             return self._http.judge(json.loads(response.body), self.parameters)

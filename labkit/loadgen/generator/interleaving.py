@@ -20,8 +20,8 @@ import numpy as np
 
 from labkit.clusters.system.cpu_throttle import PERIOD_S
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.arrivals import Closed
-from labkit.loadgen.generator.connections import open_all
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.connections import open_all_connections
 from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import ArmTurns, Interleaved
@@ -55,7 +55,7 @@ class _PausableEngine(LoadEngine):
 
     def __init__(self, spec: LoadSpec, should_stop: Callable[[], bool]) -> None:
         super().__init__(spec, records.Recorder(None, spec.block, [target.name for target in spec.targets]))
-        assert isinstance(spec.arrivals, Closed)
+        assert isinstance(spec.arrivals, ClosedLoop)
         self._should_stop, self._vus = should_stop, spec.arrivals.users
         self._queued = [0] * len(self._pools)
         self._t0 = self._to = time.monotonic_ns()
@@ -65,7 +65,7 @@ class _PausableEngine(LoadEngine):
         return self._stopped
 
     def connect(self) -> None:
-        open_all(self._pools, self._poller, self._by_fd)
+        open_all_connections(self._pools, self._poller, self._by_fd)
         next(self._parameters)  # a workload prepares its data on first use
 
     def warm_up(self) -> float:
@@ -150,7 +150,7 @@ def run_interleaved(spec: InterleavedSpec) -> Interleaved:
         }
         for engine in engines.values():
             engine.connect()
-        stack.enter_context(records.uncollected())
+        stack.enter_context(records.gc_disabled())
         service_s = max(engine.warm_up() for engine in engines.values())
         turn_s, lead_in_s = max(MIN_TURN_S, _REQUESTS_PER_TURN * service_s), 0.0
         if turn_s > min(MAX_TURN_S, spec.duration_s / BATCHES):

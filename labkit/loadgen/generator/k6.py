@@ -27,15 +27,15 @@ import psutil
 
 from labkit._internal import paths
 from labkit._internal.remedies import advice
-from labkit.clusters.system import programs
+from labkit.clusters.system import external_commands
 from labkit.errors import BadInput, LoadError
-from labkit.loadgen.generator import k6_program
-from labkit.loadgen.generator.arrivals import Closed
-from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator import k6_executable
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.workloads import SERVED
-from labkit.loadgen.workloads.base import OverHttp, Read
-from labkit.results import k6 as summaries
+from labkit.loadgen.workloads import SERVICE_ENDPOINTS
+from labkit.loadgen.workloads.base import HttpWorkload, ReadWorkload
+from labkit.results import k6_summary as summaries
 from labkit.results.schema import UNEXPLAINED, LoadFigures
 
 _TEMP_PREFIX = "labkit-k6-"
@@ -52,29 +52,29 @@ _STATISTICS = ",".join(["avg", *(f"p({percent:g})" for percent in _PERCENTILES)]
 _REQUEST_ERROR = re.compile(rb'msg="Request Failed" error="((?:[^"\\]|\\.)*)"')
 
 
-def generators() -> Generators:
+def create_generator_pool() -> GeneratorPool:
     """Create a pool with one worker that runs k6. One is enough, because k6 uses all cores."""
-    return Generators(run=run_load)
+    return GeneratorPool(run=run_load)
 
 
 def run_load(spec: LoadSpec) -> LoadFigures:
     """Run one load with k6. Raises LoadError, or BadInput if k6 does not support the load."""
-    program, (script, env) = k6_program.found(), _choose_script(spec)
+    program, (script, env) = k6_executable.find_path(), _choose_script(spec)
     if program is None:
-        raise LoadError("there is no k6 on PATH", remedy=k6_program.GET_IT)
+        raise LoadError("there is no k6 on PATH", remedy=k6_executable.INSTALL_ADVICE)
     while (early_s := spec.start_ns / 1e9 - time.monotonic()) > 0:
         time.sleep(early_s)
     _remove_stale_folders()
     with tempfile.TemporaryDirectory(prefix=f"{_TEMP_PREFIX}{os.getpid()}-") as folder:
         summary, paths_file = Path(folder) / "summary.json", Path(folder) / "paths.json"
-        if script == Read.k6_script:
+        if script == ReadWorkload.k6_script:
             paths_file.write_text(json.dumps(_sample_paths(spec)), encoding="utf-8")
             env["PATHS"] = str(paths_file)
         command = [program, "run", "--no-usage-report", "--summary-export", str(summary)]
         command += ["--summary-trend-stats", _STATISTICS]
         command += [part for name, value in env.items() for part in ("-e", f"{name}={value}")]
         with _K6Process([*command, str(paths.configs() / "k6" / script)]) as test:
-            return _drive(test, spec, summary)
+            return _monitor_k6(test, spec, summary)
 
 
 def _remove_stale_folders() -> None:
@@ -89,13 +89,13 @@ def _choose_script(spec: LoadSpec) -> tuple[str, dict[str, object]]:
     """Return the name of the k6 script for a load, and its environment variables. Raises BadInput."""
     load, arrivals, targets = spec.workload, spec.arrivals, spec.targets
     problems = []
-    if load.name not in SERVED:
-        problems.append(f"k6 has no script for {load.name}, only for {', '.join(SERVED)}")
+    if load.name not in SERVICE_ENDPOINTS:
+        problems.append(f"k6 has no script for {load.name}, only for {', '.join(SERVICE_ENDPOINTS)}")
     if len(targets) != 1 or urlsplit(targets[0].conninfo).scheme not in ("http", "https"):
         problems.append("k6 needs exactly one HTTP service as its target")
-    if not isinstance(arrivals, Closed) or arrivals.stages:
+    if not isinstance(arrivals, ClosedLoop) or arrivals.stages:
         problems.append("labkit runs k6 only with a fixed number of users")
-    if problems or not isinstance(arrivals, Closed) or not isinstance(load, Read):
+    if problems or not isinstance(arrivals, ClosedLoop) or not isinstance(load, ReadWorkload):
         raise BadInput(problems, subject="load")
     env: dict[str, object] = {"URL": targets[0].conninfo, "VUS": arrivals.users, "THINK_S": arrivals.think_s}
     env |= {"WARMUP_S": spec.warmup_s, "DURATION_S": spec.duration_s, "TIMEOUT_S": spec.timeout_s}
@@ -104,7 +104,7 @@ def _choose_script(spec: LoadSpec) -> tuple[str, dict[str, object]]:
 
 def _sample_paths(spec: LoadSpec) -> list[str]:
     """Return a sample of the URL paths that labkit's own generator would request."""
-    assert isinstance(spec.workload, OverHttp)
+    assert isinstance(spec.workload, HttpWorkload)
     requests = spec.workload.http_requests(np.random.default_rng(spec.seed))
     return [request[0].decode() for request in itertools.islice(requests, _PATH_SAMPLE_SIZE)]
 
@@ -118,7 +118,7 @@ class _K6Process:
     def __init__(self, command: list[str]) -> None:
         self._process = subprocess.Popen(
             command,
-            env=programs.environment(),
+            env=external_commands.environment(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -182,7 +182,7 @@ class _K6Process:
         self.wait_for_exit()
 
 
-def _drive(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadFigures:
+def _monitor_k6(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadFigures:
     """Follow a k6 process through warm-up and measurement, and build the result from its summary."""
 
     def stopped() -> bool:

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from labkit._internal.units import count
-from labkit.loadgen.generator.arrivals import Arrivals, Closed
-from labkit.loadgen.generator.live import LiveReader, Second
+from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
+from labkit.loadgen.generator.live_stats import LiveReader, SecondStats
 from labkit.results import layout
 from labkit.results.schema import Cell, LoadBlock
 
@@ -48,7 +48,7 @@ class ShownBlock:
 
     cell: Cell
     load: str
-    seconds: dict[int, Second] = field(default_factory=dict)
+    seconds: dict[int, SecondStats] = field(default_factory=dict)
 
     @property
     def title(self) -> str:
@@ -84,18 +84,18 @@ class LiveView:
         if not self._blocks:
             self._short_blocks = [*self._short_blocks, block][-_BAR_COUNT_RANGE[1] :]
             self._colours.setdefault(block.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
-            self._show(columns(self._short_blocks, self._colours))
+            self._show(render_bar_chart(self._short_blocks, self._colours))
 
     def file(self, block: int) -> Path:
         """Return the path of a block's statistics file. Each shard adds its number to the name."""
-        return layout.live(self._folder, block)
+        return layout.live_stats_path(self._folder, block)
 
     def begin(self, cell: Cell, arrivals: Arrivals, files: Sequence[Path]) -> None:
         """Start showing a new block, whose generators write their statistics to `files`."""
         self._reader = LiveReader(files)
         newest = max((at for block in self._blocks for at in block.seconds), default=0)
         self._blocks = [block for block in self._blocks if any(at > newest - _WINDOW_S for at in block.seconds)]
-        self._blocks.append(ShownBlock(cell, asked(arrivals)))
+        self._blocks.append(ShownBlock(cell, describe_arrivals(arrivals)))
         self._colours.setdefault(cell.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
 
     def update(self) -> None:
@@ -105,7 +105,7 @@ class LiveView:
         self._shown_at = time.monotonic()
         self._blocks[-1].seconds = self._reader.seconds()
         self._first_second = self._first_second or min(self._blocks[-1].seconds, default=0)
-        self._show(svg(self._blocks, self._colours, self._first_second))
+        self._show(render_time_series(self._blocks, self._colours, self._first_second))
 
     def _show(self, markup: str) -> None:
         if self._handle is None:
@@ -126,9 +126,13 @@ class LiveView:
             file.unlink(missing_ok=True)
 
 
-def asked(arrivals: Arrivals) -> str:
+def describe_arrivals(arrivals: Arrivals) -> str:
     """Describe an arrival process in words, such as "10 users, then 20"."""
-    load = count(arrivals.users, "user") if isinstance(arrivals, Closed) else f"{arrivals.rate:,.0f} requests/s offered"
+    load = (
+        count(arrivals.users, "user")
+        if isinstance(arrivals, ClosedLoop)
+        else f"{arrivals.rate:,.0f} requests/s offered"
+    )
     return ", then ".join([load, *(f"{stage.value:,g}" for stage in arrivals.stages)])
 
 
@@ -140,7 +144,7 @@ class _Html:
         return self._text
 
 
-def view(folder: Path) -> LiveView | None:
+def create_view(folder: Path) -> LiveView | None:
     """Return a live view if running in Jupyter, and None otherwise."""
     if not in_jupyter():
         return None
@@ -149,7 +153,7 @@ def view(folder: Path) -> LiveView | None:
     return LiveView(folder, display)
 
 
-def svg(blocks: Sequence[ShownBlock], colours: Mapping[str, str], first: int = 0) -> str:
+def render_time_series(blocks: Sequence[ShownBlock], colours: Mapping[str, str], first: int = 0) -> str:
     """Render throughput and latency (log scale, p99 dashed) over time as SVG, headed by the latest block's values.
 
     The chart covers the last two minutes, and only blocks of the current workload, since workloads differ in scale. The
@@ -180,7 +184,7 @@ def svg(blocks: Sequence[ShownBlock], colours: Mapping[str, str], first: int = 0
     return _wrap_in_svg(body, below + _HEIGHT + _BOTTOM)
 
 
-def columns(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) -> str:
+def render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) -> str:
     """Render an SVG bar chart of each block's throughput, in the order of measurement."""
     rates = [block.measured / block.measured_s if block.measured_s > 0 else 0.0 for block in blocks]
     scale, width = _Scale.linear(rates), (_WIDTH - _LEFT) / max(len(blocks), _BAR_COUNT_RANGE[0])
@@ -206,7 +210,7 @@ def _wrap_in_svg(body: str, height: int) -> str:
 
 
 def _render_heading(current: ShownBlock, arms: Sequence[str], colours: Mapping[str, str]) -> str:
-    newest = current.seconds[max(current.seconds)] if current.seconds else Second()
+    newest = current.seconds[max(current.seconds)] if current.seconds else SecondStats()
     figures = f"{newest.ok:,}/s, p99 {newest.percentile_ms(0.99):,.3g} ms" if newest.ok else "no response yet"
     text = f'<text x="8" y="16" font-weight="bold">{escape(current.title)}</text>'
     text += f'<text x="{_WIDTH}" y="34" text-anchor="end">{figures}</text>'

@@ -13,7 +13,7 @@ from typing import Protocol
 IN, OUT = 1, 4
 """Event masks for both epoll and poll. POSIX does not fix the values, but Linux, macOS and the BSDs agree."""
 
-ROUNDED_NS = 1_000_000
+WAIT_GRANULARITY_NS = 1_000_000
 """The most by which a wait without `exact` can overshoot its timeout."""
 
 _SLEEP_STEP_S = 0.00005
@@ -36,7 +36,7 @@ class Poller(Protocol):
     def close(self) -> None: ...
 
 
-class Epoll:
+class EpollPoller:
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self.register, self.modify, self.unregister = self._epoll.register, self._epoll.modify, self._epoll.unregister
@@ -51,7 +51,7 @@ class Epoll:
         return self._epoll.poll(timeout_s)
 
 
-class Poll:
+class PollPoller:
     def __init__(self) -> None:
         self._poll = select.poll()
         self.register, self.modify, self.unregister = self._poll.register, self._poll.modify, self._poll.unregister
@@ -72,7 +72,7 @@ class Poll:
 
 
 @contextlib.contextmanager
-def punctual() -> Iterator[None]:
+def minimal_timer_slack() -> Iterator[None]:
     """Minimise this thread's timer slack on Linux. The default 50 µs would add to the latency of timed requests."""
     if sys.platform != "linux":
         yield
@@ -87,6 +87,6 @@ def punctual() -> Iterator[None]:
         prctl(_SET_TIMERSLACK, max(slack_ns, 0), 0, 0, 0)
 
 
-def poller() -> Poller:
+def create_poller() -> Poller:
     """Create the best poller available on this system."""
-    return Epoll() if hasattr(select, "epoll") else Poll()
+    return EpollPoller() if hasattr(select, "epoll") else PollPoller()

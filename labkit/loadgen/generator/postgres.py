@@ -17,31 +17,37 @@ import numpy as np
 from psycopg import OperationalError, pq
 
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.connections import BROKEN, Refusal, Slot
-from labkit.loadgen.generator.given_up import GivenUp, is_under_way
-from labkit.loadgen.generator.polling import IN, OUT, Poller, poller
+from labkit.loadgen.generator.cancellation import QueryCanceller, is_query_in_flight
+from labkit.loadgen.generator.connections import CONNECTION_ERRORS, ConnectionSlot, RequestFailure
+from labkit.loadgen.generator.polling import IN, OUT, Poller, create_poller
 from labkit.loadgen.generator.spec import Target
-from labkit.loadgen.generator.wire import PreparedStatement, Ready, Wire, ahead, is_in_the_clear
-from labkit.loadgen.workloads.base import Keys, Parameters, Workload, keys_of
+from labkit.loadgen.generator.wire_protocol import (
+    DirectSocket,
+    EncodedRequest,
+    PreparedStatement,
+    encode_in_batches,
+    is_unencrypted,
+)
+from labkit.loadgen.workloads.base import KeysFunction, Parameters, Workload, get_keys_method
 
-STATEMENT = b"labkit"
+STATEMENT_NAME = b"labkit"
 BINARY = 1
 _MAX_CONNECTIONS_PER_HOST = 2
 """The limit on one slot's connections to one host: the current one, and an abandoned one that is being cancelled."""
 
 
-class Postgres:
+class PostgresTransport:
     """The transport for a workload that consists of one prepared statement."""
 
     def __init__(self, workload: Workload) -> None:
-        self._workload, self._keys = workload, keys_of(workload)
-        self._prepared = PreparedStatement(STATEMENT, [BINARY] * len(workload.types), BINARY)
+        self._workload, self._keys = workload, get_keys_method(workload)
+        self._prepared = PreparedStatement(STATEMENT_NAME, [BINARY] * len(workload.types), BINARY)
 
     def requests(self, rng: np.random.Generator) -> Iterator[Sequence[Any]]:
         requests, keys = self._workload.requests(rng), self._keys
-        return requests if keys is None else ahead(requests, lambda batch: self._encode_batch(batch, keys))
+        return requests if keys is None else encode_in_batches(requests, lambda batch: self._encode_batch(batch, keys))
 
-    def _encode_batch(self, batch: list[Parameters], keys: Keys) -> Iterable[Ready]:
+    def _encode_batch(self, batch: list[Parameters], keys: KeysFunction) -> Iterable[EncodedRequest]:
         prepared = self._prepared
         return zip(batch, batch, itertools.repeat(0), itertools.repeat(prepared), prepared.messages(batch), keys(batch))
 
@@ -49,18 +55,18 @@ class Postgres:
         check = self._workload.checker()
         return check if self._keys is None else lambda result, request: check(result, request[0])
 
-    def slots(self, target: Target, hosts: Hosts | None = None) -> list[Slot]:
-        selector = hosts or Hosts(target.conninfo)
-        return [PostgresSlot(selector, self._workload) for _ in range(target.connections)]
+    def slots(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
+        selector = hosts or HostSelector(target.conninfo)
+        return [PostgresConnection(selector, self._workload) for _ in range(target.connections)]
 
     def poller(self) -> Poller:
-        return poller()
+        return create_poller()
 
     def close(self) -> None:
         """Do nothing: this transport holds no resources."""
 
 
-class Hosts:
+class HostSelector:
     """Chooses the hosts that a connection tries. This base class always uses one known server."""
 
     identity_query: ClassVar[bytes | None] = None
@@ -82,7 +88,7 @@ class Hosts:
         raise NotImplementedError
 
 
-class PostgresSlot(Slot):
+class PostgresConnection(ConnectionSlot):
     """A libpq connection that is ready once the workload's statement is prepared.
 
     On every connect, it tries its candidate hosts until one accepts it.
@@ -105,26 +111,26 @@ class PostgresSlot(Slot):
 
     max_parallel_connects: ClassVar[int] = 8
 
-    def __init__(self, hosts: Hosts, workload: Workload) -> None:
+    def __init__(self, hosts: HostSelector, workload: Workload) -> None:
         super().__init__()
         self._hosts, self._statement, self._types = hosts, workload.statement.encode(), workload.types
-        self._pre_encoded = keys_of(workload) is not None
+        self._pre_encoded = get_keys_method(workload) is not None
         """Whether its requests are of the type `EncodedRequest`, and so may bypass libpq."""
         self._pgconn: pq.abc.PGconn | None = None
-        self._direct_socket: Wire | None = None
+        self._direct_socket: DirectSocket | None = None
         self._step: Callable[[], int]
         self._remaining_hosts: list[tuple[int | None, str]] = []
         self._connect_errors: list[str] = []
-        self._cancellers: list[GivenUp] = []
+        self._cancellers: list[QueryCanceller] = []
 
-    def begin(self) -> None:
+    def start_connect(self) -> None:
         self._remaining_hosts, self._connect_errors = self._hosts.candidates(), []
         self._connect_to_next_host()
 
-    def advance(self) -> int:
+    def poll_connect(self) -> int:
         try:
             mask = self._step()
-        except BROKEN as error:
+        except CONNECTION_ERRORS as error:
             self.try_next_host(str(error))
             return OUT
         if not mask:
@@ -145,7 +151,7 @@ class PostgresSlot(Slot):
             try:
                 self._connect(conninfo)
                 return
-            except BROKEN as error:
+            except CONNECTION_ERRORS as error:
                 self._connect_errors.append(str(error).strip())
                 self.finish()
         raise OperationalError("; ".join(self._connect_errors))
@@ -189,12 +195,12 @@ class PostgresSlot(Slot):
     def _prepare(self) -> int:
         assert self._pgconn is not None
         self._step = self._poll_prepare
-        self._pgconn.send_prepare(STATEMENT, self._statement, self._types)
+        self._pgconn.send_prepare(STATEMENT_NAME, self._statement, self._types)
         return IN | OUT if self.flush() else IN
 
     def _poll_prepare(self) -> int:
         if self._pre_encoded and not self._unencrypted:
-            self._unencrypted = is_in_the_clear(self.fileno())
+            self._unencrypted = is_unencrypted(self.fileno())
         mask, _ = self._poll_result(pq.ExecStatus.COMMAND_OK)
         return mask or self._send_next_setup() or self._on_ready()
 
@@ -206,7 +212,7 @@ class PostgresSlot(Slot):
         self.warning = ""  # a warning at login, such as password expiry, belongs to no request
         self._bind_request_calls(self._pgconn)
         if self._unencrypted:
-            self._direct_socket = Wire(self, self._pgconn)
+            self._direct_socket = DirectSocket(self, self._pgconn)
             self.send, self.consume = self._direct_socket.send, self._direct_socket.consume
         return 0
 
@@ -214,10 +220,10 @@ class PostgresSlot(Slot):
         send_prepared, flush = pgconn.send_query_prepared, pgconn.flush
 
         def send(parameters: Parameters) -> int:
-            send_prepared(STATEMENT, parameters, [BINARY] * len(parameters), BINARY)
+            send_prepared(STATEMENT_NAME, parameters, [BINARY] * len(parameters), BINARY)
             return flush()
 
-        def send_encoded(request: Ready) -> int:
+        def send_encoded(request: EncodedRequest) -> int:
             _, values, self.script, statement, _, _ = request
             send_prepared(statement.name, values, statement.formats, statement.result_format)
             return flush()
@@ -240,15 +246,15 @@ class PostgresSlot(Slot):
             return not self.busy() and self._is_usable  # the input was a notice or a ParameterStatus
         return False
 
-    def diagnose(self, result: pq.abc.PGresult | None, now: int) -> Refusal | None:
+    def diagnose(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
         """Classify an error, a wrong result, or a warning that the commit is not replicated and may still be lost."""
         del now
         if result is None:
-            return Refusal(records.CONNECTION_LOST, "the server closed the connection", lost=True)
+            return RequestFailure(records.CONNECTION_LOST, "the server closed the connection", lost=True)
         if result.status <= pq.ExecStatus.TUPLES_OK:
             if self.warning:
-                return Refusal(records.WARNED, self.warning, result.ntuples, records.UNKNOWN)
-            return Refusal(
+                return RequestFailure(records.COMMIT_WARNING, self.warning, result.ntuples, records.UNKNOWN)
+            return RequestFailure(
                 records.WRONG_ANSWER, repr(self.parameters[0] if self._pre_encoded else self.parameters), result.ntuples
             )
         sqlstate = (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode() or records.CONNECTION_LOST
@@ -256,16 +262,16 @@ class PostgresSlot(Slot):
         # Omit the DETAIL field, which may quote a row.
         message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY)
         text = message.decode(errors="replace") if message else _error_message(result)
-        return Refusal(sqlstate, text, lost=severity != b"ERROR" or not self._is_usable)
+        return RequestFailure(sqlstate, text, lost=severity != b"ERROR" or not self._is_usable)
 
     def finish(self) -> None:
         pgconn, self._pgconn = self._pgconn, None
         wire, self._direct_socket = self._direct_socket, None
         if wire is not None:
-            with contextlib.suppress(*BROKEN):
+            with contextlib.suppress(*CONNECTION_ERRORS):
                 wire.hand_back()  # libpq can cancel only a request that it has sent itself
-        if pgconn is not None and is_under_way(pgconn):
-            self._cancellers.append(GivenUp(pgconn, self._conninfo))
+        if pgconn is not None and is_query_in_flight(pgconn):
+            self._cancellers.append(QueryCanceller(pgconn, self._conninfo))
         elif pgconn is not None:
             pgconn.finish()
 

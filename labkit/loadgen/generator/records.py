@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.workloads.script.workload import Scripted
-from labkit.results.parts import PartWriter
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+from labkit.results.parquet import PartWriter
 from labkit.results.schema import CANNOT_CONNECT as CANNOT_CONNECT
 from labkit.results.schema import DROPPED as DROPPED
 from labkit.results.schema import OUTCOMES
@@ -20,23 +20,23 @@ from labkit.results.schema import WRONG_ANSWER as WRONG_ANSWER
 
 # Client-side conditions in the form of SQLSTATEs; class LK is in the range left to implementations.
 DEADLINE = "LK001"
-WARNED = "LK004"
+COMMIT_WARNING = "LK004"
 ROUTED_AWAY = "LK005"
-SCRIPT = "LK008"
+SCRIPT_ERROR = "LK008"
 CONNECTION_LOST = "08006"
-CLIENT_STATES = {
+CLIENT_ERROR_MESSAGES = {
     DEADLINE: "no answer before the deadline",
     DROPPED: "dropped: max_in_flight requests were unanswered",
     WRONG_ANSWER: "the answer was wrong",
-    WARNED: "the server warned that the commit is local only",
+    COMMIT_WARNING: "the server warned that the commit is local only",
     ROUTED_AWAY: "given up: the load was sent to another node",
-    SCRIPT: "the script could not go on",
+    SCRIPT_ERROR: "the script could not go on",
     CANNOT_CONNECT: "no connection to the node could be made",
     CONNECTION_LOST: "the connection was lost before the answer",
 }
 
 OK, FAIL, UNKNOWN = range(len(OUTCOMES))
-RIGHTLY = 0
+SUCCESS_CODE = 0
 """The `ended` code of a successful request. Every other code stands for a pair of SQLSTATE and outcome."""
 
 _FORMAT = struct.Struct("<qqqihBB")
@@ -86,7 +86,7 @@ class Recorder:
         self._view = np.frombuffer(self.buffer, dtype=DTYPE)
         self._writer, self._block, self._nodes = writer, block, list(nodes)
         self._scripts = scripts
-        self._codes = {("", OK): RIGHTLY}
+        self._codes = {("", OK): SUCCESS_CODE}
         self._seen = 0  # buffer rows that `take_new_records` has already returned
         self._keep_fresh = keep_fresh
         self._unseen: list[np.ndarray[Any, Any]] = []
@@ -118,7 +118,7 @@ class Recorder:
         if self.offset >= self.limit:
             self.flush()
 
-    def fresh(self) -> np.ndarray[Any, Any]:
+    def take_new_records(self) -> np.ndarray[Any, Any]:
         """Return a structured array with copies of the records added since the last call. Requires `keep_fresh`."""
         end = self.offset // self.size
         parts = [*self._unseen, self._view[self._seen : end].copy()]
@@ -160,7 +160,7 @@ class Recorder:
         self.offset = self._seen = 0
 
 
-class PackedRows:
+class RowBuffer:
     """A buffer of fixed-size rows for one block, written as a Parquet row group whenever it is full.
 
     `columns` maps each column to its numpy type. For a column named in `categories`, a row holds an index into that
@@ -199,7 +199,7 @@ class PackedRows:
 
 
 @contextlib.contextmanager
-def uncollected() -> Iterator[None]:
+def gc_disabled() -> Iterator[None]:
     """Disable the garbage collector. A load creates no reference cycles, and a collection would stall every user."""
     collecting = gc.isenabled()
     gc.collect()
@@ -212,11 +212,11 @@ def uncollected() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def recording(spec: LoadSpec) -> Iterator[Recorder]:
+def open_recorder(spec: LoadSpec) -> Iterator[Recorder]:
     """Yield the recorder of a load, and flush and close its Parquet files on exit."""
     with contextlib.ExitStack() as parts:
         writer, scripts = parts.enter_context(PartWriter(spec.part, "ops")), None
-        if spec.beside is not None and isinstance(spec.workload, Scripted):
+        if spec.beside is not None and isinstance(spec.workload, ScriptWorkload):
             names = ["", *(script.name for script in spec.workload.scripts)]
             scripts = parts.enter_context(PartWriter(spec.beside, "scripts")), names
         nodes = [target.name for target in spec.targets]

@@ -10,20 +10,20 @@ from typing import Final, Protocol
 
 from psycopg import pq
 
-from labkit.loadgen.generator.wire import PreparedStatement
-from labkit.loadgen.workloads.script.commands import (
+from labkit.loadgen.generator.wire_protocol import PreparedStatement
+from labkit.loadgen.workloads.script.evaluation import CompiledExpression, ExpressionCompiler, Variables
+from labkit.loadgen.workloads.script.parameter_types import types_for_values
+from labkit.loadgen.workloads.script.steps import (
     Comparison,
     ExpectedRows,
     Jump,
     Pipeline,
     Script,
-    Set,
+    SetVariable,
     Sleep,
     Statement,
 )
-from labkit.loadgen.workloads.script.constants import types_for
-from labkit.loadgen.workloads.script.evaluation import Evaluated, Evaluator, Variables
-from labkit.loadgen.workloads.script.values import ScriptError, Value, as_text, decoded, double, truth
+from labkit.loadgen.workloads.script.values import ScriptError, Value, decode_text, encode_parameter, is_true, to_double
 
 _COMPARISONS: Final[dict[Comparison, Callable[[int, int], bool]]] = {
     "=": operator.eq,
@@ -35,16 +35,16 @@ _COMPARISONS: Final[dict[Comparison, Callable[[int, int], bool]]] = {
 }
 
 
-class Client(Protocol):
+class ScriptClient(Protocol):
     """The interface that script steps need from the connection that executes them."""
 
     variables: Variables
     send_prepared: Callable[..., None]
     """libpq's PQsendQueryPrepared, called without a wrapper for speed."""
     send_unprepared: Callable[..., None]
-    pending: Ask | None
+    pending: StatementStep | None
     """The statement whose result is awaited."""
-    queued: deque[Ask]
+    queued: deque[StatementStep]
     """In pipeline mode, the statements whose results are awaited."""
 
     def sleep(self, seconds: float) -> None: ...
@@ -61,7 +61,7 @@ class Client(Protocol):
 class ScriptStep(Protocol):
     """One compiled command of a script."""
 
-    def execute(self, client: Client) -> int:
+    def execute(self, client: ScriptClient) -> int:
         """Execute the step. Return the index of the next step, or ~index if the script must wait before it."""
         ...
 
@@ -71,7 +71,7 @@ def statement_name(script: int, step: int) -> bytes:
     return b"labkit_%d_%d" % (script, step)
 
 
-class ScriptSteps:
+class CompiledScript:
     """A script compiled into steps, shared by all connections of a load."""
 
     __slots__ = ("_lines", "name", "number", "steps")
@@ -79,20 +79,20 @@ class ScriptSteps:
     def __init__(self, script: Script, number: int, rng: Random, known: Mapping[str, Value]) -> None:
         """Compile the script. `number` is its index in the load; `known` holds the variables that never change."""
         self.name, self.number, self._lines = script.name, number, [step.line for step in script.steps]
-        evaluator = Evaluator(rng, known)
+        evaluator = ExpressionCompiler(rng, known)
         self.steps: list[ScriptStep] = []
         in_pipeline = False
         for i, step in enumerate(script.steps):
             if isinstance(step, Statement):
                 self.steps.append(
-                    Ask(step, statement_name(number, i), i + 1, in_pipeline=in_pipeline, script=self.name)
+                    StatementStep(step, statement_name(number, i), i + 1, in_pipeline=in_pipeline, script=self.name)
                 )
-            elif isinstance(step, Set):
-                self.steps.append(_SetStep(step.name, evaluator.function(step.value), i + 1))
+            elif isinstance(step, SetVariable):
+                self.steps.append(_SetStep(step.name, evaluator.compile_expression(step.value), i + 1))
             elif isinstance(step, Sleep):
-                self.steps.append(_SleepStep(evaluator.function(step.time), step.unit_s, i + 1))
+                self.steps.append(_SleepStep(evaluator.compile_expression(step.time), step.unit_s, i + 1))
             elif isinstance(step, Jump):
-                condition = _always_false if step.unless is None else evaluator.function(step.unless)
+                condition = _always_false if step.unless is None else evaluator.compile_expression(step.unless)
                 self.steps.append(_BranchStep(condition, step.to, i + 1))
             elif isinstance(step, Pipeline):
                 in_pipeline = step.does != "end"
@@ -110,7 +110,7 @@ def _always_false(_: Variables) -> Value:
     return False
 
 
-class Ask:
+class StatementStep:
     """A step that sends an SQL statement and later checks its result."""
 
     __slots__ = (
@@ -143,19 +143,19 @@ class Ask:
         self._columns: dict[str, int] = {}
         self.prepared = PreparedStatement(name, None, self.result_format)
 
-    def execute(self, client: Client) -> int:
+    def execute(self, client: ScriptClient) -> int:
         parameters = None
         if self._names:
             variables = client.variables
             try:
                 parameters = [
                     # Inline the common integer case: a function call per value has a measurable cost.
-                    b"%d" % value if type(value := variables[name]) is int else as_text(value)
+                    b"%d" % value if type(value := variables[name]) is int else encode_parameter(value)
                     for name in self._names
                 ]
             except KeyError as error:
                 raise ScriptError(f"variable :{error.args[0]} has no value yet") from None
-        if parameters and self._types and (types := types_for(self._types, parameters)) is not self._types:
+        if parameters and self._types and (types := types_for_values(self._types, parameters)) is not self._types:
             client.send_unprepared(self._sql, parameters, types, None, self.result_format)
         else:
             client.send_prepared(self.name, parameters, None, self.result_format)
@@ -182,23 +182,23 @@ class Ask:
             return f"\\gset needs one row, there are {result.ntuples}"
         for column in range(result.nfields) if result.ntuples else ():
             value, name = result.get_value(result.ntuples - 1, column), result.fname(column) or b""
-            variables[self._into + decoded(name)] = None if value is None else decoded(value)
+            variables[self._into + decode_text(name)] = None if value is None else decode_text(value)
         return ""
 
     def _column_index(self, result: pq.abc.PGresult, name: str) -> int:
         """Return the index of a result column. Its existence was checked on a server before the load."""
         if name not in self._columns:
-            self._columns = {decoded(result.fname(i) or b""): i for i in range(result.nfields)}
+            self._columns = {decode_text(result.fname(i) or b""): i for i in range(result.nfields)}
         return self._columns[name]
 
 
 class _SetStep:
     __slots__ = ("_name", "_next_step", "_value")
 
-    def __init__(self, name: str, value: Evaluated, next_step: int) -> None:
+    def __init__(self, name: str, value: CompiledExpression, next_step: int) -> None:
         self._name, self._value, self._next_step = name, value, next_step
 
-    def execute(self, client: Client) -> int:
+    def execute(self, client: ScriptClient) -> int:
         client.variables[self._name] = self._value(client.variables)
         return self._next_step
 
@@ -211,7 +211,7 @@ class _RandomRowStep:
     def __init__(self, names: Sequence[str], rows: Sequence[Sequence[Value]], rng: Random, next_step: int) -> None:
         self._names, self._rows, self._random, self._next_step = names, rows, rng.random, next_step
 
-    def execute(self, client: Client) -> int:
+    def execute(self, client: ScriptClient) -> int:
         row = self._rows[int(self._random() * len(self._rows))]
         client.variables.update(zip(self._names, row, strict=True))
         return self._next_step
@@ -220,21 +220,21 @@ class _RandomRowStep:
 class _BranchStep:
     __slots__ = ("_condition", "_else_step", "_next_step")
 
-    def __init__(self, condition: Evaluated, otherwise: int, next_step: int) -> None:
+    def __init__(self, condition: CompiledExpression, otherwise: int, next_step: int) -> None:
         self._condition, self._else_step, self._next_step = condition, otherwise, next_step
 
-    def execute(self, client: Client) -> int:
-        return self._next_step if truth(self._condition(client.variables)) else self._else_step
+    def execute(self, client: ScriptClient) -> int:
+        return self._next_step if is_true(self._condition(client.variables)) else self._else_step
 
 
 class _SleepStep:
     __slots__ = ("_next_step", "_time", "_unit_s")
 
-    def __init__(self, time: Evaluated, unit_s: float, next_step: int) -> None:
+    def __init__(self, time: CompiledExpression, unit_s: float, next_step: int) -> None:
         self._time, self._unit_s, self._next_step = time, unit_s, next_step
 
-    def execute(self, client: Client) -> int:
-        client.sleep(double(self._time(client.variables)) * self._unit_s)
+    def execute(self, client: ScriptClient) -> int:
+        client.sleep(to_double(self._time(client.variables)) * self._unit_s)
         return ~self._next_step
 
 
@@ -244,7 +244,7 @@ class _PipelineStep:
     def __init__(self, action: str, next_step: int) -> None:
         self._action, self._next_step = action, next_step
 
-    def execute(self, client: Client) -> int:
+    def execute(self, client: ScriptClient) -> int:
         return ~self._next_step if client.run_pipeline_command(self._action) else self._next_step
 
 
@@ -256,6 +256,6 @@ class _EndStep:
     def __init__(self, number: int) -> None:
         self._number = number
 
-    def execute(self, client: Client) -> int:
+    def execute(self, client: ScriptClient) -> int:
         client.end_script()
         return ~self._number

@@ -17,14 +17,14 @@ from labkit._internal.remedies import advice
 from labkit.errors import LoadError
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.targets import Target as Target
-from labkit.loadgen.generator.targets import share
+from labkit.loadgen.generator.targets import even_share
 from labkit.loadgen.workloads.base import Workload
 from labkit.results import layout
 from labkit.results.schema import LoadFigures
 
 
 @dataclass(frozen=True)
-class Clients:
+class ClientSpec:
     """Application-style clients: each connection finds a node itself, and may find another when it reconnects.
 
     This mimics libpq with all hosts in one connection string and load_balance_hosts=random.
@@ -58,7 +58,7 @@ class LoadSpec:
         epoch_ns: the run's epoch on the monotonic clock. Recorded times are relative to it.
         start_ns: the earliest start time, on the monotonic clock.
         stop_file: the load ends early when this file appears.
-        live_file: the file for per-second statistics, see `labkit.loadgen.generator.live`.
+        live_file: the file for per-second statistics, see `labkit.loadgen.generator.live_stats`.
         ledger: for writes, the file that records each transaction's intent before sending and its outcome afterwards.
         ledger_transactions: the ledger restarts after this many transactions, or never if None.
         checked_share: for HTTP, the fraction of responses whose JSON is parsed and verified. The others get only a
@@ -86,7 +86,7 @@ class LoadSpec:
     ledger: Path | None = None
     policy: Policy = "round-robin"
     route: Path | None = None
-    clients: Clients | None = None
+    clients: ClientSpec | None = None
     checked_share: float = 0.05
     beside: Path | None = None
     ledger_transactions: int | None = None
@@ -117,11 +117,11 @@ class LoadSpec:
                 targets=self._shard_targets(i, n),
                 arrivals=arrivals,
                 seed=int(seeds[i]),
-                part=layout.shard(self.part, i),
-                live_file=self.live_file and layout.shard(self.live_file, i),
-                ledger=self.ledger and layout.shard(self.ledger, i),
-                clients=self.clients and replace(self.clients, connections=share(self.clients.connections, i, n)),
-                beside=self.beside and layout.shard(self.beside, i),
+                part=layout.shard_path(self.part, i),
+                live_file=self.live_file and layout.shard_path(self.live_file, i),
+                ledger=self.ledger and layout.shard_path(self.ledger, i),
+                clients=self.clients and replace(self.clients, connections=even_share(self.clients.connections, i, n)),
+                beside=self.beside and layout.shard_path(self.beside, i),
             )
             for i, arrivals in enumerate(shards)
         ]
@@ -134,12 +134,12 @@ class LoadSpec:
         """
         ends = itertools.accumulate(target.connections for target in self.targets)
         return tuple(
-            replace(target, connections=share(end, i, n) - share(end - target.connections, i, n))
+            replace(target, connections=even_share(end, i, n) - even_share(end - target.connections, i, n))
             for target, end in zip(self.targets, ends, strict=True)
         )
 
 
-def merge(shards: Sequence[LoadFigures]) -> LoadFigures:
+def merge_shard_results(shards: Sequence[LoadFigures]) -> LoadFigures:
     """Merge the results of a load's shards. The measurement window is the overlap of the shards' windows.
 
     CPU usage is that of the busiest shard, because one saturated generator invalidates the measurement. Raises

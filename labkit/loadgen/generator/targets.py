@@ -21,7 +21,7 @@ class Target:
     behind: tuple[str, ...] = ()
 
 
-def over_http(targets: Sequence[Target]) -> bool:
+def uses_http(targets: Sequence[Target]) -> bool:
     """Return whether the targets are HTTP services. Raises BadInput if only some are: a load uses one protocol."""
     services = [target.name for target in targets if target.conninfo.startswith("http://")]
     if services and len(services) < len(targets):
@@ -29,7 +29,7 @@ def over_http(targets: Sequence[Target]) -> bool:
     return bool(services)
 
 
-def share(total: int, i: int, n: int) -> int:
+def even_share(total: int, i: int, n: int) -> int:
     """Return the i-th of n nearly equal integer shares of `total`. The first shares get the remainder.
 
     The result counts the numbers below `total` that equal i modulo n, so the shares add up to `total`.

@@ -9,21 +9,21 @@ from typing import Any
 import numpy as np
 
 from labkit.errors import BadInput
-from labkit.loadgen.generator.connections import Slot
-from labkit.loadgen.generator.http import Http
+from labkit.loadgen.generator.connections import ConnectionSlot
+from labkit.loadgen.generator.http import HttpTransport
 from labkit.loadgen.generator.polling import Poller
-from labkit.loadgen.generator.postgres import Hosts, Postgres
-from labkit.loadgen.generator.scripts import Scripts
+from labkit.loadgen.generator.postgres import HostSelector, PostgresTransport
+from labkit.loadgen.generator.script_transport import ScriptTransport
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.targets import Target, over_http
-from labkit.loadgen.workloads.base import OverHttp
-from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.loadgen.generator.targets import Target, uses_http
+from labkit.loadgen.workloads.base import HttpWorkload
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 
-class Protocol(typing.Protocol):
+class Transport(typing.Protocol):
     """A way to send a load's requests: as a prepared statement, as scripts or over HTTP."""
 
-    def slots(self, target: Target, hosts: Hosts | None = None) -> Sequence[Slot]:
+    def slots(self, target: Target, hosts: HostSelector | None = None) -> Sequence[ConnectionSlot]:
         """Create the unopened connections to one target, or to the nodes that `hosts` selects. Raises BadInput."""
         ...
 
@@ -46,10 +46,14 @@ class Protocol(typing.Protocol):
         ...
 
 
-def protocol(spec: LoadSpec) -> Protocol:
+def create_transport(spec: LoadSpec) -> Transport:
     """Create the transport that fits a load's targets and workload. Raises BadInput."""
-    if not over_http(spec.targets):
-        return Scripts(spec.workload) if isinstance(spec.workload, Scripted) else Postgres(spec.workload)
-    if not isinstance(spec.workload, OverHttp):
+    if not uses_http(spec.targets):
+        return (
+            ScriptTransport(spec.workload)
+            if isinstance(spec.workload, ScriptWorkload)
+            else PostgresTransport(spec.workload)
+        )
+    if not isinstance(spec.workload, HttpWorkload):
         raise BadInput(f"workload {spec.workload.name} is not available over HTTP")
-    return Http(spec, spec.workload)
+    return HttpTransport(spec, spec.workload)

@@ -14,7 +14,7 @@ from labkit._internal.names import Policy
 from labkit._internal.remedies import advice
 from labkit._internal.units import count
 from labkit.errors import BadInput
-from labkit.loadgen.generator.targets import Target, share
+from labkit.loadgen.generator.targets import Target, even_share
 from labkit.loadgen.routing.arms import Arm
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Serving:
+class ServingNodes:
     """The nodes that serve a load, their total number of connections, and the policy that picks a node per request."""
 
     nodes: Sequence[Node]
@@ -36,7 +36,7 @@ class Serving:
     @property
     def by_node(self) -> list[tuple[Node, int]]:
         """Each node with its share of the connections."""
-        return [(node, share(self.connections, i, len(self.nodes))) for i, node in enumerate(self.nodes)]
+        return [(node, even_share(self.connections, i, len(self.nodes))) for i, node in enumerate(self.nodes)]
 
     @property
     def targets(self) -> tuple[Target, ...]:
@@ -46,12 +46,12 @@ class Serving:
         """Return the connection string that the load uses for `node`."""
         return node.own_conninfo("app", **({"options": self.settings} if self.settings else {}))
 
-    def sends(self, load: LoadSpec) -> LoadSpec:
+    def apply_routing(self, load: LoadSpec) -> LoadSpec:
         return replace(load, policy=self.policy)
 
 
 @dataclass(frozen=True)
-class ThroughService:
+class ServiceEndpoint:
     """An HTTP service as the target of a load: its URL, the number of HTTP connections, and the nodes `behind` it."""
 
     url: str
@@ -64,22 +64,22 @@ class ThroughService:
         return (Target(self.name, self.url, self.connections, self.behind),)
 
 
-def serving(arm: Arm, cluster: Cluster, connections: int, policy: Policy = "round-robin") -> Serving:
+def resolve_arm(arm: Arm, cluster: Cluster, connections: int, policy: Policy = "round-robin") -> ServingNodes:
     """Resolve an arm to nodes and a connection count, using the nodes' current roles. Raises BadInput."""
     replicas = len(cluster.replicas()) if arm.more_connections else 0
-    return Serving(nodes_for(arm, cluster), arm.connections(connections, replicas), policy)
+    return ServingNodes(nodes_for_arm(arm, cluster), arm.connections(connections, replicas), policy)
 
 
-def nodes_for(arm: Arm, cluster: Cluster) -> list[Node]:
+def nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
     """Return the nodes that serve reads in an arm, using their current roles. Raises BadInput."""
     replicas = cluster.replicas() if arm.replicas or arm.more_connections else []
-    if not replicas and arm.least_replicas:
+    if not replicas and arm.min_replicas:
         cluster.primary()  # raises a more accurate error if no server responds at all
-        remedy = cluster.remedy("up", "adds them", replicas=arm.least_replicas)
+        remedy = cluster.remedy("up", "adds them", replicas=arm.min_replicas)
         raise BadInput(f"arm {arm}: cluster {cluster.name} has no replica", remedy=remedy)
-    if len(replicas) < arm.least_replicas:
+    if len(replicas) < arm.min_replicas:
         raise BadInput(
-            f"arm {arm} needs {count(arm.least_replicas, 'replica')}, cluster {cluster.name} has {len(replicas)} up",
+            f"arm {arm} needs {count(arm.min_replicas, 'replica')}, cluster {cluster.name} has {len(replicas)} up",
             remedy=advice("name other arms"),
         )
     chosen = replicas if arm.replicas == "all" else replicas[: arm.replicas]

@@ -26,7 +26,7 @@ class Arm(str):
         return super().__new__(cls, name)
 
     @property
-    def least_replicas(self) -> int:
+    def min_replicas(self) -> int:
         """The number of replicas that the arm requires. An arm of the primary and all replicas requires none."""
         if self.more_connections:
             return 2  # with one replica, the connection count would not increase
@@ -50,6 +50,6 @@ REPLICAS_MORE = Arm(names.REPLICAS_MORE, primary=False, replicas="all", more_con
 ALL_NODES = Arm(names.ALL_NODES, primary=True, replicas="all")
 
 
-def some_replicas(count: int) -> Arm:
+def first_replicas_arm(count: int) -> Arm:
     """Return the arm that reads from the first `count` replicas."""
-    return Arm(names.some_replicas(count), primary=False, replicas=count)
+    return Arm(names.replica_count_arm(count), primary=False, replicas=count)

@@ -10,11 +10,11 @@ from typing import Protocol, assert_never
 
 from labkit._internal.names import Policy
 
-Pick = Callable[[], int]
+Picker = Callable[[], int]
 """A function that returns the index of the node for the next operation."""
 
 
-class Pickable(Protocol):
+class NodeLoad(Protocol):
     """The load figures that a policy reads from a node or its connection pool."""
 
     @property
@@ -28,7 +28,7 @@ class Pickable(Protocol):
         ...
 
 
-def policy(name: Policy, nodes: Sequence[Pickable], rng: random.Random | None = None) -> Pick:
+def make_picker(name: Policy, nodes: Sequence[NodeLoad], rng: random.Random | None = None) -> Picker:
     """Return a picker that applies the named policy to one or more nodes. Randomised policies use `rng`.
 
     A picker does not know which nodes are down. When a node goes down or comes back, the caller must build a new picker
@@ -51,12 +51,12 @@ def policy(name: Policy, nodes: Sequence[Pickable], rng: random.Random | None = 
             assert_never(name)
 
 
-def round_robin(nodes: Sequence[object]) -> Pick:
+def round_robin(nodes: Sequence[object]) -> Picker:
     """Return a lock-free round-robin picker. A pick is a single C call, so it is atomic under the GIL."""
     return itertools.cycle(range(len(nodes))).__next__
 
 
-def _round_robin_locked(nodes: Sequence[object]) -> Pick:
+def _round_robin_locked(nodes: Sequence[object]) -> Picker:
     """Return a round-robin picker whose counter is guarded by a mutex, as in the original system."""
     lock, count, next_index = threading.Lock(), len(nodes), 0
 
@@ -70,12 +70,12 @@ def _round_robin_locked(nodes: Sequence[object]) -> Pick:
     return pick
 
 
-def _uniform_random(nodes: Sequence[object], rng: random.Random) -> Pick:
+def _uniform_random(nodes: Sequence[object], rng: random.Random) -> Picker:
     uniform, count = rng.random, len(nodes)
     return lambda: int(uniform() * count)
 
 
-def _least_in_flight(nodes: Sequence[Pickable]) -> Pick:
+def _least_in_flight(nodes: Sequence[NodeLoad]) -> Picker:
     """Return a picker that chooses the node with the fewest operations in flight. Ties are broken round-robin."""
     count, picked = len(nodes), len(nodes) - 1
 
@@ -88,7 +88,7 @@ def _least_in_flight(nodes: Sequence[Pickable]) -> Pick:
     return pick
 
 
-def _two_random_choices(nodes: Sequence[Pickable], rng: random.Random) -> Pick:
+def _two_random_choices(nodes: Sequence[NodeLoad], rng: random.Random) -> Picker:
     """Return a picker that samples two nodes and chooses the one with fewer operations in flight.
 
     Comparing only two nodes is enough to keep the busiest node close to the average: M. Mitzenmacher, "The Power of Two
@@ -106,7 +106,7 @@ def _two_random_choices(nodes: Sequence[Pickable], rng: random.Random) -> Pick:
     return pick
 
 
-def _latency_weighted(nodes: Sequence[Pickable], rng: random.Random) -> Pick:
+def _latency_weighted(nodes: Sequence[NodeLoad], rng: random.Random) -> Picker:
     """Return a random picker that weights each node by the inverse of its recent latency.
 
     A node without a latency sample gets the weight of the fastest node.
@@ -124,6 +124,6 @@ def _latency_weighted(nodes: Sequence[Pickable], rng: random.Random) -> Pick:
 _EWMA_WINDOW = 32
 
 
-def lately(average_ns: float, latency_ns: float) -> float:
+def update_ewma(average_ns: float, latency_ns: float) -> float:
     """Return the exponentially weighted moving average after one more latency sample (window: about 32 samples)."""
     return average_ns + (latency_ns - average_ns) / _EWMA_WINDOW if average_ns else latency_ns

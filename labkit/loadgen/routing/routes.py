@@ -27,13 +27,13 @@ class ReadRoute:
         return self.name
 
     @property
-    def looks_at_lag(self) -> bool:
+    def checks_lag(self) -> bool:
         """Whether the route can exclude replicas that lag too far behind."""
         return self.watched or (self.balancer is not None and BALANCERS[self.balancer].health_checks != "none")
 
 
 def _policy_route(policy: names.Policy, *, watched: bool) -> ReadRoute:
-    return ReadRoute(names.watched(policy) if watched else policy, policy, watched)
+    return ReadRoute(names.health_checked_route(policy) if watched else policy, policy, watched)
 
 
 def _balancer_route(balancer: str, mode: str) -> ReadRoute:
@@ -48,7 +48,7 @@ _ALL_ROUTES = (
 )
 ROUTES = {route.name: route for route in _ALL_ROUTES}
 """All routes, keyed by the name under which runs record them."""
-BALANCED = tuple(
+DEFAULT_BALANCER_ROUTES = tuple(
     _balancer_route(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.default_routes
 )
 """The balancer routes that are measured by default."""

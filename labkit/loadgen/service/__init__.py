@@ -4,7 +4,7 @@
 database driver and this package, because its resource use is measured and it must run in a minimal container image.
 """
 
-from labkit.loadgen.service.process import Service, running
+from labkit.loadgen.service.process import Service, run_service
 from labkit.loadgen.service.spec import ServedNode, ServiceSpec
 
-__all__ = ["ServedNode", "Service", "ServiceSpec", "running"]
+__all__ = ["ServedNode", "Service", "ServiceSpec", "run_service"]

@@ -27,10 +27,10 @@ import uvloop
 
 from labkit._internal.remedies import advice
 from labkit.errors import BadInput, LabkitError
-from labkit.loadgen.service.app import make_app, statements
-from labkit.loadgen.service.bounds import bounded
+from labkit.loadgen.service.app import make_app, prepared_statements
+from labkit.loadgen.service.client_limits import make_limited_protocol
 from labkit.loadgen.service.metrics import Metrics
-from labkit.loadgen.service.nodes import NodePools
+from labkit.loadgen.service.node_pools import NodePools
 from labkit.loadgen.service.spec import ServiceSpec
 
 DRAIN_S = 5
@@ -74,7 +74,7 @@ def main() -> int:
 
 async def _serve(spec: ServiceSpec, listener: socket.socket, status_out: TextIO, *, with_parent: bool) -> None:
     metrics = Metrics()
-    nodes = NodePools(spec, statements(), metrics)
+    nodes = NodePools(spec, prepared_statements(), metrics)
     if with_parent:
         await nodes.open()
     else:
@@ -83,7 +83,7 @@ async def _serve(spec: ServiceSpec, listener: socket.socket, status_out: TextIO,
         host, port = listener.getsockname()[:2]
         config = uvicorn.Config(
             make_app(nodes, metrics),
-            http=bounded(spec),
+            http=make_limited_protocol(spec),
             ws="none",
             lifespan="off",
             access_log=False,

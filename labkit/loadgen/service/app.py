@@ -21,10 +21,10 @@ from starlette.routing import Route, Router
 
 from labkit.loadgen.service import openapi
 from labkit.loadgen.service.metrics import Metrics
-from labkit.loadgen.service.nodes import NodePools
-from labkit.loadgen.service.pool import Away
-from labkit.loadgen.service.timing import KEY, TimedEndpoint
-from labkit.loadgen.workloads import READS, SERVED
+from labkit.loadgen.service.node_pools import NodePools
+from labkit.loadgen.service.pool import NodeUnavailable
+from labkit.loadgen.service.timing import TIMING_SCOPE_KEY, TimedEndpoint
+from labkit.loadgen.workloads import READ_WORKLOADS, SERVICE_ENDPOINTS
 from labkit.loadgen.workloads.base import Endpoint
 
 logger = logging.getLogger("labkit.service")
@@ -34,14 +34,14 @@ RETRY_AFTER_S = 1
 _Handler = Callable[[Request], Awaitable[Response]]
 
 
-def statements() -> list[str]:
+def prepared_statements() -> list[str]:
     """Return the statements that every connection prepares."""
-    return [_workload_sql(name) for name in SERVED]
+    return [_workload_sql(name) for name in SERVICE_ENDPOINTS]
 
 
 def make_app(nodes: NodePools, metrics: Metrics) -> Router:
     """Build the ASGI application on top of open node pools."""
-    document = openapi.document()
+    document = openapi.build_document()
     page = openapi.render_docs_page(document)
 
     async def health(request: Request) -> Response:
@@ -71,9 +71,9 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
         del request
         return HTMLResponse(page)
 
-    reads = {name: _make_read_handler(nodes, _workload_sql(name), served) for name, served in SERVED.items()}
+    reads = {name: _make_read_handler(nodes, _workload_sql(name), served) for name, served in SERVICE_ENDPOINTS.items()}
     # Sorting puts /v1/user/search before /v1/user/{id}, which would otherwise match `search` as an id.
-    paths = dict(sorted((path, reads[name]) for name, served in SERVED.items() for path in served.paths)) | {
+    paths = dict(sorted((path, reads[name]) for name, served in SERVICE_ENDPOINTS.items() for path in served.paths)) | {
         "/health": health,
         "/ready": ready,
         "/metrics": read_metrics,
@@ -94,8 +94,8 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
 
 def _workload_sql(name: str) -> str:
     """Return a workload's SQL. For endpoints that return a list, append a LIMIT parameter."""
-    read = READS[name]
-    if SERVED[name].one:
+    read = READ_WORKLOADS[name]
+    if SERVICE_ENDPOINTS[name].one:
         return read.statement
     return f"SELECT * FROM ({read.statement}) AS found LIMIT ${len(read.types) + 1}"
 
@@ -108,7 +108,7 @@ def _make_read_handler(nodes: NodePools, statement: str, endpoint: Endpoint) -> 
     async def get_one(request: Request) -> Response:
         params = {**request.query_params, **request.path_params} if has_query else request.path_params
         values = vars(validate(params)).values()
-        rows = await nodes.read(statement, *endpoint.arguments(*values), timing=request.scope[KEY])
+        rows = await nodes.read(statement, *endpoint.arguments(*values), timing=request.scope[TIMING_SCOPE_KEY])
         if not rows:
             key = " ".join(params[name] for name in endpoint.parameters)
             return _json_error(404, f"there is no {endpoint.row.__name__.lower()} {key}")
@@ -116,7 +116,9 @@ def _make_read_handler(nodes: NodePools, statement: str, endpoint: Endpoint) -> 
 
     async def get_list(request: Request) -> Response:
         *values, limit = vars(validate({**request.query_params, **request.path_params})).values()
-        rows = await nodes.read(statement, *endpoint.arguments(*values), limit + 1, timing=request.scope[KEY])
+        rows = await nodes.read(
+            statement, *endpoint.arguments(*values), limit + 1, timing=request.scope[TIMING_SCOPE_KEY]
+        )
         headers = {"X-Limit": str(limit), "X-Truncated": "true" if len(rows) > limit else "false"}
         return Response(
             to_json([_row_to_dict(row) for row in rows[:limit]]), media_type="application/json", headers=headers
@@ -142,7 +144,7 @@ def _error_response(request: Request, error: Exception) -> Response:
             return _json_error(400, "; ".join(f"{problem['loc'][-1]}: {problem['msg']}" for problem in error.errors()))
         case HTTPException():
             return _json_error(error.status_code, error.detail, error.headers)
-        case Away():
+        case NodeUnavailable():
             return _unavailable(str(error))
         case asyncpg.PostgresError():
             logger.error("%s: %s", request.url.path, error)

@@ -15,7 +15,7 @@ BUCKETS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0
 _BOUNDS_NS = [round(bound * 1e9) for bound in BUCKETS_S]
 
 
-class Durations:
+class DurationHistogram:
     """A histogram of durations with the bucket bounds BUCKETS_S."""
 
     __slots__ = ("_buckets", "_sum_ns")
@@ -33,16 +33,16 @@ class Durations:
         family.add_metric([node], list(zip(bounds, accumulate(self._buckets), strict=True)), self._sum_ns / 1e9)
 
 
-class NodeDurations(Collector):
+class PerNodeHistogram(Collector):
     """A lock-free histogram per node. Two of prometheus_client's locking histograms cost 5 % of a request's CPU."""
 
     def __init__(self, name: str, text: str, registry: CollectorRegistry) -> None:
         self._name, self._text = name, text
-        self._nodes: dict[str, Durations] = {}
+        self._nodes: dict[str, DurationHistogram] = {}
         registry.register(self)
 
-    def of(self, node: str) -> Durations:
-        return self._nodes.setdefault(node, Durations())
+    def for_node(self, node: str) -> DurationHistogram:
+        return self._nodes.setdefault(node, DurationHistogram())
 
     def collect(self) -> Iterator[Metric]:
         family = HistogramMetricFamily(self._name, self._text, labels=["node"])
@@ -65,10 +65,12 @@ class Metrics:
         self.opened = Counter(
             "labkit_pool_opened_total", "Connections opened since the start.", ["node"], registry=self.registry
         )
-        self.acquire = NodeDurations(
+        self.acquire = PerNodeHistogram(
             "labkit_pool_acquire_seconds", "How long requests waited for a connection.", self.registry
         )
-        self.query = NodeDurations("labkit_query_seconds", "How long the node took to answer a query.", self.registry)
+        self.query = PerNodeHistogram(
+            "labkit_query_seconds", "How long the node took to answer a query.", self.registry
+        )
         self.requests = Counter(
             "labkit_http_requests_total",
             "HTTP requests answered.",

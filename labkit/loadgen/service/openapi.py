@@ -10,10 +10,10 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, Field, TypeAdapter, create_model
 
-from labkit.loadgen.workloads import SERVED
+from labkit.loadgen.workloads import SERVICE_ENDPOINTS
 from labkit.loadgen.workloads.base import Endpoint
 
-DEFAULT_LIMIT, MOST_ROWS = 100, 1000
+DEFAULT_LIMIT, MAX_ROWS = 100, 1000
 
 # PostgreSQL text cannot contain a NUL byte.
 _Text = Annotated[str, Field(min_length=1, max_length=100, pattern=r"^[^\x00]+$")]
@@ -33,23 +33,25 @@ def request_model(endpoint: Endpoint) -> type[BaseModel]:
     """Return the model of an endpoint's parameters, in order, followed by `limit` if the endpoint returns a list."""
     fields: dict[str, Any] = {name: (_Text if kind is str else kind, ...) for name, kind in endpoint.parameters.items()}
     if not endpoint.one:
-        fields["limit"] = (int, Field(DEFAULT_LIMIT, ge=1, le=MOST_ROWS))
+        fields["limit"] = (int, Field(DEFAULT_LIMIT, ge=1, le=MAX_ROWS))
     return create_model("Request", **fields)
 
 
-def document() -> _Json:
+def build_document() -> _Json:
     """Build the OpenAPI 3.1 document."""
     alive = _response("The service is alive.", {"type": "object"})
     ready = _response("At least one node is up. Lists the state of each node.", {"type": "object"})
     metrics = _response(
         "Pool, query and request metrics.", {"type": "string"}, "text/plain", "application/openmetrics-text"
     )
-    paths = {path: _read_operation(endpoint, path) for endpoint in SERVED.values() for path in endpoint.paths} | {
+    paths = {
+        path: _read_operation(endpoint, path) for endpoint in SERVICE_ENDPOINTS.values() for path in endpoint.paths
+    } | {
         "/health": _operation("Liveness check, independent of the database.", alive),
         "/ready": _operation("Readiness check: whether the service can reach a node.", ready, 503),
         "/metrics": _operation("Prometheus metrics.", metrics),
     }
-    models = [*(endpoint.row for endpoint in SERVED.values()), Problem]
+    models = [*(endpoint.row for endpoint in SERVICE_ENDPOINTS.values()), Problem]
     about = "Users of a cluster: the paths of the course's specification and, under /v1, of the original system."
     return {
         "openapi": "3.1.0",

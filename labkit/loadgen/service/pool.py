@@ -13,11 +13,11 @@ from typing import Any
 
 import asyncpg
 
-from labkit.loadgen.routing.policies import lately
-from labkit.loadgen.service.connecting import connect, dsn
+from labkit.loadgen.routing.policies import update_ewma
+from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 from labkit.loadgen.service.metrics import Metrics
 from labkit.loadgen.service.spec import ServedNode, ServiceSpec
-from labkit.loadgen.service.timing import Timing
+from labkit.loadgen.service.timing import RequestTiming
 
 logger = logging.getLogger("labkit.service")
 
@@ -26,7 +26,7 @@ _RELEASE_TIMEOUT_S = 1.0  # time allowed for cancelling an abandoned query
 _CHECK_INTERVAL_S = 1.0  # how often a healthy pool is checked for missing connections
 _BACKOFF_S = (0.05, 2.0)  # initial and maximum delay between attempts to reach a node that is down
 
-CANNOT_CONNECT = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
+CONNECT_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 """The errors that a connection attempt can raise: from the server, asyncpg or the OS (including TimeoutError)."""
 _CONNECTION_LOST_ERRORS = (
     asyncpg.PostgresConnectionError,
@@ -41,15 +41,15 @@ _RECOVERY_CONFLICT_ERRORS = (asyncpg.QueryCanceledError, asyncpg.SerializationEr
 """The errors with which a replica cancels queries that block WAL replay."""
 
 
-class Away(Exception):
+class NodeUnavailable(Exception):
     """The node cannot serve this request, but another node may."""
 
 
-class Full(Away):
+class PoolExhausted(NodeUnavailable):
     """Too many requests are waiting for a connection to the node, or this request has waited too long."""
 
 
-class Turns:
+class FifoSemaphore:
     """A first-in, first-out semaphore whose waiters time out after `timeout_s`.
 
     asyncio.Semaphore inside asyncio.timeout does the same, but costs the service 7 % more CPU per request.
@@ -59,7 +59,7 @@ class Turns:
         self._free, self._timeout_s = slots, timeout_s
         self._waiting: deque[asyncio.Future[None]] = deque()
 
-    async def take(self) -> None:
+    async def acquire(self) -> None:
         """Wait for a free slot. Raises TimeoutError."""
         if self._free:
             self._free -= 1
@@ -72,12 +72,12 @@ class Turns:
             await waiter
         except asyncio.CancelledError:
             if not waiter.cancelled() and waiter.exception() is None:  # granted a slot just as it was cancelled
-                self.end()
+                self.release()
             raise
         finally:
             timer.cancel()
 
-    def end(self) -> None:
+    def release(self) -> None:
         """Hand the slot to the first waiter, or free it if nobody waits."""
         while self._waiting:
             waiter = self._waiting.popleft()
@@ -110,7 +110,7 @@ class Pool:
     ) -> None:
         self.name, self.down_reason, self.in_flight, self.latency_ns = node.name, "not connected yet", 0, 0.0
         self.lag_reason = ""
-        self._size, self.dsn, self._statements = node.connections, dsn(node.conninfo), statements
+        self._size, self.dsn, self._statements = node.connections, conninfo_to_dsn(node.conninfo), statements
         self._spec, self._on_change = spec, on_change
         self._pool: Any = None
         self._in_use: set[Any] = set()
@@ -118,11 +118,11 @@ class Pool:
         self._idle: list[Any] = []
         self._response_count = 0
         # asyncpg's own queue is unfair: new requests overtake waiting ones, which then rejoin at the back.
-        self._slots = Turns(node.connections, spec.acquire_timeout_s)
+        self._slots = FifoSemaphore(node.connections, spec.acquire_timeout_s)
         self._needs_check = asyncio.Event()
         self._opened = metrics.opened.labels(node.name)
-        self._acquire_time = metrics.acquire.of(node.name).add
-        self._query_time = metrics.query.of(node.name).add
+        self._acquire_time = metrics.acquire.for_node(node.name).add
+        self._query_time = metrics.query.for_node(node.name).add
         metrics.register_pool(
             node.name,
             size=lambda: self._pool.get_size() if self._pool else 0,
@@ -180,7 +180,7 @@ class Pool:
             try:
                 await self.open()
                 failures = 0
-            except CANNOT_CONNECT as error:
+            except CONNECT_ERRORS as error:
                 self._mark_down(str(error) or f"no connection within {_CONNECT_TIMEOUT_S:g} s")
                 if self._response_count == responses:
                     for connection in self._in_use:
@@ -192,16 +192,16 @@ class Pool:
     async def close(self) -> None:
         """Close all connections. Those in use get a short grace period."""
         if self._pool is not None:
-            with contextlib.suppress(*CANNOT_CONNECT):
+            with contextlib.suppress(*CONNECT_ERRORS):
                 async with asyncio.timeout(_RELEASE_TIMEOUT_S):
                     while self._idle:
                         await self._pool.release(self._idle.pop())
                     await self._pool.close()
 
-    async def fetch(self, statement: str, *arguments: object, timing: Timing) -> list[Any]:
+    async def fetch(self, statement: str, *arguments: object, timing: RequestTiming) -> list[Any]:
         """Run a statement and return its rows. Raises NodeUnavailable, or asyncpg.PostgresError for an SQL error."""
         if self.in_flight - len(self._in_use) >= self._spec.max_waiting:
-            raise Full(f"{self.name}: {self._spec.max_waiting} requests wait for a connection already")
+            raise PoolExhausted(f"{self.name}: {self._spec.max_waiting} requests wait for a connection already")
         self.in_flight += 1
         try:
             connection = await self._acquire(timing)
@@ -217,17 +217,17 @@ class Pool:
             self._response_count += 1
             return rows
         except _RECOVERY_CONFLICT_ERRORS as error:
-            raise Away(f"{self.name}: {error}") from error
+            raise NodeUnavailable(f"{self.name}: {error}") from error
         except _CONNECTION_LOST_ERRORS as error:
             self._needs_check.set()
             if isinstance(error, asyncpg.InternalClientError):
                 connection.terminate()  # it would fail the next request too
-            raise Away(f"{self.name}: {str(error) or 'no response in time'}") from error
+            raise NodeUnavailable(f"{self.name}: {str(error) or 'no response in time'}") from error
         finally:
             spent_ns = monotonic_ns() - sent_ns
             timing.query_ns += spent_ns
             self._query_time(spent_ns)
-            self.latency_ns = lately(self.latency_ns, spent_ns)
+            self.latency_ns = update_ewma(self.latency_ns, spent_ns)
             self._in_use.remove(connection)
             self.in_flight -= 1
             try:
@@ -235,15 +235,15 @@ class Pool:
                     self._idle.append(connection)
                 else:
                     await self._pool.release(connection, timeout=_RELEASE_TIMEOUT_S)
-            except CANNOT_CONNECT as error:  # asyncpg has closed the connection that it could not release
+            except CONNECT_ERRORS as error:  # asyncpg has closed the connection that it could not release
                 logger.debug("%s: %s", self.name, error)
             finally:
-                self._slots.end()
+                self._slots.release()
 
-    async def _acquire(self, timing: Timing) -> Any:
+    async def _acquire(self, timing: RequestTiming) -> Any:
         requested_ns = monotonic_ns()
         try:
-            await self._slots.take()
+            await self._slots.acquire()
             try:
                 if self.down_reason:
                     raise asyncpg.InterfaceError(self.down_reason)
@@ -255,14 +255,14 @@ class Pool:
                 remaining_s = self._spec.acquire_timeout_s - (monotonic_ns() - requested_ns) / 1e9
                 return await self._pool.acquire(timeout=remaining_s)
             except BaseException:
-                self._slots.end()
+                self._slots.release()
                 raise
         except TimeoutError as error:
             self._needs_check.set()
-            raise Full(f"{self.name}: no connection within {self._spec.acquire_timeout_s:g} s") from error
-        except CANNOT_CONNECT as error:
+            raise PoolExhausted(f"{self.name}: no connection within {self._spec.acquire_timeout_s:g} s") from error
+        except CONNECT_ERRORS as error:
             self._needs_check.set()
-            raise Away(f"{self.name}: {error}") from error
+            raise NodeUnavailable(f"{self.name}: {error}") from error
         finally:
             spent_ns = monotonic_ns() - requested_ns
             timing.pool_ns += spent_ns

@@ -32,7 +32,7 @@ class Service:
 
 
 @contextlib.contextmanager
-def running(spec: ServiceSpec, log: Path | None = None) -> Iterator[Service]:
+def run_service(spec: ServiceSpec, log: Path | None = None) -> Iterator[Service]:
     """Start the service and yield it once it is ready. It stops after the with-block, or when this process dies.
 
     Its output goes to `log`, or to standard error if that is None. Raises BadInput if the port cannot be used. Raises

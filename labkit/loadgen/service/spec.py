@@ -7,7 +7,9 @@ from dataclasses import asdict, dataclass, field
 
 from labkit._internal import names
 
-OPEN_TO_ALL = "The service asks for no password: while it runs, every user of this machine can read the users from it."
+NO_AUTH_WARNING = (
+    "The service asks for no password: while it runs, every user of this machine can read the users from it."
+)
 
 
 @dataclass(frozen=True)

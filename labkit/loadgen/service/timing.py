@@ -18,12 +18,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-KEY = "labkit.timing"
+TIMING_SCOPE_KEY = "labkit.timing"
 """The key under which a request's ASGI scope holds its Timing."""
 _METHODS = ("GET", "HEAD")
 
 
-class Timing:
+class RequestTiming:
     """The nanoseconds that one request has spent so far waiting for connections and running queries."""
 
     __slots__ = ("pool_ns", "query_ns")
@@ -50,7 +50,7 @@ class TimedEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         began_ns = monotonic_ns()
-        timing = scope[KEY] = Timing()
+        timing = scope[TIMING_SCOPE_KEY] = RequestTiming()
         request, method = Request(scope), scope["method"]
         try:
             if method not in _METHODS:

@@ -14,22 +14,22 @@ import pkgutil
 from importlib import import_module
 
 from labkit.errors import BadInput
-from labkit.loadgen.workloads.base import Dataset, Read
+from labkit.loadgen.workloads.base import Dataset, ReadWorkload
 from labkit.loadgen.workloads.get_user import GetUserByNumber
 
 _MODULES = [import_module(module.name) for module in pkgutil.iter_modules(__path__, f"{__name__}.")]
 
-READS: dict[str, type[Read]] = {
+READ_WORKLOADS: dict[str, type[ReadWorkload]] = {
     module.OFFERED.name: module.OFFERED for module in _MODULES if hasattr(module, "OFFERED")
 }
 """The read workloads by name."""
-SERVED = {name: read.endpoint for name, read in READS.items() if read.endpoint}
+SERVICE_ENDPOINTS = {name: read.endpoint for name, read in READ_WORKLOADS.items() if read.endpoint}
 """The endpoints of the HTTP service, by workload name."""
 
 
-def workload(name: str, data: Dataset, *, hit_ratio: float = 0.0) -> Read:
+def create_workload(name: str, data: Dataset, *, hit_ratio: float = 0.0) -> ReadWorkload:
     """Create the named read workload, or the one that only the benchmarks use. Raises BadInput."""
-    classes = READS | {GetUserByNumber.name: GetUserByNumber}
+    classes = READ_WORKLOADS | {GetUserByNumber.name: GetUserByNumber}
     if name not in classes:
         raise BadInput(f"unknown workload {name!r}")
     return classes[name](data, hit_ratio)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from labkit._internal import names
-from labkit.loadgen.workloads.base import INT8_OID, TEXT_OID, Check, Parameters, Result, Rng
+from labkit.loadgen.workloads.base import INT8_OID, TEXT_OID, Parameters, Result, ResultCheck, Rng
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class AppendRows:
         for key in itertools.count(self.first_key, self.rows_per_tx):
             yield [key.to_bytes(8, "big"), payload]
 
-    def checker(self) -> Check:
+    def checker(self) -> ResultCheck:
         expected_rows = self.rows_per_tx
 
         def is_correct(result: Result, parameters: Parameters) -> bool:
@@ -57,7 +57,7 @@ class AppendRows:
 
 
 @dataclass(frozen=True)
-class Inserts(AppendRows):
+class InsertWorkload(AppendRows):
     """The workload `insert`. All load tests share one table, whose column `load` names the run that wrote each row."""
 
     table: str = "labkit_inserts"

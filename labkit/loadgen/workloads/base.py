@@ -15,14 +15,14 @@ if TYPE_CHECKING:  # The service's image has no numpy, and importing the paramet
     from labkit.loadgen.dataset import DatasetSpec
 
 UUID_OID, TEXT_OID, INT8_OID = 2950, 25, 20
-CHUNK = 1024  # random values are sampled in batches of this size, which takes under a millisecond
+BATCH_SIZE = 1024  # random values are sampled in batches of this size, which takes under a millisecond
 
 Dataset: TypeAlias = "DatasetSpec"
 Rng: TypeAlias = "np.random.Generator"
 Result: TypeAlias = "pq.abc.PGresult"
 Parameters = list[bytes]
-Check = Callable[[Result, Parameters], bool]
-Keys = Callable[[list[Parameters]], list[bytes]]
+ResultCheck = Callable[[Result, Parameters], bool]
+KeysFunction = Callable[[list[Parameters]], list[bytes]]
 
 
 @dataclass
@@ -38,7 +38,7 @@ class User:
 
 
 USER_KEYS = dict.fromkeys(field.name for field in fields(User)).keys()
-COLUMNS = ", ".join(USER_KEYS)
+USER_COLUMNS = ", ".join(USER_KEYS)
 
 
 class Workload(Protocol):
@@ -64,12 +64,12 @@ class Workload(Protocol):
         """Yield one list of parameters per request, forever."""
         ...
 
-    def checker(self) -> Check:
+    def checker(self) -> ResultCheck:
         """Return a function that checks whether a result (in binary format) is correct for its parameters."""
         ...
 
 
-def keys_of(workload: Workload) -> Keys | None:
+def get_keys_method(workload: Workload) -> KeysFunction | None:
     """Return the workload's optional `keys` method, or None.
 
     A read workload defines `keys` if a correct result is any single row that begins with a known value. The method
@@ -79,7 +79,7 @@ def keys_of(workload: Workload) -> Keys | None:
     return getattr(workload, "keys", None) if "keys" in vars(type(workload)) else None
 
 
-class HttpAnswer:
+class HttpResponse:
     """A successful HTTP response, as the load generator passes it to a workload's checks."""
 
     __slots__ = ("body", "code", "ntuples", "status")
@@ -96,12 +96,12 @@ class HttpAnswer:
 
 HttpRequest = Sequence[Any]
 """The URL path as bytes, followed by any values that the workload needs to check the response."""
-HttpCheck = Callable[[HttpAnswer, HttpRequest], bool]
-HttpJudge = Callable[[Any, HttpRequest], bool]
+HttpCheck = Callable[[HttpResponse, HttpRequest], bool]
+JsonCheck = Callable[[Any, HttpRequest], bool]
 
 
 @runtime_checkable
-class OverHttp(Protocol):
+class HttpWorkload(Protocol):
     """A workload that can also be sent to the HTTP service, with the same requests in the same order."""
 
     def http_requests(self, rng: Rng) -> Iterator[HttpRequest]:
@@ -112,7 +112,7 @@ class OverHttp(Protocol):
         """Return a quick check of a response's raw body. It runs on every response, so it must not parse JSON."""
         ...
 
-    def http_judge(self) -> HttpJudge:
+    def json_checker(self) -> JsonCheck:
         """Return a thorough check that compares a response's parsed JSON with all known values."""
         ...
 
@@ -139,7 +139,7 @@ class Endpoint:
 
 
 @dataclass(frozen=True)
-class Read:
+class ReadWorkload:
     """The base class of workloads that read the users table.
 
     A subclass implements `Workload`, and also `HttpWorkload` if it has an endpoint. `hit_ratio` is the share of
@@ -159,5 +159,5 @@ class Read:
     def requests(self, rng: Rng) -> Iterator[Parameters]:
         raise NotImplementedError
 
-    def checker(self) -> Check:
+    def checker(self) -> ResultCheck:
         raise NotImplementedError

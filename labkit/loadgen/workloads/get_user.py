@@ -13,20 +13,20 @@ _PATH = b"/user/get/"
 _UUID_TEMPLATE = b"........-....-....-....-............"
 
 
-class GetUser(base.Read):
+class GetUser(base.ReadWorkload):
     """A workload that reads one random existing user by id."""
 
     name = names.GET_USER
-    statement = f"SELECT {base.COLUMNS} FROM users WHERE id = $1"
+    statement = f"SELECT {base.USER_COLUMNS} FROM users WHERE id = $1"
     types = (base.UUID_OID,)
     endpoint = base.Endpoint("One user.", ("/user/get/{id}", "/v1/user/{id}"), {"id": UUID}, one=True)
     k6_script = "get_user.js"  # requests all users; a fixed list of paths would stay cached on the servers
 
     def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
         while True:
-            yield from [[user] for user in self.data.ids_of(rng.integers(0, self.data.users, base.CHUNK))]
+            yield from [[user] for user in self.data.ids_of(rng.integers(0, self.data.users, base.BATCH_SIZE))]
 
-    def checker(self) -> base.Check:
+    def checker(self) -> base.ResultCheck:
         def is_correct(result: base.Result, parameters: base.Parameters) -> bool:
             return result.ntuples == 1 and result.get_value(0, 0) == parameters[0]
 
@@ -38,10 +38,10 @@ class GetUser(base.Read):
     def http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
         """Yield (path, user number) forever."""
         width = len(_PATH + _UUID_TEMPLATE)
-        paths = bytearray((_PATH + _UUID_TEMPLATE) * base.CHUNK)
+        paths = bytearray((_PATH + _UUID_TEMPLATE) * base.BATCH_SIZE)
         digit_offsets = [len(_PATH) + at for at, character in enumerate(_UUID_TEMPLATE) if character == ord(".")]
         while True:
-            numbers = rng.integers(0, self.data.users, base.CHUNK).tolist()
+            numbers = rng.integers(0, self.data.users, base.BATCH_SIZE).tolist()
             digits = b"".join(self.data.ids_of(numbers)).hex().encode()
             for digit, offset in enumerate(digit_offsets):  # fill in this hex digit in all paths at once
                 paths[offset::width] = digits[digit :: len(digit_offsets)]
@@ -52,13 +52,13 @@ class GetUser(base.Read):
     def http_checker(self) -> base.HttpCheck:
         id_offset = len(_PATH)
 
-        def is_correct(response: base.HttpAnswer, request: base.HttpRequest) -> bool:
+        def is_correct(response: base.HttpResponse, request: base.HttpRequest) -> bool:
             response.ntuples = 1
             return request[0][id_offset:] in response.body
 
         return is_correct
 
-    def http_judge(self) -> base.HttpJudge:
+    def json_checker(self) -> base.JsonCheck:
         user_names = self.data.names
 
         def is_correct(user: Any, request: base.HttpRequest) -> bool:
@@ -72,7 +72,7 @@ class GetUser(base.Read):
         return is_correct
 
 
-class GetUserByNumber(base.Read):
+class GetUserByNumber(base.ReadWorkload):
     """A workload that reads one random existing user, whose id the server computes from the user's number.
 
     The benchmarks use it to compare with pgbench, which can send a random number but not a random uuid.
@@ -83,13 +83,13 @@ class GetUserByNumber(base.Read):
 
     @property
     def statement(self) -> str:  # type: ignore[override]
-        return f"SELECT {base.COLUMNS} FROM users WHERE id = md5('{self.data.seed}:' || $1)::uuid"
+        return f"SELECT {base.USER_COLUMNS} FROM users WHERE id = md5('{self.data.seed}:' || $1)::uuid"
 
     def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
         while True:
-            yield from [[b"%d" % i] for i in rng.integers(0, self.data.users, base.CHUNK).tolist()]
+            yield from [[b"%d" % i] for i in rng.integers(0, self.data.users, base.BATCH_SIZE).tolist()]
 
-    def checker(self) -> base.Check:
+    def checker(self) -> base.ResultCheck:
         ids = self.data.ids
 
         def is_correct(result: base.Result, parameters: base.Parameters) -> bool:

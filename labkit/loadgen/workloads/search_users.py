@@ -13,7 +13,7 @@ from labkit.loadgen.workloads import base
 _PREFIX_LENGTH = 4
 
 
-class SearchUsers(base.Read):
+class SearchUsers(base.ReadWorkload):
     """A workload that selects all users whose first and second names begin with two given prefixes.
 
     A hit uses the first four characters of both names of a random user; a miss uses four letters with which no name
@@ -21,7 +21,7 @@ class SearchUsers(base.Read):
     """
 
     name = names.SEARCH_USERS
-    statement = f"SELECT {base.COLUMNS} FROM users WHERE first_name LIKE $1 AND second_name LIKE $2"
+    statement = f"SELECT {base.USER_COLUMNS} FROM users WHERE first_name LIKE $1 AND second_name LIKE $2"
     types = (base.TEXT_OID, base.TEXT_OID)
     endpoint = base.Endpoint(
         "Users whose two names begin with these prefixes.",
@@ -42,7 +42,7 @@ class SearchUsers(base.Read):
 
         def missing_prefixes(pool: list[str]) -> list[bytes]:
             prefixes: list[bytes] = []
-            while len(prefixes) < base.CHUNK:
+            while len(prefixes) < base.BATCH_SIZE:
                 start = pool[rng.integers(len(pool))][:1]
                 prefix = start + "".join(letters[i] for i in rng.integers(0, len(letters), _PREFIX_LENGTH - 1))
                 if prefix not in existing:
@@ -51,9 +51,9 @@ class SearchUsers(base.Read):
 
         missing_firsts, missing_seconds = missing_prefixes(firsts), missing_prefixes(seconds)
         while True:
-            hits = (rng.random(base.CHUNK) < self.hit_ratio).tolist()
-            users = rng.integers(0, self.data.users, base.CHUNK).tolist()
-            misses = rng.integers(0, base.CHUNK, (base.CHUNK, 2)).tolist()
+            hits = (rng.random(base.BATCH_SIZE) < self.hit_ratio).tolist()
+            users = rng.integers(0, self.data.users, base.BATCH_SIZE).tolist()
+            misses = rng.integers(0, base.BATCH_SIZE, (base.BATCH_SIZE, 2)).tolist()
             for hit, user, (i, j) in zip(hits, users, misses, strict=True):
                 if hit:
                     first, second = names.of(user)
@@ -61,7 +61,7 @@ class SearchUsers(base.Read):
                 else:
                     yield [missing_firsts[i], missing_seconds[j]]
 
-    def checker(self) -> base.Check:
+    def checker(self) -> base.ResultCheck:
         seconds = set(self.data.names.second_pool)
         existing = {_encode_like_pattern(name[:_PREFIX_LENGTH]): name[:_PREFIX_LENGTH].encode() for name in seconds}
         first_column, second_column = 1, 2
@@ -87,14 +87,14 @@ class SearchUsers(base.Read):
     def http_checker(self) -> base.HttpCheck:
         existing = {_url_encode(name[:_PREFIX_LENGTH]) for name in self.data.names.second_pool}
 
-        def is_correct(response: base.HttpAnswer, request: base.HttpRequest) -> bool:
+        def is_correct(response: base.HttpResponse, request: base.HttpRequest) -> bool:
             # JSON escapes quotation marks inside strings, so this pattern occurs exactly once per user.
             response.ntuples = rows = response.body.count(b'"id":')
             return (rows > 0) == (request[2] in existing)
 
         return is_correct
 
-    def http_judge(self) -> base.HttpJudge:
+    def json_checker(self) -> base.JsonCheck:
         def is_correct(users: Any, request: base.HttpRequest) -> bool:
             first, second = (unquote_to_bytes(prefix).decode() for prefix in request[1:])
             return isinstance(users, list) and all(

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 Keys = np.ndarray[Any, np.dtype[np.int64]]
-WRONG = ("lost", "contradicted", "duplicated", "unexpected")
+DEFECT_CLASSES = ("lost", "contradicted", "duplicated", "unexpected")
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class Audit:
 CLASSES = ("kept", "lost", "recovered", "gone", "contradicted", "refused", "duplicated", "unexpected")
 
 
-def judge(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None) -> Audit:
+def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None) -> Audit:
     """Audit a ledger (key, rows, outcome, done_ns) against `present`, the keys read back (None if unavailable).
 
     `read_ns` is when they were read, on the ledger's clock. A row acknowledged later makes the verdict unknown.
@@ -83,10 +83,14 @@ def judge(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None
     failed = keys_of(writes[writes["outcome"] == "fail"])
     unknown = keys_of(writes[~ok & (writes["outcome"] != "fail")])
     attempted, entries = np.unique(_expand_keys(writes), return_counts=True)
-    classes: dict[str, Any] = sort_out(acknowledged, failed, unknown, present if present is not None else _no_keys())
+    classes: dict[str, Any] = classify_keys(
+        acknowledged, failed, unknown, present if present is not None else _no_keys()
+    )
     late = int((writes.loc[ok, "done_ns"] > read_ns).sum()) if read_ns is not None else 0
     if present is None:
-        return unread(f"nothing was read back, of {count(int(writes.loc[ok, 'rows'].sum()), 'acknowledged row')}")
+        return unknown_audit(
+            f"nothing was read back, of {count(int(writes.loc[ok, 'rows'].sum()), 'acknowledged row')}"
+        )
     if len(twice := attempted[entries > 1]):
         held = count(len(twice), "key")
         return Audit("unknown", f"the ledger is wrong: it holds {held} more than once, as {twice[0]}", **classes)
@@ -94,7 +98,7 @@ def judge(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None
         return Audit(
             "unknown", f"{count(late, 'row was', 'rows were')} acknowledged after the rows were read back", **classes
         )
-    if wrong := [f"{len(classes[name]):,} {name}" for name in WRONG if len(classes[name])]:
+    if wrong := [f"{len(classes[name]):,} {name}" for name in DEFECT_CLASSES if len(classes[name])]:
         return Audit("false", ", ".join(wrong), **classes)
     if not len(acknowledged):
         return Audit("unknown", "no row was acknowledged, so none could be lost", **classes)
@@ -104,7 +108,7 @@ def judge(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None
     return Audit("true", reason, **classes)
 
 
-def sort_out(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys) -> dict[str, Keys]:
+def classify_keys(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys) -> dict[str, Keys]:
     """Return the keys of each class, given the keys of each outcome and the keys that were read back."""
     distinct, copies = np.unique(present, return_counts=True)
     classes: dict[str, Keys] = {}
@@ -127,31 +131,31 @@ def _unique(keys: Keys) -> Keys:
     return np.unique(keys, return_counts=True)[0]  # without counts numpy hashes, which is slower than sorting
 
 
-def unread(reason: str) -> Audit:
+def unknown_audit(reason: str) -> Audit:
     """Return an `unknown` audit for rows that were not read back."""
     nothing: dict[str, Any] = dict.fromkeys(CLASSES, _no_keys())
     return Audit("unknown", reason, **nothing, was_read=False)
 
 
-def of_run(run: Run, block: int | None = None) -> Audit:
+def audit_run(run: Run, block: int | None = None) -> Audit:
     """Repeat the audit of a recorded run, or of one block, against the rows saved from the new primary.
 
     Raises RunUnreadable if the run has no ledger, and RunDamaged if the ledger or the saved rows were modified.
     """
-    trials, writes = _trials(run, block), ledger.written(run, block)
+    trials, writes = _trials(run, block), ledger.read_writes(run, block)
     present = present_keys(run, "promoted", block)
     if present is None and any("promoted" in trial.views for trial in trials):
-        return unread("the rows that were read back are not kept")
-    return judge(writes, present, min((trial.read_ns for trial in trials), default=None))
+        return unknown_audit("the rows that were read back are not kept")
+    return audit_writes(writes, present, min((trial.read_ns for trial in trials), default=None))
 
 
 def _trials(run: Run, block: int | None) -> list[TrialBlock | ManagedBlock]:
     return [b for b in run.blocks if isinstance(b, TrialBlock | ManagedBlock) and block in (None, b.block)]
 
 
-def left_open(run: Run) -> int:
+def count_in_flight(run: Run) -> int:
     """Count the transactions that have no outcome because labkit was killed while they were in flight."""
-    writes = ledger.written(run)
+    writes = ledger.read_writes(run)
     return int((writes["sqlstate"] == LAB_KILLED).sum())
 
 
@@ -173,7 +177,7 @@ def lost_rows(run: Run, found: Audit, block: int | None = None) -> pd.DataFrame:
     """
     import pandas as pd  # imported late: the playground only classifies keys
 
-    writes = ledger.written(run, block)
+    writes = ledger.read_writes(run, block)
     writes = writes[writes["outcome"] == "ok"]
     keys = _expand_keys(writes)
     rows = pd.DataFrame(
@@ -191,7 +195,7 @@ def lost_rows(run: Run, found: Audit, block: int | None = None) -> pd.DataFrame:
     return lost.sort_values("key", ignore_index=True)
 
 
-def late(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> int:
+def count_lost_after_fault(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> int:
     """Count the lost rows that were acknowledged after `fault_ns`.
 
     A server's processes are killed one by one, so the last of them may still acknowledge rows after the first signal.
@@ -200,10 +204,10 @@ def late(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> int:
     return int(np.isin(lost, keys_of(writes[(writes["outcome"] == "ok") & (writes["done_ns"] > fault_ns)])).sum())
 
 
-def allowed(judged: Audit, replication: Replication) -> bool:
+def is_loss_allowed(judged: Audit, replication: Replication) -> bool:
     """Return whether the only defect is lost rows that the replication setting does not guarantee to keep."""
-    wrong = [name for name in WRONG if len(getattr(judged, name))]
-    return judged.verdict == "false" and wrong == ["lost"] and not replication.promises
+    wrong = [name for name in DEFECT_CLASSES if len(getattr(judged, name))]
+    return judged.verdict == "false" and wrong == ["lost"] and not replication.guaranteed_replicas
 
 
 def keys_of(writes: pd.DataFrame) -> Keys:

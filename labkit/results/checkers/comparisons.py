@@ -11,54 +11,57 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from typing import get_args
 
-from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Policy, direct, several
+from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Policy, direct_arm, multiprocess_arm
 from labkit._internal.replication import ASYNC, LEVELS, REMOTE_LEVELS
 from labkit._internal.units import count
 from labkit.results.schema import Block, Comparison, CostBlock, Difference, LoadBlock, RouteBlock
 
-Fact = str | float | None | tuple[str | float | None, ...]
-Facts = Mapping[str, Fact]
-Sides = Mapping[str, Mapping[Hashable, Facts]]
+Setting = str | float | None | tuple[str | float | None, ...]
+Settings = Mapping[str, Setting]
+SettingsByArm = Mapping[str, Mapping[Hashable, Settings]]
 """Arm -> position in the plan -> that block's settings. Blocks at the same position are compared."""
 
 NODES, CONNECTIONS = "nodes that serve reads", "connections"
 CLOSED, OPEN = "closed loop", "open, constant rate"  # arms of measuring-honestly
-SELF = ("A", "A again")  # the A/A test: the server compared with itself
+SELF_COMPARISON = ("A", "A again")  # the A/A test: the server compared with itself
 WAY, POLICY, ROUTE = "way to them", "policy", "route"
-IN_TURN: Policy = "round-robin"  # also how a load generator spreads requests over several nodes
+ROUND_ROBIN: Policy = "round-robin"  # also how a load generator spreads requests over several nodes
 _RELATIVE_TOLERANCE = 0.01  # users and rates are means over the measured part, so stages make them vary slightly
 
 
-def comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
+def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
     """Return a run's comparisons in the order of its arms; none if the experiment compares no arms."""
     if costs := [block for block in blocks if isinstance(block, CostBlock)]:
         return _commit_comparisons(costs)
     sides = _settings_by_arm([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
     pairs = {
-        "measuring-honestly": ((OPEN, CLOSED), SELF),
+        "measuring-honestly": ((OPEN, CLOSED), SELF_COMPARISON),
         "service": _service_pairs(sides),
-        "routing": [(IN_TURN, arm) for arm in sides if arm != IN_TURN],
+        "routing": [(ROUND_ROBIN, arm) for arm in sides if arm != ROUND_ROBIN],
     }.get(experiment)
     if pairs is None:
-        return of_reads(sides)
+        return compare_read_arms(sides)
     return [_compare_arms(sides, arm, against) for against, arm in pairs if {arm, against} <= sides.keys()]
 
 
-def _service_pairs(sides: Sides) -> list[tuple[str, str]]:
+def _service_pairs(sides: SettingsByArm) -> list[tuple[str, str]]:
     """Return the pairs that isolate the effects of replicas, the service, its process count and its policy."""
-    alone, spread = (PRIMARY_ONLY, direct(PRIMARY_ONLY)), (REPLICAS, direct(REPLICAS))
-    policies = [name for name in get_args(Policy) if name in sides and name != IN_TURN]
-    processes = [(PRIMARY_ONLY, several(PRIMARY_ONLY)), (several(PRIMARY_ONLY), several(REPLICAS))]
+    alone, spread = (PRIMARY_ONLY, direct_arm(PRIMARY_ONLY)), (REPLICAS, direct_arm(REPLICAS))
+    policies = [name for name in get_args(Policy) if name in sides and name != ROUND_ROBIN]
+    processes = [
+        (PRIMARY_ONLY, multiprocess_arm(PRIMARY_ONLY)),
+        (multiprocess_arm(PRIMARY_ONLY), multiprocess_arm(REPLICAS)),
+    ]
     return [
         *zip(alone, spread, strict=True),
         alone[::-1],
         spread[::-1],
         *processes,
-        *((IN_TURN, name) for name in policies),
+        *((ROUND_ROBIN, name) for name in policies),
     ]
 
 
-def of_reads(sides: Sides) -> list[Comparison]:
+def compare_read_arms(sides: SettingsByArm) -> list[Comparison]:
     """Compare each arm with the first earlier arm that differs in exactly one setting, or else with the first arm.
 
     The order is: primary only, primary with more connections, then the other arms as given.
@@ -71,8 +74,8 @@ def of_reads(sides: Sides) -> list[Comparison]:
     return [by_arm[arm] for arm in sides if arm in by_arm]
 
 
-def _settings_by_arm(blocks: Sequence[LoadBlock]) -> Sides:
-    sides: dict[str, dict[Hashable, Facts]] = {}
+def _settings_by_arm(blocks: Sequence[LoadBlock]) -> SettingsByArm:
+    sides: dict[str, dict[Hashable, Settings]] = {}
     for block in blocks:
         by_position = sides.setdefault(block.arm, {})
         # In a sweep, a round has several blocks per arm, in the same order for all arms.
@@ -81,7 +84,7 @@ def _settings_by_arm(blocks: Sequence[LoadBlock]) -> Sides:
     return sides
 
 
-def _block_settings(block: LoadBlock) -> Facts:
+def _block_settings(block: LoadBlock) -> Settings:
     total = sum((block.pools or block.connections).values())
     return _routing_settings(block) | {
         CONNECTIONS: f"{block.node_connections} to each node" if block.node_connections else total,
@@ -92,20 +95,20 @@ def _block_settings(block: LoadBlock) -> Facts:
     }
 
 
-def _routing_settings(block: LoadBlock) -> dict[str, Fact]:
+def _routing_settings(block: LoadBlock) -> dict[str, Setting]:
     if isinstance(block, RouteBlock):
         return {ROUTE: block.arm}  # all routes lead to the same replicas
     way = "through the service" if block.pools else "direct"
-    return {NODES: ", ".join(block.nodes), WAY: way, POLICY: block.policy or IN_TURN}
+    return {NODES: ", ".join(block.nodes), WAY: way, POLICY: block.policy or ROUND_ROBIN}
 
 
-def _compare_arms(sides: Sides, arm: str, against: str) -> Comparison:
+def _compare_arms(sides: SettingsByArm, arm: str, against: str) -> Comparison:
     candidate, baseline = sides[arm], sides[against]
     pairs = [(baseline[position], candidate[position]) for position in candidate if position in baseline]
     return Comparison(arm=arm, against=against, differs=_find_differences(pairs))
 
 
-def _find_differences(pairs: Sequence[tuple[Facts, Facts]]) -> list[Difference]:
+def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[Difference]:
     """Return the settings that differ between baseline and candidate in any pair."""
     differences = []
     for name in pairs[0][0] if pairs else ():
@@ -118,7 +121,7 @@ def _find_differences(pairs: Sequence[tuple[Facts, Facts]]) -> list[Difference]:
     return differences
 
 
-def _is_same(one: Fact, other: Fact) -> bool:
+def _is_same(one: Setting, other: Setting) -> bool:
     if isinstance(one, tuple) and isinstance(other, tuple):
         return all(map(_is_same, one, other))
     if isinstance(one, int | float) and isinstance(other, int | float):
@@ -126,7 +129,7 @@ def _is_same(one: Fact, other: Fact) -> bool:
     return one == other
 
 
-def _format_setting(fact: Fact) -> str:
+def _format_setting(fact: Setting) -> str:
     if isinstance(fact, tuple):
         vus, think_s, rate, arrival = fact
         if vus is None:

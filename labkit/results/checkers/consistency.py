@@ -24,8 +24,15 @@ from labkit._internal import names
 from labkit._internal.percentiles import percentiles
 from labkit._internal.replication import Level
 from labkit.results.checkers import long_fork, session_guarantees
-from labkit.results.checkers.session_guarantees import Missed, Numbers, Operations
-from labkit.results.schema import ConsistencyBlock, FirstReads, Found, Judged, Moment, Served
+from labkit.results.checkers.session_guarantees import Numbers, Operations, StaleReads
+from labkit.results.schema import (
+    AnomalySummary,
+    ConsistencyBlock,
+    ConsistencyResult,
+    ExampleOperation,
+    ReadsAfterWrite,
+    ServingSpan,
+)
 from labkit.results.store import Run
 
 PAUSE_NS = 250_000_000
@@ -36,10 +43,10 @@ _BUCKET_BOUNDS_MS = [
 """Upper bounds of the histogram buckets, ten per decade: the Renard series R10 (ISO 3)."""
 
 
-def of_block(run: Run, block: ConsistencyBlock) -> Judged:
+def recheck_block(run: Run, block: ConsistencyBlock) -> ConsistencyResult:
     """Repeat the consistency check of a recorded block. Raises RunUnreadable if its rows were not kept."""
     since = {block.primary: 0} | ({block.promoted: block.promoted_ns} if block.promoted and block.promoted_ns else {})
-    return judge(
+    return check_block(
         run,
         block.block,
         measured_ns=block.measured_ns,
@@ -49,7 +56,7 @@ def of_block(run: Run, block: ConsistencyBlock) -> Judged:
     )
 
 
-def judge(
+def check_block(
     run: Run,
     number: int,
     *,
@@ -57,7 +64,7 @@ def judge(
     bound_ms: float,
     primary_since: dict[str, int],
     levels: Sequence[Level] = (),
-) -> Judged:
+) -> ConsistencyResult:
     """Check a block once all its rows are written. Rates and latencies cover only the measured part.
 
     `primary_since` maps each primary to the time, in ns of the run, at which it took the role. `levels` are assigned to
@@ -66,12 +73,12 @@ def judge(
     """
     sessions = run.table("sessions", block=number)
     snapshots = run.table("snapshots", block=number) if run.has("snapshots", number) else None
-    return of_rows(
+    return check_rows(
         sessions, snapshots, measured_ns=measured_ns, bound_ms=bound_ms, primary_since=primary_since, levels=levels
     )
 
 
-def of_rows(
+def check_rows(
     sessions: pd.DataFrame,
     snapshots: pd.DataFrame | None,
     *,
@@ -79,7 +86,7 @@ def of_rows(
     bound_ms: float,
     primary_since: dict[str, int],
     levels: Sequence[Level] = (),
-) -> Judged:
+) -> ConsistencyResult:
     """Check the given rows of `sessions` and `snapshots`; see `check_block`."""
     ops, bound_ns = Operations(sessions), int(bound_ms * 1e6)
     node = sessions["node"].astype("category")
@@ -88,13 +95,13 @@ def of_rows(
     own = session_guarantees.stale_own_writes(ops)
     anomalies = [
         _summarize_anomaly("stale-own-write", own, ops, node),
-        _summarize_anomaly("older-than-before", session_guarantees.older_than_before(ops), ops, node),
+        _summarize_anomaly("older-than-before", session_guarantees.non_monotonic_reads(ops), ops, node),
         _summarize_anomaly("reply-before-original", session_guarantees.replies_before_originals(ops), ops, node),
         # The histograms cover all stale reads, including those within the bound.
         _summarize_anomaly("unseen-write", late, ops, node).changed(**_staleness_fields(ever_missed)),
         _summarize_long_forks(snapshots, ops, node),
     ]
-    return Judged(
+    return ConsistencyResult(
         snapshots=0 if snapshots is None else len(snapshots),
         found=anomalies,
         first_reads=_first_reads(ops, own, levels),
@@ -103,11 +110,15 @@ def of_rows(
     )
 
 
-def _first_reads(ops: Operations, own: Missed, levels: Sequence[Level]) -> list[FirstReads]:
+def _first_reads(ops: Operations, own: StaleReads, levels: Sequence[Level]) -> list[ReadsAfterWrite]:
     """Summarize, per commit level, the reads that directly follow the session's write of the same register."""
     order = np.lexsort((ops.start_ns, ops.session))
     writes, reads = order[:-1], order[1:]
-    follows = np.isin(writes, ops.writes) & np.isin(reads, ops.reads) & (ops.own(writes) == ops.own(reads))
+    follows = (
+        np.isin(writes, ops.writes)
+        & np.isin(reads, ops.reads)
+        & (ops.session_register_ids(writes) == ops.session_register_ids(reads))
+    )
     writes, reads = writes[follows], reads[follows]
     pause_ms, missed = (ops.start_ns[reads] - ops.end_ns[writes]) / 1e6, np.isin(reads, own.reads)
     both_ms, summaries = (ops.end_ns[reads] - ops.start_ns[writes]) / 1e6, []
@@ -117,7 +128,7 @@ def _first_reads(ops: Operations, own: Missed, levels: Sequence[Level]) -> list[
             (pause,) = percentiles(pause_ms[at_level], 50).tolist()
             p50, p99 = percentiles(both_ms[at_level], 50, 99).tolist()
             summaries.append(
-                FirstReads(
+                ReadsAfterWrite(
                     level=level,
                     reads=int(at_level.sum()),
                     missed=int(missed[at_level].sum()),
@@ -150,33 +161,37 @@ def _cost_fields(
 
 def _serving_spans(
     ops: Operations, node: pd.Series[Any], rows: Numbers, what: Literal["reads", "commits"]
-) -> Sequence[Served]:
+) -> Sequence[ServingSpan]:
     """Return the spans in which each node served operations without a long pause."""
     spans = []
     for name, indices in node.iloc[rows].groupby(node.iloc[rows], observed=True).indices.items():
         ended = np.sort(ops.end_ns[rows[indices]])
         for span in np.split(ended, np.flatnonzero(np.diff(ended) > PAUSE_NS) + 1):
             spans.append(
-                Served(node=str(name), what=what, from_ns=int(span[0]), to_ns=int(span[-1]), operations=len(span))
+                ServingSpan(node=str(name), what=what, from_ns=int(span[0]), to_ns=int(span[-1]), operations=len(span))
             )
     return spans
 
 
-def _summarize_anomaly(anomaly: names.Anomaly, missed: Missed, ops: Operations, node: pd.Series[Any]) -> Found:
+def _summarize_anomaly(
+    anomaly: names.Anomaly, missed: StaleReads, ops: Operations, node: pd.Series[Any]
+) -> AnomalySummary:
     """Summarize one anomaly, with the stalest read as its example."""
-    summary = Found(anomaly=anomaly, chances=missed.chances, count=len(missed.reads), **_staleness_fields(missed))
+    summary = AnomalySummary(
+        anomaly=anomaly, chances=missed.chances, count=len(missed.reads), **_staleness_fields(missed)
+    )
     if not summary.count:
         return summary
     worst = int(np.argmax(missed.for_ns))
     read, first = int(missed.reads[worst]), int(missed.first[worst])
     rows = {read, first}
     if anomaly == "reply-before-original":
-        reply = ops.write_of(ops.key[first], ops.version[first])
-        rows |= {*reply, *(row for each in reply for row in ops.write_of(ops.key[read], ops.reply_to[each]))}
+        reply = ops.find_write(ops.key[first], ops.version[first])
+        rows |= {*reply, *(row for each in reply for row in ops.find_write(ops.key[read], ops.reply_to[each]))}
     return summary.changed(witness=[moment.as_json() for moment in _witness_operations(rows, ops, node)])
 
 
-def _staleness_fields(missed: Missed) -> dict[str, Any]:
+def _staleness_fields(missed: StaleReads) -> dict[str, Any]:
     """Return the staleness fields of `AnomalySummary`: histograms by versions and by time, and the maximum."""
     if not len(missed.reads):
         return {"versions": {}, "ms": {}, "worst_ms": None}
@@ -195,10 +210,10 @@ def _histogram(values: np.ndarray[Any, Any], bounds: np.ndarray[Any, Any]) -> li
     return [(float(bounds[bucket]), int(count)) for bucket, count in zip(buckets, counts, strict=True)]
 
 
-def _witness_operations(rows: set[int], ops: Operations, node: pd.Series[Any]) -> list[Moment]:
+def _witness_operations(rows: set[int], ops: Operations, node: pd.Series[Any]) -> list[ExampleOperation]:
     """Convert rows of `sessions` to the operations of an example, in chronological order."""
     return [
-        Moment(
+        ExampleOperation(
             who=f"session {ops.session[row]}",
             did="wrote" if ops.is_write[row] else "read",
             node=str(node.iloc[row]),
@@ -210,14 +225,14 @@ def _witness_operations(rows: set[int], ops: Operations, node: pd.Series[Any]) -
     ]
 
 
-def _summarize_long_forks(snapshots: pd.DataFrame | None, ops: Operations, node: pd.Series[Any]) -> Found:
+def _summarize_long_forks(snapshots: pd.DataFrame | None, ops: Operations, node: pd.Series[Any]) -> AnomalySummary:
     """Summarize long forks, with the two conflicting snapshots that are closest in time as the example."""
     if snapshots is None or len(snapshots) < 2:
-        return Found(anomaly="long-fork", chances=0, count=0)
+        return AnomalySummary(anomaly="long-fork", chances=0, count=0)
     versions = np.stack(snapshots["versions"].to_list()).astype(np.int32, copy=False)
     where = snapshots["node"].astype("category")
-    forked = long_fork.contradicted(versions, np.asarray(where.cat.codes, np.int64))
-    summary = Found(anomaly="long-fork", chances=len(snapshots), count=len(forked.snapshots))
+    forked = long_fork.find_conflicts(versions, np.asarray(where.cat.codes, np.int64))
+    summary = AnomalySummary(anomaly="long-fork", chances=len(snapshots), count=len(forked.snapshots))
     if not summary.count:
         return summary
     start_ns, end_ns = (snapshots[column].to_numpy(np.int64) for column in ("start_ns", "end_ns"))
@@ -228,10 +243,10 @@ def _summarize_long_forks(snapshots: pd.DataFrame | None, ops: Operations, node:
     commits = {
         row
         for snapshot, register in zip(pair, registers, strict=True)
-        for row in ops.write_of(register, versions[snapshot][register])
+        for row in ops.find_write(register, versions[snapshot][register])
     }
     reads = [
-        Moment(
+        ExampleOperation(
             who=f"observer {snapshots['observer'].iloc[snapshot]}",
             did="read",
             node=str(where.iloc[snapshot]),

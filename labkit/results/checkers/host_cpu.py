@@ -21,9 +21,9 @@ from labkit.results.schema import Block, HostCpu, LoadBlock
 HOST, GENERATOR, LAB, KERNEL, SERVICE = "host", "generator", "lab", "kernel", "service"
 BUSY, IDLE, STOLEN = "cpu_busy_seconds_total", "cpu_idle_seconds_total", "cpu_stolen_seconds_total"
 PROCESSES = "cpu_seconds_total"
-PIECES, PIECES_CPU = "speed_pieces_total", "speed_pieces_cpu_seconds_total"
+SPEED_UNITS, SPEED_CPU = "speed_pieces_total", "speed_pieces_cpu_seconds_total"
 """Counters of a CPU speed probe: the fixed units of work completed, and the CPU time that they took."""
-COUNTERS = (BUSY, IDLE, STOLEN, PROCESSES, PIECES, PIECES_CPU)
+COUNTERS = (BUSY, IDLE, STOLEN, PROCESSES, SPEED_UNITS, SPEED_CPU)
 _MIN_DURATION_S = 1.0
 """A shorter block is pooled with the other blocks of its cell before it is checked for disturbance."""
 
@@ -51,7 +51,7 @@ class CpuCounters:
         }
         self._cores, self._has_unmeasured_servers, self._delayed_nodes = cores, blind, late
 
-    def of(self, from_ns: int, to_ns: int) -> HostCpu | None:
+    def usage_between(self, from_ns: int, to_ns: int) -> HostCpu | None:
         """Return the CPU usage between two times; None if the samples do not cover enough of the span.
 
         Counters are interpolated linearly between samples.
@@ -88,7 +88,7 @@ class CpuCounters:
         )
 
     def _speed(self, from_ns: int, to_ns: int) -> float | None:
-        pieces, cpu_s = (self._increase(HOST, metric, from_ns, to_ns) for metric in (PIECES, PIECES_CPU))
+        pieces, cpu_s = (self._increase(HOST, metric, from_ns, to_ns) for metric in (SPEED_UNITS, SPEED_CPU))
         return pieces / cpu_s if pieces and cpu_s else None
 
     def _nodes(self) -> list[str]:
@@ -125,7 +125,7 @@ def _monotonic(series: Series, *, restarts: bool) -> tuple[npt.NDArray[np.int64]
     return times, np.concatenate([[0.0], np.cumsum(steps)])
 
 
-def pooled(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
+def average_usage(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
     """Return the weighted mean of several CPU usages of one machine. A field is None if it is None in any of them."""
     total_weight = sum(weight for _, weight in accounts)
 
@@ -146,7 +146,7 @@ def pooled(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
     return HostCpu(cores=accounts[0][0].cores, servers=servers, **parts)
 
 
-def disturbed(known: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
+def find_disturbed_blocks(known: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
     """Return block number -> whether other programs disturbed the block; None if unknown.
 
     Short blocks are pooled, because tick rounding would dominate them: intervention rounds by workload and arm, and
@@ -162,6 +162,11 @@ def disturbed(known: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
         groups.setdefault(key, []).append((block, usage))
     by_block: dict[int, bool | None] = {}
     for group in groups.values():
-        group_usage = group[0][1] if len(group) == 1 else pooled([(usage, block.measured_s) for block, usage in group])
-        by_block |= {block.block: group_usage.crowded if block.waits else group_usage.disturbed for block, _ in group}
+        group_usage = (
+            group[0][1] if len(group) == 1 else average_usage([(usage, block.measured_s) for block, usage in group])
+        )
+        by_block |= {
+            block.block: group_usage.is_disturbed_and_saturated if block.measures_waiting else group_usage.disturbed
+            for block, _ in group
+        }
     return by_block

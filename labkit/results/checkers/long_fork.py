@@ -23,17 +23,17 @@ Versions = np.ndarray[Any, np.dtype[np.int32]]
 
 
 @dataclass(frozen=True)
-class Contradicted:
+class SnapshotConflicts:
     """The indices of the snapshots that conflict with another, and for each the first one that it conflicts with."""
 
     snapshots: Numbers
     by: Numbers
 
 
-def contradicted(versions: Versions, node: Numbers) -> Contradicted:
+def find_conflicts(versions: Versions, node: Numbers) -> SnapshotConflicts:
     """Find conflicting snapshots. `versions` is (snapshots, registers); `node` is each snapshot's node number."""
     by = np.full(len(versions), -1, np.int64)
-    for chain in chains(versions, node):
+    for chain in split_into_chains(versions, node):
         columns = np.ascontiguousarray(versions[chain].T)
         has_all, has_none = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
         for column, seen in zip(columns, versions.T, strict=True):
@@ -43,10 +43,10 @@ def contradicted(versions: Versions, node: Numbers) -> Contradicted:
         found = np.flatnonzero((has_none > has_all) & (by < 0))
         by[found] = chain[has_all[found]]
     snapshots = np.flatnonzero(by >= 0)
-    return Contradicted(snapshots, by[snapshots])
+    return SnapshotConflicts(snapshots, by[snapshots])
 
 
-def chains(versions: Versions, node: Numbers) -> Iterator[Numbers]:
+def split_into_chains(versions: Versions, node: Numbers) -> Iterator[Numbers]:
     """Yield the snapshots' indices as chains, in which each snapshot contains everything in the earlier ones.
 
     There is one chain per node, unless a node contradicts itself, as after a failover that lost commits.

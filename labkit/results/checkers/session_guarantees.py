@@ -24,7 +24,7 @@ Mask = np.ndarray[Any, np.dtype[np.bool_]]
 
 
 @dataclass(frozen=True)
-class Events:
+class TimedVersions:
     """Register versions with their times, as parallel arrays. `row` is the operation that each comes from."""
 
     register: Numbers  # an arbitrary id, equal for the same register and reader
@@ -34,7 +34,7 @@ class Events:
 
 
 @dataclass(frozen=True)
-class Missed:
+class StaleReads:
     """The reads that missed a version that was due."""
 
     chances: int  # the number of reads for which a version was due
@@ -57,34 +57,36 @@ class Operations:
         self.reads: Numbers = np.flatnonzero(ok & ~self.is_write)  # the rows of successful reads
         self.writes: Numbers = np.flatnonzero(ok & self.is_write)  # the rows of acknowledged writes
 
-    def own(self, rows: Numbers, key: Numbers | None = None) -> Numbers:
+    def session_register_ids(self, rows: Numbers, key: Numbers | None = None) -> Numbers:
         """Return an id for each row's (session, register) pair. `key` replaces the rows' own registers."""
         registers = int(self.key.max(initial=0)) + 2  # leaves room for key -1, from a reply without an original
         own: Numbers = self.session[rows] * registers + (self.key[rows] if key is None else key)
         return own
 
-    def shown(self, rows: Numbers) -> Events:
+    def versions_read(self, rows: Numbers) -> TimedVersions:
         """Return the versions that these reads returned, with their start times."""
-        return Events(self.own(rows), self.start_ns[rows], self.version[rows], rows)
+        return TimedVersions(self.session_register_ids(rows), self.start_ns[rows], self.version[rows], rows)
 
-    def write_of(self, key: int, version: int) -> list[int]:
+    def find_write(self, key: int, version: int) -> list[int]:
         """Return the row that wrote this version of a register, as a list; empty if it predates the recording."""
         return [int(row) for row in np.flatnonzero(self.is_write & (self.key == key) & (self.version == version))[:1]]
 
 
-def stale_own_writes(ops: Operations) -> Missed:
+def stale_own_writes(ops: Operations) -> StaleReads:
     """Check read-your-writes: a read must return its session's last acknowledged write, or a newer version."""
-    due = Events(ops.own(ops.writes), ops.end_ns[ops.writes], ops.version[ops.writes], ops.writes)
-    return missed(due, ops.shown(ops.reads))
+    due = TimedVersions(
+        ops.session_register_ids(ops.writes), ops.end_ns[ops.writes], ops.version[ops.writes], ops.writes
+    )
+    return find_stale_reads(due, ops.versions_read(ops.reads))
 
 
-def older_than_before(ops: Operations) -> Missed:
+def non_monotonic_reads(ops: Operations) -> StaleReads:
     """Check monotonic reads: a read must return nothing older than its session's earlier, completed reads."""
-    due = Events(ops.own(ops.reads), ops.end_ns[ops.reads], ops.version[ops.reads], ops.reads)
-    return missed(due, ops.shown(ops.reads))
+    due = TimedVersions(ops.session_register_ids(ops.reads), ops.end_ns[ops.reads], ops.version[ops.reads], ops.reads)
+    return find_stale_reads(due, ops.versions_read(ops.reads))
 
 
-def replies_before_originals(ops: Operations) -> Missed:
+def replies_before_originals(ops: Operations) -> StaleReads:
     """Check causal consistency: once a session has read a reply, it must be able to read the original.
 
     A write with `reply_to` replies to that version of the preceding register. Reading the reply proves that it was
@@ -95,23 +97,23 @@ def replies_before_originals(ops: Operations) -> Missed:
     seen = pd.MultiIndex.from_arrays([ops.key[ops.reads], ops.version[ops.reads]])
     original = answers.reindex(seen, fill_value=0).to_numpy(np.int64)
     replies, original = ops.reads[original > 0], original[original > 0]
-    due = Events(ops.own(replies, ops.key[replies] - 1), ops.end_ns[replies], original, replies)
-    return missed(due, ops.shown(ops.reads))
+    due = TimedVersions(ops.session_register_ids(replies, ops.key[replies] - 1), ops.end_ns[replies], original, replies)
+    return find_stale_reads(due, ops.versions_read(ops.reads))
 
 
-def unseen_writes(ops: Operations, bound_ns: int = 0) -> Missed:
+def unseen_writes(ops: Operations, bound_ns: int = 0) -> StaleReads:
     """Find reads, by any session, that miss a write acknowledged at least `bound_ns` before they began.
 
     With a bound this is delta-atomicity: W. Golab, X. Li, M. A. Shah, "Analyzing Consistency Properties for Fun and
     Profit", PODC 2011. Without one, it measures the staleness of reads.
     """
-    due = Events(ops.key[ops.writes], ops.end_ns[ops.writes] + bound_ns, ops.version[ops.writes], ops.writes)
+    due = TimedVersions(ops.key[ops.writes], ops.end_ns[ops.writes] + bound_ns, ops.version[ops.writes], ops.writes)
     reads = ops.reads
-    found = missed(due, Events(ops.key[reads], ops.start_ns[reads], ops.version[reads], reads))
-    return Missed(found.chances, found.reads, found.first, found.versions, found.for_ns + bound_ns)
+    found = find_stale_reads(due, TimedVersions(ops.key[reads], ops.start_ns[reads], ops.version[reads], reads))
+    return StaleReads(found.chances, found.reads, found.first, found.versions, found.for_ns + bound_ns)
 
 
-def missed(due: Events, shown: Events) -> Missed:
+def find_stale_reads(due: TimedVersions, shown: TimedVersions) -> StaleReads:
     """Find the reads in `shown` that are older than the version due at their start, in O(n log n)."""
     register = _dense_ranks(np.concatenate([due.register, shown.register]))
     versions, rank = np.unique(np.concatenate([due.version, shown.version]), return_inverse=True)
@@ -126,7 +128,7 @@ def missed(due: Events, shown: Events) -> Missed:
     at, needed, seen = at[late], needed[late], seen[late]
     first = order[np.searchsorted(newest, newest[at] - needed + seen, side="right")]
     reads = order[at] - len(due.register)
-    return Missed(
+    return StaleReads(
         chances=int((newest[is_read[order]] % ranks > 0).sum()),
         reads=shown.row[reads],
         first=due.row[first],

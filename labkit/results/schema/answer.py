@@ -7,11 +7,11 @@ from typing import Literal
 from labkit.results.schema.base import Record
 
 Better = Literal["more", "less"]
-MOST_SHORT = 80
+MAX_SHORT_LENGTH = 80
 """The maximum length of an answer in the list of runs."""
 
 
-class Row(Record):
+class KeyFigure(Record):
     """One key figure behind an answer. None means unknown, and integers are counts."""
 
     label: str  # the subject: a workload, a mode or a manager
@@ -36,14 +36,14 @@ class Row(Record):
         return "better" if (self.low > 0) == (self.better == "more") else "worse"
 
 
-class Doubt(Record):
+class Caveat(Record):
     """A warning that makes an answer less reliable."""
 
     phrase: str  # without a full stop
     tag: str  # two or three words for a list: `shared CPU`
 
 
-class Next(Record):
+class FollowUp(Record):
     """A follow-up question, with its answer and a pointer to more detail."""
 
     question: str
@@ -65,10 +65,10 @@ class Answer(Record):
     adds: str = ""  # an optional second sentence
     short: str  # for the list of runs, at most `MAX_SHORT_LENGTH` characters
     setup: str = ""  # the experimental setup, in a phrase
-    rows: tuple[Row, ...] = ()
+    rows: tuple[KeyFigure, ...] = ()
     sides: tuple[str, str] = ("", "")  # the names of the baseline (`before`) and the candidate (`value`)
-    doubts: tuple[Doubt, ...] = ()  # most serious first; the first is shown next to the answer
-    next: tuple[Next, ...] = ()
+    doubts: tuple[Caveat, ...] = ()  # most serious first; the first is shown next to the answer
+    next: tuple[FollowUp, ...] = ()
     notes: tuple[str, ...] = ()  # further details that are in no table, as sentences
     problems: tuple[str, ...] = ()  # why the run is not valid
 

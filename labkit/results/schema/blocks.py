@@ -37,19 +37,19 @@ class Block(Record):
         return ""
 
     @property
-    def waits(self) -> bool:
+    def measures_waiting(self) -> bool:
         """Whether the block measures waiting time, which other programs disturb only if they saturate the CPU."""
         return False
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the block ran as planned and counts towards the results."""
         return True
 
     @property
     def has_figures(self) -> bool:
         """Whether the block contributes to the results. An interrupted load does if it measured anything."""
-        return self.is_whole
+        return self.is_complete
 
 
 Intervention = Literal["nothing", "connections doubled", "users halved", "one load generator more", "CPU limit doubled"]
@@ -77,7 +77,7 @@ class Cell(Record):
         return f"{self.workload}, {self.arm}"
 
 
-class Reported(Record):
+class GeneratorSummary(Record):
     """The summary of a load generator that records no individual requests. Latencies are of successes, in ms."""
 
     measured_s: float
@@ -88,7 +88,7 @@ class Reported(Record):
     turn_ms: float | None = None  # mean time from one request of a user to the next
 
     @property
-    def right(self) -> int:
+    def successes(self) -> int:
         return self.requests - self.errors
 
 
@@ -110,7 +110,7 @@ class LoadFigures(Record):
     host: str = ""  # the generator's host, if it ran on another machine
     clock_offset_ns: int = 0  # how far that machine's clock is ahead; recorded times are already corrected
     clock_bound_ns: int = 0  # the error bound of the offset
-    reported: Reported | None = None  # the summary of a generator such as k6, whose requests are not in ops
+    reported: GeneratorSummary | None = None  # the summary of a generator such as k6, whose requests are not in ops
 
     @property
     def measured_s(self) -> float:
@@ -123,7 +123,7 @@ class LoadFigures(Record):
         return self.generator_cpu_percent
 
 
-class Asked(Record):
+class OfferedLoad(Record):
     """The offered load, averaged over the measured part: either users or requests per second; the other is None."""
 
     vus: float | None = None  # virtual users
@@ -132,7 +132,7 @@ class Asked(Record):
     arrival: str | None = None  # the arrival process of an open loop: constant or poisson
 
 
-class LoadBlock(Block, Cell, Asked, LoadFigures):
+class LoadBlock(Block, Cell, OfferedLoad, LoadFigures):
     """One load: a workload on one arm in one round."""
 
     nodes: list[str]  # the nodes that served the load, directly or behind the service
@@ -153,16 +153,16 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
         return self.widened_by
 
     @property
-    def stands_for(self) -> float:
+    def sample_weight(self) -> float:
         """The number of requests that each recorded request represents."""
         return 1.0
 
     @property
-    def knows_waits(self) -> bool:
+    def has_wait_times(self) -> bool:
         return True
 
     @property
-    def knows_errors(self) -> bool:
+    def has_error_data(self) -> bool:
         return True
 
     def why_undecided(self, figure: str) -> str:
@@ -170,12 +170,12 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
         del figure
         return ""
 
-    def came(self, start_ns: Any, latency_ns: Any) -> Any:
+    def completed_mask(self, start_ns: Any, latency_ns: Any) -> Any:
         """Return a mask of the requests that completed in the measured part. Both arguments are arrays of ns."""
         done_ns = start_ns + latency_ns
         return (done_ns >= self.warm_until_ns) & (done_ns < self.to_ns)
 
-    def shares(self, start_ns: Any, latency_ns: Any) -> Any:
+    def throughput_weights(self, start_ns: Any, latency_ns: Any) -> Any:
         """Return each request's weight, 0 to 1, in the throughput of the measured part.
 
         Closed-loop users start together, so their responses come in waves, and whether two or three waves fall into a
@@ -184,18 +184,18 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
         it completes. The same applies to an interrupted block, whose last responses are unknown.
         """
         if self.vus is None or self.interrupted:
-            return self.came(start_ns, latency_ns) * 1.0
+            return self.completed_mask(start_ns, latency_ns) * 1.0
         first_ns, end_ns = start_ns.clip(min=self.warm_until_ns), (start_ns + latency_ns).clip(max=self.to_ns)
         return (end_ns - first_ns).clip(min=0) / latency_ns.clip(min=1)
 
-    def asked_for(self, start_ns: Any, latency_ns: Any) -> Any:
+    def due_mask(self, start_ns: Any, latency_ns: Any) -> Any:
         """Return a mask of the requests that were due in the measured part. Latencies and errors are based on these.
 
         Selecting by completion time would leave out the slowest requests. In an interrupted block, only requests that
         completed in time count, because the others were abandoned.
         """
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
-        return due & self.came(start_ns, latency_ns) if self.interrupted else due
+        return due & self.completed_mask(start_ns, latency_ns) if self.interrupted else due
 
     @property
     def counts(self) -> bool:
@@ -207,7 +207,7 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
         return self.name
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         return self.counts and not self.interrupted
 
     @property
@@ -252,7 +252,7 @@ class Outage(WriteFigures):
     rto_ms: float | None  # the time between the two; None if one is missing
 
 
-class Replicated(Record):
+class ReplicationFields(Record):
     """The synchronous replication setting of a block."""
 
     mode: ReplicationMode
@@ -263,7 +263,7 @@ class Replicated(Record):
         return Replication.parse(self.mode, self.level)
 
 
-class CostBlock(Block, Replicated, WriteFigures):
+class CostBlock(Block, ReplicationFields, WriteFigures):
     """A quorum-commit block: writers under one mode and level."""
 
     round: int
@@ -298,7 +298,7 @@ class Survivor(Record):
     stray: bool = False  # its WAL has diverged from the primary's history
 
 
-class Standing(Record):
+class CandidateRow(Record):
     """One row of the table from which a failover picks its candidate. LSNs are integers, or None if there is none."""
 
     node: str
@@ -331,7 +331,7 @@ class RowCounts(Record):
         return self.contradicted + self.duplicated + self.unexpected
 
 
-class AuditedBlock(Block, Replicated, Outage):
+class AuditedBlock(Block, ReplicationFields, Outage):
     """The fields of every trial: writers, a fault, and the audit's verdict. Times are ns since the run's epoch."""
 
     fault: str
@@ -364,7 +364,7 @@ class TrialBlock(AuditedBlock):
 
     new: str  # the promoted node
     counts: RowCounts
-    decision: list[Standing]
+    decision: list[CandidateRow]
     choices: dict[str, str | None]  # manager -> the node that its rule would promote; None if it would refuse
     overridden: list[str]  # reasons to refuse that accept_data_loss overrode
     times: dict[str, int]  # <step>_ns -> when it ended
@@ -389,14 +389,14 @@ class Attempt(Record):
     log: list[str] = []  # the server's log lines
 
 
-Cause = Literal["deleted", "mounted", "immutable", "sticky", "unwritable", "foreign"]
+TamperingCause = Literal["deleted", "mounted", "immutable", "sticky", "unwritable", "foreign"]
 """The way in which standby.signal, or its folder, was tampered with."""
 
 
 class AttemptBlock(Block, Attempt):
     """A promotion-crash block: one pg_promote() with a tampered standby.signal, if that could be tried."""
 
-    cause: Cause
+    cause: TamperingCause
     tried: bool
     reason: str | None = None  # why it was not tried
     repaired: str | None = None  # the role after the repair, if it was not promoted at once

@@ -10,7 +10,7 @@ from labkit.results.schema.base import Record, ReplicationMode
 from labkit.results.schema.blocks import Block
 
 
-class Moment(Record):
+class ExampleOperation(Record):
     """One operation in the example of an anomaly: a session's or observer's read or write, with its node and time."""
 
     who: str  # a session or an observer, as "session 12"
@@ -21,7 +21,7 @@ class Moment(Record):
     end_ns: int
 
 
-class Found(Record):
+class AnomalySummary(Record):
     """The occurrences of one anomaly; see labkit.results.checkers.consistency.
 
     `versions` and `ms` are histograms, keyed by each bucket's upper bound.
@@ -33,10 +33,10 @@ class Found(Record):
     versions: dict[int, int] = {}  # versions behind -> number of operations
     ms: dict[float, int] = {}  # age of the missed version in ms -> number of operations
     worst_ms: float | None = None  # the greatest age of a missed version; None: nothing was missed
-    witness: list[Moment] = []  # one example, in order of time
+    witness: list[ExampleOperation] = []  # one example, in order of time
 
 
-class FirstReads(Record):
+class ReadsAfterWrite(Record):
     """The reads that directly follow the session's write of the same register, at one synchronous_commit level.
 
     Their miss rate, unlike that of all reads of own writes, does not fall when a session reloads more often.
@@ -50,7 +50,7 @@ class FirstReads(Record):
     both_p99_ms: float | None = None
 
 
-class Served(Record):
+class ServingSpan(Record):
     """A time span in which a node served reads or acknowledged commits without a long pause."""
 
     node: str
@@ -60,7 +60,7 @@ class Served(Record):
     operations: int
 
 
-class Judged(Record):
+class ConsistencyResult(Record):
     """The result of labkit.results.checkers.consistency for a block. Rates and latencies cover the measured part."""
 
     reads: int  # successful reads
@@ -73,9 +73,9 @@ class Judged(Record):
     commit_p50_ms: float | None
     commit_p99_ms: float | None
     on_primary: float | None  # share of the reads that the primary served; None: there were no reads
-    found: list[Found]
-    first_reads: list[FirstReads] = []  # of the whole block; empty: there were none, or they were not counted
-    served: list[Served]  # of the whole block
+    found: list[AnomalySummary]
+    first_reads: list[ReadsAfterWrite] = []  # of the whole block; empty: there were none, or they were not counted
+    served: list[ServingSpan]  # of the whole block
 
 
 class Disturbance(Record):
@@ -87,7 +87,7 @@ class Disturbance(Record):
     to_ns: int
 
 
-class ConsistencyBlock(Block, Judged):
+class ConsistencyBlock(Block, ConsistencyResult):
     """A read-consistency block: sessions write registers and read them back, under one policy and scenario.
 
     Observers read all shared registers on every node that the policy may read from. The rows are in the tables
@@ -140,5 +140,5 @@ class ConsistencyBlock(Block, Judged):
         return f"{self.policy} {self.scenario}"
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         return not self.interrupted

@@ -7,7 +7,7 @@ from typing import ClassVar, Literal
 from labkit._internal.names import Policy
 from labkit._internal.replication import Level
 from labkit.results.schema.base import Record
-from labkit.results.schema.explained import Executions, UnderLoad
+from labkit.results.schema.explain_stats import ServerLoadStats, StatementTimings
 
 
 class Event(Record):
@@ -17,12 +17,12 @@ class Event(Record):
     t_ns: int = 0  # since the run's epoch: when it was recorded
     text: ClassVar[str] = ""  # the description, as a format string over the fields
 
-    def says(self) -> str:
+    def describe(self) -> str:
         """Describe the event in one or more lines. Only the events of failover steps have a description."""
         return self.text.format_map(self.model_dump())
 
     @classmethod
-    def named(cls) -> str:
+    def default_kind(cls) -> str:
         """Return the `kind` string of this event class."""
         return str(cls.model_fields["kind"].default)
 
@@ -57,7 +57,7 @@ class SamplerFailed(Event):
 # --- load-test ----------------------------------------------------------------------------------------------------
 
 
-class Operation(Event):
+class UserOperation(Event):
     """The user operated on the cluster during a load, for example killed a node."""
 
     kind: str = "operation"
@@ -65,7 +65,7 @@ class Operation(Event):
     at_ns: int  # since the run's epoch: when it began; `t_ns` is when it was complete
 
 
-class Inserting(Event):
+class InsertTarget(Event):
     """The table and cluster that the `insert` workload writes to."""
 
     kind: str = "inserting"
@@ -80,7 +80,7 @@ class Inserting(Event):
 # The events of its steps are in trial_events.py.
 
 
-class OfTrial(Event):
+class TrialEvent(Event):
     """An event of a failover. `block` is the number of its trial, if it is part of a run."""
 
     block: int | None = None
@@ -96,21 +96,21 @@ class ClosingFailed(Event):
 # --- managed-failover ---------------------------------------------------------------------------------------------
 
 
-class Healed(OfTrial):
+class FaultRemoved(TrialEvent):
     """The injected fault was removed. Recovering the servers is left to their manager."""
 
     kind: str = "healed"
     node: str
 
 
-class Whole(OfTrial):
+class ClusterHealthy(TrialEvent):
     """The cluster is healthy: one primary, all others follow it, and the manager agrees. If not, `lacks` says why."""
 
     kind: str = "whole"
     lacks: str = ""
 
 
-class TrialBroken(OfTrial):
+class TrialSetupFailed(TrialEvent):
     """A trial failed before its fault was injected. It is restarted on a new cluster."""
 
     kind: str = "trial_broken"
@@ -145,7 +145,7 @@ class PickCost(Event):
 # --- streaming-replication ----------------------------------------------------------------------------------------
 
 
-class NodeSeen(Event):
+class NodeSnapshot(Event):
     """A server before or after the lesson."""
 
     kind: str = "node"
@@ -155,7 +155,7 @@ class NodeSeen(Event):
     position: str
 
 
-class FollowerSeen(Event):
+class ReplicationSnapshot(Event):
     """A row of pg_stat_replication before or after the lesson."""
 
     kind: str = "replication"
@@ -165,7 +165,7 @@ class FollowerSeen(Event):
     sync_state: str | None
 
 
-class SlotSeen(Event):
+class SlotSnapshot(Event):
     """A replication slot before or after the lesson."""
 
     kind: str = "slot"
@@ -175,7 +175,7 @@ class SlotSeen(Event):
     wal_status: str | None
 
 
-class Position(Event):
+class LagSample(Event):
     """A replica's lag behind the end of the primary's WAL. Values that the primary does not report are None."""
 
     kind: str = "position"
@@ -192,7 +192,7 @@ class Position(Event):
     replay_lag_s: float | None = None
 
 
-class Commits(Event):
+class CommitLatencies(Event):
     """The latencies of the commits at one synchronous_commit level, in order."""
 
     kind: str = "commits"
@@ -213,7 +213,7 @@ class Visibility(Event):
     resolution_ms: float  # the polling interval
 
 
-class Conflict(Event):
+class RecoveryConflict(Event):
     """A query on a replica that a recovery conflict cancelled, and the settings at the time."""
 
     kind: str = "conflict"
@@ -226,7 +226,7 @@ class Conflict(Event):
     max_standby_streaming_delay: str
 
 
-class SlotStep(Event):
+class SlotSample(Event):
     """One sample of a stopped replica's replication slot while WAL is being written."""
 
     kind: str = "slot_step"
@@ -236,7 +236,7 @@ class SlotStep(Event):
     retained_bytes: int | None
 
 
-class Broken(Event):
+class SlotLost(Event):
     """The log line of a replica whose replication slot was lost."""
 
     kind: str = "broken"
@@ -245,7 +245,7 @@ class Broken(Event):
     role: str
 
 
-class Rebuilt(Event):
+class ReplicaRebuilt(Event):
     """The replica was recreated from the primary."""
 
     kind: str = "rebuilt"
@@ -255,7 +255,7 @@ class Rebuilt(Event):
 
 # --- read-scaling whose rounds may end early ------------------------------------------------------------------------
 
-WhyEnded = Literal["within_percent", "time_limit_s", "rounds"]
+StopReason = Literal["within_percent", "time_limit_s", "rounds"]
 """The parameter that stopped the rounds."""
 
 
@@ -263,23 +263,23 @@ class RoundsEnded(Event):
     """The run stopped starting new rounds."""
 
     kind: str = "rounds_ended"
-    why: WhyEnded
+    why: StopReason
     rounds: int
 
 
 # --- read-scaling with scripts --------------------------------------------------------------------------------------
 
 
-class Explained(Event):
+class StatementExplained(Event):
     """A script's statement, run with EXPLAIN alternately on the primary and on a replica."""
 
     kind: str = "explained"
     statement: str  # the script's name, with the line number if it has several statements
-    primary: Executions
-    replica: Executions
+    primary: StatementTimings
+    replica: StatementTimings
 
 
-class NotExplained(Event):
+class ExplainSkipped(Event):
     """EXPLAIN gave no timings for a statement, or was not run."""
 
     kind: str = "not_explained"
@@ -292,6 +292,6 @@ class ServersCompared(Event):
     """A comparison of the primary with the explained replica: cache use under the load, and CPU speed after it."""
 
     kind: str = "servers_compared"
-    primary: UnderLoad
-    replica: UnderLoad
+    primary: ServerLoadStats
+    replica: ServerLoadStats
     sessions: int = 0  # sessions that ran the control statement concurrently

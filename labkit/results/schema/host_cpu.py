@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from labkit.results.schema.base import Record
 
-SHARE_THAT_MATTERS = 0.1
+SIGNIFICANT_CPU_SHARE = 0.1
 """A share of all cores. Other programs that use more disturb a measurement; a host with less idle is saturated."""
 
 
@@ -25,12 +25,12 @@ class HostCpu(Record):
     @property
     def disturbed(self) -> bool | None:
         """Whether other programs and the hypervisor took more than 10 % of the cores; None if unknown."""
-        return None if self.others is None else self.taken > SHARE_THAT_MATTERS * self.cores
+        return None if self.others is None else self.taken > SIGNIFICANT_CPU_SHARE * self.cores
 
     @property
-    def crowded(self) -> bool | None:
+    def is_disturbed_and_saturated(self) -> bool | None:
         """Whether the host was disturbed and also had less than 10 % of its cores idle; None if unknown."""
-        return None if self.disturbed is None else self.disturbed and self.used_up
+        return None if self.disturbed is None else self.disturbed and self.is_saturated
 
     @property
     def taken(self) -> float:
@@ -38,6 +38,6 @@ class HostCpu(Record):
         return (self.others or 0.0) + (self.stolen or 0.0)
 
     @property
-    def used_up(self) -> bool:
+    def is_saturated(self) -> bool:
         """Whether less than 10 % of the cores were idle."""
-        return self.idle < SHARE_THAT_MATTERS * self.cores
+        return self.idle < SIGNIFICANT_CPU_SHARE * self.cores

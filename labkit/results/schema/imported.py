@@ -32,23 +32,23 @@ class ImportedBlock(LoadBlock):
     remarks: list[str] = []  # how it was read, and what was left out
 
     @property
-    def stands_for(self) -> float:
+    def sample_weight(self) -> float:
         return self.one_in
 
     @property
-    def knows_waits(self) -> bool:
+    def has_wait_times(self) -> bool:
         return self.waits_recorded
 
     @property
-    def knows_errors(self) -> bool:
+    def has_error_data(self) -> bool:
         return self.errors_recorded
 
     def why_undecided(self, figure: str) -> str:
         return self.undecided.get(figure, "")
 
-    def shares(self, start_ns: Any, latency_ns: Any) -> Any:
-        return self.came(start_ns, latency_ns) * self.one_in
+    def throughput_weights(self, start_ns: Any, latency_ns: Any) -> Any:
+        return self.completed_mask(start_ns, latency_ns) * self.one_in
 
-    def asked_for(self, start_ns: Any, latency_ns: Any) -> Any:
+    def due_mask(self, start_ns: Any, latency_ns: Any) -> Any:
         """Select all requests: one that began in one piece and ended in the next belongs to the next."""
         return np.ones_like(start_ns + latency_ns, dtype=bool)

@@ -10,8 +10,8 @@ WRITES = "-writes"
 """The suffix of a failure's name that marks its effect on writes."""
 
 
-class Through(Record):
-    """The impact of a fault on one route's requests; see labkit.results.checkers.trouble. Times are seconds."""
+class FaultImpact(Record):
+    """The impact of a fault on one route's requests; see labkit.results.checkers.fault_impact. Times are seconds."""
 
     requests: int  # due between the fault and the end
     errors: int  # those that failed
@@ -31,11 +31,11 @@ class RouteBlock(LoadBlock):
     Times are ns since the run's epoch.
     """
 
-    trouble: names.Trouble | None = None  # the trial's fault; None: measured in normal operation
+    trouble: names.RouteFault | None = None  # the trial's fault; None: measured in normal operation
     node: str | None = None  # trials only: the faulted node
     trouble_ns: int | None = None  # trials only: just before the fault
     back_ns: int | None = None  # trials only: when the node served again
-    through: Through | None = None  # trials only
+    through: FaultImpact | None = None  # trials only
 
     @property
     def kind(self) -> str:
@@ -48,7 +48,7 @@ class RouteBlock(LoadBlock):
         return self.trouble is None and super().counts
 
     @property
-    def waits(self) -> bool:
+    def measures_waiting(self) -> bool:
         """True in a trial: a fault lasts until it is detected, which only a saturated CPU would delay."""
         return self.trouble is not None
 

@@ -9,12 +9,12 @@ from labkit._internal.lsn import lsn_text
 from labkit._internal.replication import ASYNC, Level, Replication
 from labkit._internal.units import count
 from labkit.results.schema.base import VERDICT_WORDS, ReplicationMode, Verdict
-from labkit.results.schema.blocks import Standing, Survivor
-from labkit.results.schema.events import OfTrial
+from labkit.results.schema.blocks import CandidateRow, Survivor
+from labkit.results.schema.events import TrialEvent
 
 
-class StepEvent(OfTrial):
-    """An event recorded by a step. labkit.results.steps lists the events of each step."""
+class StepEvent(TrialEvent):
+    """An event recorded by a step. labkit.results.failover_steps lists the events of each step."""
 
     caption: ClassVar[str] = ""
     mark: ClassVar[str] = ""  # its label in the outage chart, if it is marked there
@@ -33,30 +33,30 @@ class Synchronous(StepEvent):
     level: Level | None = None  # synchronous_commit
     states: dict[str, str]  # replica -> sync_state
 
-    def says(self) -> str:
+    def describe(self) -> str:
         states = ", ".join(f"{node} {state}" for node, state in self.states.items())
         who = "no replica" if self.mode == ASYNC else self.mode
         return f"commits wait for {who}, synchronous_commit = {self.level}: {states}"
 
 
-class Writing(StepEvent):
+class WritersStarted(StepEvent):
     """The writers have begun, and the first row is acknowledged."""
 
     kind: str = "writing"
     node: str
     writers: int
 
-    def says(self) -> str:
+    def describe(self) -> str:
         return f"{count(self.writers, 'writer appends rows', 'writers append rows')} on {self.node}"
 
 
-class HeldBack(StepEvent):
+class ReplicasHeldBack(StepEvent):
     """Replicas were stopped from receiving WAL, before the fault."""
 
     kind: str = "held_back"
     nodes: list[str]
 
-    def says(self) -> str:
+    def describe(self) -> str:
         return f"{', '.join(self.nodes)} held back: no more WAL is received there"
 
 
@@ -73,7 +73,7 @@ class Fault(StepEvent):
     mark = "lost"
 
 
-class Detected(StepEvent):
+class FailureDetected(StepEvent):
     """The loss of the primary was detected."""
 
     kind: str = "detected"
@@ -82,7 +82,7 @@ class Detected(StepEvent):
     caption = "noticed: it accepts no connections"
     mark = "noticed"
 
-    def says(self) -> str:
+    def describe(self) -> str:
         """Describe how the open connection ended and why a new one failed, using libpq's messages."""
         first, _, second = self.reason.partition("; ")
         new = second.splitlines()[0] if second else "not tried"
@@ -90,13 +90,13 @@ class Detected(StepEvent):
         return "\n".join([f"noticed: {self.node} accepts no connections", *known])
 
 
-class StepTaken(StepEvent):
+class StepCompleted(StepEvent):
     """A step of the failover has ended."""
 
     took_ms: float
 
 
-class Survey(StepTaken):
+class Survey(StepCompleted):
     """The WAL positions of the surviving nodes were read."""
 
     kind: str = "survey"
@@ -105,7 +105,7 @@ class Survey(StepTaken):
     replication: str  # what commits waited for: <mode>/<level>
     caption = "LSNs of the survivors read, their WAL receivers stopped"
 
-    def says(self) -> str:
+    def describe(self) -> str:
         return "\n".join(
             f"{s.name} has received {_lsn(s.received)} and replayed {_lsn(s.replayed)}, timeline {s.timeline}"
             + (" on a different history from the primary's" if s.stray else "")
@@ -118,18 +118,18 @@ class Survey(StepTaken):
         )
 
 
-class Decide(StepTaken):
+class Decide(StepCompleted):
     """The candidate was chosen. `table` is empty if an earlier failover attempt had already promoted it."""
 
     kind: str = "decide"
     chosen: str
-    table: list[Standing] = []
+    table: list[CandidateRow] = []
     choices: dict[str, str | None] = {}  # manager -> the node that its rule would promote
     refusals: list[str] = []  # reasons to refuse that accept_data_loss overrode
     loss: str = ""  # describes the data that only the old primary has; empty if none, or unknown
     caption = "candidate chosen"
 
-    def says(self) -> str:
+    def describe(self) -> str:
         overridden = [f"overridden: {reason}" for reason in self.refusals]
         is_behind = any(row.node == self.chosen and row.behind_best_bytes for row in self.table)
         which = f"{self.chosen} lacks" if is_behind else "only the old primary has"
@@ -139,23 +139,23 @@ class Decide(StepTaken):
         return "\n".join([f"{self.chosen} is chosen{rules}", *lost, *overridden])
 
 
-class Preflight(StepTaken):
+class Preflight(StepCompleted):
     """The candidate was checked for problems that would make the promotion crash or be refused."""
 
     kind: str = "preflight"
     problems: list[str] = []
     primary: str = ""  # the candidate, if it is already a primary and needs no check
 
-    def says(self) -> str:
+    def describe(self) -> str:
         if self.primary:
             return f"nothing to look for: {self.primary} is a primary already"
         return "; ".join(self.problems) or "no problem found"
 
     def label(self) -> str:
-        return f"preflight: {self.says()}" if self.primary else "preflight: no problem found"
+        return f"preflight: {self.describe()}" if self.primary else "preflight: no problem found"
 
 
-class Fence(StepTaken):
+class Fence(StepCompleted):
     """The old primary was fenced, so that it cannot return as a second primary."""
 
     kind: str = "fence"
@@ -164,7 +164,7 @@ class Fence(StepTaken):
     loss: str = ""  # recomputed, because the old primary was running until now
     caption = "old primary fenced"
 
-    def says(self) -> str:
+    def describe(self) -> str:
         fenced = f"{self.replica} was fenced before, and runs as a replica" if self.replica else ""
         done = fenced or "the old primary is stopped, and its data marked as a replica's"
         return ("; ".join(self.unfenced) or done) + (f"; lost by now: {self.loss}" if self.loss else "")
@@ -179,7 +179,7 @@ class PromoteCalled(StepEvent):
     caption = "promotion asked for"
 
 
-class Promote(StepTaken):
+class Promote(StepCompleted):
     """The candidate has become the primary."""
 
     kind: str = "promote"
@@ -190,14 +190,14 @@ class Promote(StepTaken):
     mark = "promoted"
 
 
-class Repair(StepTaken):
+class Repair(StepCompleted):
     """Inherited settings that would block the new primary were corrected."""
 
     kind: str = "repair"
     settings: dict[str, str | None]  # the changed settings; None: reset
     found: dict[str, str] = {}  # the previous values; empty in older runs, which did not record them
 
-    def says(self) -> str:
+    def describe(self) -> str:
         changed = ", ".join(f"{name} = '{value}'" for name, value in self.settings.items())
         return changed or f"nothing to repair{_describe_sync_setting(self.found)}"
 
@@ -205,7 +205,7 @@ class Repair(StepTaken):
         return "inherited settings repaired" if self.settings else "inherited settings checked: nothing to repair"
 
 
-class Route(StepTaken):
+class Route(StepCompleted):
     """The writers are sent to the new primary."""
 
     kind: str = "route"
@@ -222,7 +222,7 @@ class FirstWrite(StepEvent):
     fact = "first_after_ns"
 
 
-class Repoint(StepTaken):
+class Repoint(StepCompleted):
     """The other replicas now follow the new primary."""
 
     kind: str = "repoint"
@@ -230,7 +230,7 @@ class Repoint(StepTaken):
     left_behind: dict[str, str] = {}
     mark = "replica follows"
 
-    def says(self) -> str:
+    def describe(self) -> str:
         followers = self.followers
         return (
             f"{', '.join(followers)} streams from the new primary"
@@ -246,13 +246,13 @@ class StepFailed(StepEvent):
     """A failover step was refused or failed. It also carries the fields of the step's own event known by then."""
 
     problem: str
-    table: list[Standing] = []
+    table: list[CandidateRow] = []
 
-    def says(self) -> str:
+    def describe(self) -> str:
         return f"failed: {self.problem.splitlines()[0]}"
 
 
-class WritingAgain(StepEvent):
+class WritesResumed(StepEvent):
     """The new primary has acknowledged a row."""
 
     kind: str = "writing_again"
@@ -260,13 +260,13 @@ class WritingAgain(StepEvent):
     text = "{node} has acknowledged a row"
 
 
-class Written(StepEvent):
+class WritersStopped(StepEvent):
     """The writers have ended."""
 
     kind: str = "written"
     outcomes: dict[str, int]  # outcome -> transactions
 
-    def says(self) -> str:
+    def describe(self) -> str:
         return "transactions of the writers: " + ", ".join(f"{n:,} {name}" for name, n in self.outcomes.items() if n)
 
 
@@ -277,7 +277,7 @@ class ReadBack(StepEvent):
     node: str
     rows: int
 
-    def says(self) -> str:
+    def describe(self) -> str:
         return f"{count(self.rows, 'row')} read back from {self.node}"
 
 
@@ -296,11 +296,11 @@ class Audited(StepEvent):
     duplicated: int | None
     unexpected: int | None
 
-    def says(self) -> str:
+    def describe(self) -> str:
         return f"audit {VERDICT_WORDS[self.verdict]}: {self.reason}"
 
 
-class GhostsFound(StepEvent):
+class UnreplicatedRowsFound(StepEvent):
     """Unreplicated rows were found on the old primary."""
 
     kind: str = "ghosts"
@@ -308,7 +308,7 @@ class GhostsFound(StepEvent):
     rows: int
     transactions: int
 
-    def says(self) -> str:
+    def describe(self) -> str:
         return f"only {self.node} has {count(self.rows, 'row')}, of {count(self.transactions, 'transaction')}"
 
 
@@ -335,7 +335,7 @@ def _describe_sync_setting(settings: Mapping[str, str]) -> str:
     if not settings:
         return ""
     names, level = settings["synchronous_standby_names"], settings["synchronous_commit"]
-    waits = Replication.from_setting(names, level).promises
+    waits = Replication.from_setting(names, level).guaranteed_replicas
     return f": commits wait for {names}, synchronous_commit = {level}" if waits else ": commits wait for no replica"
 
 

@@ -17,11 +17,11 @@ import psycopg
 from psycopg import ConnectionInfo, pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.documents import from_yaml, read_text
-from labkit._internal.remedies import advice, setting
+from labkit._internal.input_files import parse_yaml, read_text
+from labkit._internal.remedies import advice, set_variable
 from labkit.errors import BadInput
 
-VARIABLE = "LABKIT_ATTACH"
+ATTACH_VARIABLE = "LABKIT_ATTACH"
 _URI_SCHEMES, _YAML_SUFFIXES = ("postgresql://", "postgres://"), (".yaml", ".yml")
 _ENCODING_HINT = (
     "in a URI a password must be percent-encoded (%40 for @, %2F for /, %25 for %, %26 for &), or be stored in the "
@@ -44,19 +44,19 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
 
     Raises BadInput with all problems; the messages never show a password.
     """
-    value = environment.get(VARIABLE, "").strip()
+    value = environment.get(ATTACH_VARIABLE, "").strip()
     if not value:
         expected = (
             "their connection strings, such as 'postgresql://user@host1/labkit postgresql://user@host2/labkit', or to "
             "a YAML file that lists them"
         )
-        raise BadInput("no servers to attach", remedy=setting(VARIABLE, expected))
+        raise BadInput("no servers to attach", remedy=set_variable(ATTACH_VARIABLE, expected))
     is_file = value.endswith(_YAML_SUFFIXES) and not re.search("://|password *=", value)
     entries: Any = _read_yaml(Path(value).expanduser()) if is_file else value.split()
     if not is_file and not all(entry.startswith((*_URI_SCHEMES, *_PATRONI_SCHEMES)) for entry in entries):
         # Require URIs: a keyword/value connection string contains spaces itself, so it cannot be split.
         raise BadInput(
-            f"{VARIABLE} takes URIs separated by spaces, such as postgresql://user@host1/labkit, or the path of a "
+            f"{ATTACH_VARIABLE} takes URIs separated by spaces, such as postgresql://user@host1/labkit, or the path of a "
             "YAML file (its name ends in .yaml), which may hold connection strings of any form. A space in a password "
             "is written %20"
         )
@@ -64,16 +64,18 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
     servers: list[tuple[str, object]] = [server for name, dsn in named for server in _expand_entry(str(name), dsn)]
     strings = {name or f"pg{i}": dsn for i, (name, dsn) in enumerate(servers, 1)}
     problems = [
-        f"{name}: {problem}" for name, dsn in strings.items() if (problem := misread(dsn) or _address_problem(str(dsn)))
+        f"{name}: {problem}"
+        for name, dsn in strings.items()
+        if (problem := syntax_problem(dsn) or _address_problem(str(dsn)))
     ]
     if not problems and not pools:
         problems = _duplicate_problems({name: str(dsn) for name, dsn in strings.items()})
     if problems:
-        raise BadInput(problems, subject=VARIABLE)
+        raise BadInput(problems, subject=ATTACH_VARIABLE)
     return {name: str(dsn) for name, dsn in strings.items()}
 
 
-def replicas_named(environment: Mapping[str, str]) -> dict[str, int]:
+def replicas_parameter(environment: Mapping[str, str]) -> dict[str, int]:
     """Return the `replicas` parameter for the attached servers; empty on invalid input, which the provider reports."""
     with contextlib.suppress(BadInput):
         return {"replicas": len(connection_strings(environment)) - 1}
@@ -82,7 +84,7 @@ def replicas_named(environment: Mapping[str, str]) -> dict[str, int]:
 
 def _expand_entry(name: str, dsn: object) -> list[tuple[str, object]]:
     """Expand one entry into (name, connection string) pairs, one per server. Return an invalid entry unchanged."""
-    if not isinstance(dsn, str) or misread(dsn):
+    if not isinstance(dsn, str) or syntax_problem(dsn):
         return [(name, dsn)]
     if dsn.startswith(_PATRONI_SCHEMES):
         return [(member, make_conninfo("", **keywords)) for member, keywords in _patroni_members(dsn)]
@@ -112,7 +114,7 @@ def _resolve_service(service: str, dsn: str) -> str:
     finally:
         connection.finish()
     if "host" not in parameters:
-        raise BadInput(f"{VARIABLE}: service {service}: {error_message or 'it names no host'}")
+        raise BadInput(f"{ATTACH_VARIABLE}: service {service}: {error_message or 'it names no host'}")
     return make_conninfo(
         "", **{keyword: value for keyword, value in parameters.items() if not keyword.startswith("service")}
     )
@@ -134,18 +136,20 @@ def _duplicate_problems(strings: Mapping[Any, str]) -> list[str]:
 def _read_yaml(path: Path) -> list[Any] | dict[Any, Any]:
     text = read_text(path)
     try:
-        content = from_yaml(text)
+        content = parse_yaml(text)
     except BadInput as error:
         # Mask the text that the YAML parser quotes, which may be part of a password.
         masked = (re.sub(r"""^(not valid YAML[^'"]*)['"].*['"]""", r"\1…", message) for message in error.problems)
-        raise BadInput([f"{VARIABLE}: {path}: {problem}" for problem in masked]) from None
+        raise BadInput([f"{ATTACH_VARIABLE}: {path}: {problem}" for problem in masked]) from None
     names = " ".join(map(str, content)) if isinstance(content, dict) else ""
     if not isinstance(content, list | dict) or not content or re.search("://|=", names):
-        raise BadInput(f"{VARIABLE}: {path} must hold a list of connection strings, or `name: connection string` lines")
+        raise BadInput(
+            f"{ATTACH_VARIABLE}: {path} must hold a list of connection strings, or `name: connection string` lines"
+        )
     return content
 
 
-def misread(dsn: object) -> str:
+def syntax_problem(dsn: object) -> str:
     """Return why libpq would reject or misparse a connection string; empty if it is well-formed.
 
     A misparsed string turns part of the password into a host or database, which messages display. libpq's own error

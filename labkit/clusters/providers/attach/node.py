@@ -11,8 +11,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.remedies import advice
 from labkit.clusters import sql
+from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
 from labkit.clusters.node import Node, User
-from labkit.clusters.powers import KillScope, Signalled, StopMode
 from labkit.errors import ClusterError
 
 _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
@@ -73,19 +73,19 @@ class AttachedNode(Node):
 
     def reload(self) -> None:
         """Raise ClusterError: labkit does not reload an attached server."""
-        refuse(self.name, "reloaded")
+        refuse_operation(self.name, "reloaded")
 
     def configure(self, settings: Mapping[str, str | float | None], *, restart: bool = False) -> None:  # noqa: ARG002
         """Raise ClusterError: labkit does not configure an attached server."""
-        refuse(self.name, f"configured ({', '.join(settings)})")
+        refuse_operation(self.name, f"configured ({', '.join(settings)})")
 
     def promote(self, deadline_s: float = 30.0) -> None:  # noqa: ARG002
         """Raise ClusterError: labkit does not promote an attached server."""
-        refuse(self.name, "promoted")
+        refuse_operation(self.name, "promoted")
 
     def repoint(self, to: Node, deadline_s: float = 30.0) -> None:  # noqa: ARG002
         """Raise ClusterError: labkit does not repoint an attached server."""
-        refuse(self.name, f"repointed to {to.name}")
+        refuse_operation(self.name, f"repointed to {to.name}")
 
 
 class _AttachedControl:
@@ -96,19 +96,19 @@ class _AttachedControl:
 
     def start(self) -> None:
         if not self.running():
-            refuse(self.name, "started")
+            refuse_operation(self.name, "started")
 
     def stop(self, mode: StopMode = "fast") -> None:
-        refuse(self.name, f"stopped ({mode})")
+        refuse_operation(self.name, f"stopped ({mode})")
 
-    def kill(self, scope: KillScope = "tree") -> Signalled:
-        refuse(self.name, f"killed ({scope})")
+    def kill(self, scope: KillScope = "tree") -> SignalTiming:
+        refuse_operation(self.name, f"killed ({scope})")
 
-    def pause(self) -> Signalled:
-        refuse(self.name, "paused")
+    def pause(self) -> SignalTiming:
+        refuse_operation(self.name, "paused")
 
     def resume(self) -> None:
-        refuse(self.name, "resumed")
+        refuse_operation(self.name, "resumed")
 
     def running(self) -> bool:
         # A server that rejects connections is still running.
@@ -122,7 +122,7 @@ class _AttachedControl:
         return {}
 
 
-def refuse(subject: str, verb: str) -> NoReturn:
+def refuse_operation(subject: str, verb: str) -> NoReturn:
     """Raise a ClusterError: the attached server or cluster `subject` cannot be `verb` (such as "stopped")."""
     reason = f"{subject} is attached, not owned by labkit: it cannot be {verb} from here"
     raise ClusterError(reason, remedy=advice("ask its owner"))

@@ -20,20 +20,20 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import class_row
 from psycopg.sql import SQL
 
-from labkit._internal.progress import notice
+from labkit._internal.progress import print_notice
 from labkit._internal.remedies import advice
-from labkit.clusters import sql, stalls
+from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
-from labkit.clusters.marks import made
 from labkit.clusters.node import Node
-from labkit.clusters.providers.attach.connection_strings import VARIABLE, connection_strings
+from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, connection_strings
 from labkit.clusters.providers.attach.node import AttachedNode as AttachedNode
-from labkit.clusters.providers.attach.node import refuse
-from labkit.clusters.providers.declared import ATTACH
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.attach.node import refuse_operation
+from labkit.clusters.providers.declarations import ATTACH
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.table_ownership import is_marked_sql
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
-LEAST_MAJOR = 14
+MIN_MAJOR = 14
 _MAX_LAG_S = 60.0
 _SERVER_FACTS = SQL("""
 SELECT current_setting('server_version') AS version,
@@ -48,7 +48,7 @@ SELECT current_setting('server_version') AS version,
        quote_ident(current_schema()) AS schema,
        coalesce(has_schema_privilege(current_schema(), 'CREATE'), false) AS may_create,
        {} AS made_users,
-       (SELECT conninfo FROM pg_stat_wal_receiver) AS receives_by""").format(made("users"))
+       (SELECT conninfo FROM pg_stat_wal_receiver) AS receives_by""").format(is_marked_sql("users"))
 
 
 @dataclass(frozen=True)
@@ -93,7 +93,7 @@ class AttachProvider:
             named = len(cluster.nodes) - 1
             others = ", or name more replicas there" if named < spec.replicas else ""
             problems.append(
-                f"replicas: {spec.replicas} asked for, {VARIABLE} names a primary and {named} more; ask for "
+                f"replicas: {spec.replicas} asked for, {ATTACH_VARIABLE} names a primary and {named} more; ask for "
                 f"{named}{others}"
             )
         if len(facts) == len(cluster.nodes):
@@ -103,9 +103,9 @@ class AttachProvider:
         if spec.makes_tables and not problems:
             problems += _lag_problems(cluster)
         if problems:
-            raise BadInput(problems, subject=f"servers of {VARIABLE}")
+            raise BadInput(problems, subject=f"servers of {ATTACH_VARIABLE}")
         if lowered := [node.name for node in cluster.nodes if isinstance(node, AttachedNode) and node.is_lowered]:
-            notice(
+            print_notice(
                 f"{_names_with_verb(lowered)} queried at repeatable read: "
                 "replicas do not support the default, serializable"
             )
@@ -113,14 +113,14 @@ class AttachProvider:
 
     def find(self, name: str) -> AttachedCluster | None:
         """Return the attached cluster, reachable or not; None if $LABKIT_ATTACH is not set."""
-        return self._inspect(name)[0] if os.environ.get(VARIABLE) else None
+        return self._inspect(name)[0] if os.environ.get(ATTACH_VARIABLE) else None
 
     def names(self) -> list[str]:
-        return ["attached"] if os.environ.get(VARIABLE) else []
+        return ["attached"] if os.environ.get(ATTACH_VARIABLE) else []
 
     def down(self, name: str, *, purge: bool = False) -> None:
         """Raise ClusterError: labkit does not stop or delete attached servers."""
-        refuse(name, "deleted" if purge else "stopped")
+        refuse_operation(name, "deleted" if purge else "stopped")
 
     def _inspect(self, name: str) -> tuple[AttachedCluster, dict[str, _ServerFacts]]:
         """Connect to the attached servers; return the cluster, and the facts of each server that could be queried."""
@@ -141,7 +141,7 @@ class AttachProvider:
                     )
                 except ClusterError as error:
                     problems.append(
-                        f"{' '.join(str(error).split())}; check this server, and what {VARIABLE} says of it: host, "
+                        f"{' '.join(str(error).split())}; check this server, and what {ATTACH_VARIABLE} says of it: host, "
                         "port, database, user and password"
                     )
                 else:
@@ -185,7 +185,7 @@ def _find_duplicates(
 
 def _describe_duplicates(duplicates: Sequence[AttachedNode]) -> str:
     named = " and ".join(f"{node.name} ({node.host}:{node.port})" for node in duplicates)
-    return f"{named} are one server under {len(duplicates)} names; name each server once in {VARIABLE}"
+    return f"{named} are one server under {len(duplicates)} names; name each server once in {ATTACH_VARIABLE}"
 
 
 def _role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
@@ -193,7 +193,7 @@ def _role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
     if not primaries:
         return [
             f"no primary: {_names_with_verb(list(facts))} in recovery; add the connection string of their primary to "
-            f"{VARIABLE}"
+            f"{ATTACH_VARIABLE}"
         ]
     if len(primaries) > 1:
         return [
@@ -211,8 +211,8 @@ def _role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
 def _privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec) -> list[str]:
     problems = []
     major = int(server.version.split(".")[0])
-    if major < LEAST_MAJOR:
-        problems.append(f"{name}: it is PostgreSQL {server.version}, labkit needs {LEAST_MAJOR} or later")
+    if major < MIN_MAJOR:
+        problems.append(f"{name}: it is PostgreSQL {server.version}, labkit needs {MIN_MAJOR} or later")
     if not server.may_monitor:
         problems.append(
             f"{name}: user {server.user} may not see lag and connections; have its owner run GRANT pg_monitor TO "
@@ -238,7 +238,7 @@ def _privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec) -> l
     if spec.seeds and server.made_users is False:
         problems.append(
             f"{name}: its database has a table `users` that labkit did not make, and seeding would replace it; "
-            f"create a database for labkit and name that one in {VARIABLE}"
+            f"create a database for labkit and name that one in {ATTACH_VARIABLE}"
         )
     return problems
 
@@ -248,8 +248,8 @@ def _lag_problems(cluster: Cluster) -> list[str]:
     target, problems = cluster.primary().lsn().flushed or 0, []
     for node in cluster.replicas():
         with node.session() as connection:
-            if reason := stalls.why_behind(connection, target, _MAX_LAG_S, oldest_s=_MAX_LAG_S):
-                problems.append(f"{node.name} ({node.host}:{node.port}): {reason}; leave it out of {VARIABLE}")
+            if reason := stall_diagnosis.lag_reason(connection, target, _MAX_LAG_S, oldest_s=_MAX_LAG_S):
+                problems.append(f"{node.name} ({node.host}:{node.port}): {reason}; leave it out of {ATTACH_VARIABLE}")
     return problems
 
 
@@ -268,7 +268,7 @@ class AttachedCluster(Cluster):
 
     def check_owned(self, verb: str) -> None:
         """Raise ClusterError: labkit does not change the roles of attached servers."""
-        refuse(f"cluster {self.name}", verb)
+        refuse_operation(f"cluster {self.name}", verb)
 
     def detached_replicas(self) -> dict[str, ClusterError]:
         """Return no replicas: their owner decides which server they follow, or whether they read an archive."""
@@ -282,8 +282,10 @@ class AttachedCluster(Cluster):
         ]
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
-        if reason := stalls.why_behind(connection, target, deadline_s):
-            raise WaitTimeout(reason, node=node.name, remedy=advice(f"leave {node.host}:{node.port} out of {VARIABLE}"))
+        if reason := stall_diagnosis.lag_reason(connection, target, deadline_s):
+            raise WaitTimeout(
+                reason, node=node.name, remedy=advice(f"leave {node.host}:{node.port} out of {ATTACH_VARIABLE}")
+            )
 
     def primary(self) -> Node:
         """Return the one node that is not in recovery. Raises ClusterError if there is none, or more than one."""
@@ -296,7 +298,7 @@ class AttachedCluster(Cluster):
             else "no primary answers"
         )
         reasons = "; ".join([problem, *self.problems])
-        remedy = advice(f"correct {VARIABLE}, or ask the owner of these servers")
+        remedy = advice(f"correct {ATTACH_VARIABLE}, or ask the owner of these servers")
         raise ClusterError(reasons, remedy=remedy)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from labkit._internal import files
 from labkit._internal.remedies import advice
 from labkit._internal.units import MIB
-from labkit.clusters.powers import MIN_CPUS, KillScope, Signalled, StopMode, Usage
+from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.providers.docker import engine, stats
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.errors import ClusterError, WaitTimeout
@@ -41,7 +41,7 @@ class ContainerServer:
         )
         self._cpu_limit: float | None = None
         self._cpu_limit_container_id = ""
-        self._fetched: dict[tuple[str | int, ...], tuple[str, bytes]] = {}
+        self._fetched: dict[tuple[str, tuple[int, ...]], tuple[str, bytes]] = {}
 
     def container(self) -> Container:
         """Return the node's container in its current state. Raises ClusterError if it has been removed."""
@@ -65,7 +65,7 @@ class ContainerServer:
     def start(self) -> None:
         """Start or unpause the container, in the role that its data directory has. Raises ClusterError."""
         container = self.container()
-        with engine.refusals(self.name):
+        with engine.translate_errors(self.name):
             if container.status == "paused":
                 container.unpause()
             elif container.status != "running":
@@ -77,7 +77,7 @@ class ContainerServer:
         if container.status not in ("running", "paused"):
             return
         try:
-            with engine.refusals(self.name):
+            with engine.translate_errors(self.name):
                 if container.status == "paused":
                     container.unpause()
                 container.kill(signal=_SIGNALS[mode])
@@ -91,7 +91,7 @@ class ContainerServer:
         container = self._engine.find(self.cluster, self.name)
         if container is None:
             return ""
-        with engine.refusals(self.name):
+        with engine.translate_errors(self.name):
             text = container.logs(tail=lines).decode("utf-8", "replace")
         return "\n".join([*_describe_kill(container), *text.splitlines()])
 
@@ -106,7 +106,7 @@ class ContainerServer:
 
     # --- Killable -------------------------------------------------------------------------------------------------
 
-    def kill(self, scope: KillScope = "tree") -> Signalled:
+    def kill(self, scope: KillScope = "tree") -> SignalTiming:
         """Send SIGKILL to the whole container, or only to the postmaster, and wait until the container has exited.
 
         A container exits with its postmaster, and the kernel then kills the backends within milliseconds. Raises
@@ -117,23 +117,23 @@ class ContainerServer:
         if scope == "postmaster":
             engine.execute(container, ["sh", "-c", f'kill -KILL "$(head -n 1 {DATA}/postmaster.pid)"'])
         else:
-            with engine.refusals(self.name):
+            with engine.translate_errors(self.name):
                 container.kill(signal="SIGKILL")
         self._wait_for_exit(10.0, "the container to end")
-        return Signalled(requested_ns)
+        return SignalTiming(requested_ns)
 
     def end_orphans(self) -> bool:
         """Return False: a container's backends cannot outlive its postmaster."""
         return False
 
-    def pause(self) -> Signalled:
+    def pause(self) -> SignalTiming:
         """Freeze every process of the container: connections stay open but get no response. Raises ClusterError."""
         container = self._running_container()
         requested_ns = time.monotonic_ns()
-        with engine.refusals(self.name):
+        with engine.translate_errors(self.name):
             if container.status != "paused":
                 container.pause()
-        return Signalled(requested_ns)
+        return SignalTiming(requested_ns)
 
     def is_paused(self) -> bool:
         return self.container().status == "paused"
@@ -141,7 +141,7 @@ class ContainerServer:
     def resume(self) -> None:
         """Undo `pause`. Raises ClusterError if the node is not running."""
         container = self._running_container()
-        with engine.refusals(self.name):
+        with engine.translate_errors(self.name):
             if container.status == "paused":
                 container.unpause()
 
@@ -178,14 +178,14 @@ class ContainerServer:
             return {"read_bytes": stats.NO_BLOCK_IO, "written_bytes": stats.NO_BLOCK_IO}
         return {}
 
-    def usage(self) -> Usage:
+    def usage(self) -> ResourceUsage:
         """Return the container's resource usage since its start. Raises ClusterError if it is not running."""
-        return self._usage(self._stats.newest_at)
+        return self._usage(self._stats.newest_with_time)
 
-    def usage_now(self) -> Usage:
-        return self._usage(self._stats.read_now if self._engine.has_stats_on_demand else self._stats.newest_at)
+    def usage_now(self) -> ResourceUsage:
+        return self._usage(self._stats.read_now if self._engine.has_stats_on_demand else self._stats.newest_with_time)
 
-    def _usage(self, read: Callable[[], tuple[stats.Reading, int]]) -> Usage:
+    def _usage(self, read: Callable[[], tuple[stats.Reading, int]]) -> ResourceUsage:
         try:
             reading, read_at_ns = read()
         except ClusterError as error:
@@ -194,7 +194,7 @@ class ContainerServer:
         if self._cpu_limit_container_id != reading.get("id"):
             self._cpu_limit = self.cpu_limit() or float(self._engine.capacity().cpus)
             self._cpu_limit_container_id = str(reading.get("id"))
-        return stats.usage(reading, self._cpu_limit, read_at_ns)
+        return stats.parse_usage(reading, self._cpu_limit, read_at_ns)
 
     def disk_usage(self) -> Mapping[str, int]:
         """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""
@@ -215,20 +215,20 @@ class ContainerServer:
     def put(self, name: str, text: str, *, append: bool = False) -> None:
         """Write a file of the data directory, as the server's user. Raises ClusterError."""
         container = self.container()
-        before = (engine.read(container, f"{DATA}/{name}") or "") if append else ""
-        engine.write(container, DATA, name, before + text, owner=_POSTGRES_UID)
+        before = (engine.read_text(container, f"{DATA}/{name}") or "") if append else ""
+        engine.write_file(container, DATA, name, before + text, owner=_POSTGRES_UID)
 
-    def remove(self, name: str) -> None:
+    def remove_file(self, name: str) -> None:
         """Delete a file of the data directory, if it exists. Raises ClusterError."""
-        engine.execute_beside(self.container(), ["rm", "-f", f"{DATA}/{name}"])
+        engine.execute_in_sidecar(self.container(), ["rm", "-f", f"{DATA}/{name}"])
 
-    def names(self, folder: str) -> list[str]:
+    def list_files(self, folder: str) -> list[str]:
         """List a folder of the data directory. Raises ClusterError."""
         container, path = self.container(), f"{DATA}/{folder}"
-        listing = self._cached(container, path, lambda: engine.execute_beside(container, ["ls", path]).encode())
+        listing = self._cached(container, path, lambda: engine.execute_in_sidecar(container, ["ls", path]).encode())
         return listing.decode().split()
 
-    def read(self, name: str, offset: int, length: int) -> bytes:
+    def read_file(self, name: str, offset: int, length: int) -> bytes:
         """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
         container, path, end = self.container(), f"{DATA}/{name}", offset + length
         # Even a whole WAL segment is copied out in less time than a container takes to start.
@@ -242,7 +242,7 @@ class ContainerServer:
         The fingerprint is taken before the fetch. It can only miss a change within the same tick of the kernel's clock,
         and that tick is over before the engine has started the fetching process.
         """
-        key, fingerprint = (path, *span), engine.fingerprint(container, path)
+        key, fingerprint = (path, span), engine.fingerprint(container, path)
         if fingerprint is None:
             return fetch()
         if key not in self._fetched or self._fetched[key][0] != fingerprint:
@@ -255,10 +255,10 @@ class ContainerServer:
         The program has network access only if `password` is given. Raises ClusterError with its message if it fails.
         """
         if not password:
-            return engine.execute_beside(self.container(), [name, *arguments])
-        return engine.execute_beside(self.container(), [name, *arguments], self.network, PGPASSWORD=password)
+            return engine.execute_in_sidecar(self.container(), [name, *arguments])
+        return engine.execute_in_sidecar(self.container(), [name, *arguments], self.network, PGPASSWORD=password)
 
-    def setting(self, name: str) -> str:
+    def read_setting(self, name: str) -> str:
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
         # Node.sh stores the configuration in the data directory.
         return self.program("postgres", "-D", DATA, "-C", name).strip()
@@ -268,7 +268,7 @@ class ContainerServer:
 
         Raises BadInput if the folder exists, and ClusterError.
         """
-        with files.new_folder(folder, f"a copy of {self.name}") as target:
+        with files.create_atomically(folder, f"a copy of {self.name}") as target:
             engine.copy_out(self.container(), f"{DATA}/.", target)
             (target / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting there
 
@@ -276,7 +276,7 @@ class ContainerServer:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
             raise ClusterError("the server runs", node=self.name, remedy=advice("stop it before its data is deleted"))
-        engine.execute_beside(self.container(), ["rm", "-rf", DATA])
+        engine.execute_in_sidecar(self.container(), ["rm", "-rf", DATA])
 
     # --- Damageable -----------------------------------------------------------------------------------------------
 
@@ -284,26 +284,26 @@ class ContainerServer:
     def owner(self) -> int:
         return _POSTGRES_UID
 
-    def as_root(self, script: str) -> None:
+    def run_as_root(self, script: str) -> None:
         """Run a shell script as root in the data directory, even if the server is down. Raises ClusterError."""
         engine.execute_as_root(self.container(), DATA, script)
 
     # --- used by the provider -------------------------------------------------------------------------------------
 
-    def is_primary_by_data(self) -> bool | None:
+    def starts_as_primary(self) -> bool | None:
         """Return whether the server would start as a primary; None if it has no data yet."""
         container = self.container()
-        if not engine.exists(container, f"{DATA}/PG_VERSION"):
+        if not engine.file_exists(container, f"{DATA}/PG_VERSION"):
             return None
-        return not any(engine.exists(container, f"{DATA}/{name}") for name in ("standby.signal", "backup_label"))
+        return not any(engine.file_exists(container, f"{DATA}/{name}") for name in ("standby.signal", "backup_label"))
 
     def settings_text(self) -> str:
         """Return the text of the node's experiment.conf."""
-        return engine.read(self.container(), f"{VOLUME}/{EXPERIMENT_FILE}") or ""
+        return engine.read_text(self.container(), f"{VOLUME}/{EXPERIMENT_FILE}") or ""
 
     def write_settings(self, text: str) -> None:
         """Write the node's experiment.conf; a running server applies it on reload."""
-        engine.write(self.container(), VOLUME, EXPERIMENT_FILE, text)
+        engine.write_file(self.container(), VOLUME, EXPERIMENT_FILE, text)
 
     def check_settings(self) -> None:
         """Validate the server's configuration with `postgres -C`. Raises ClusterError with the server's message."""
@@ -315,7 +315,7 @@ class ContainerServer:
     def discard_data(self) -> None:
         """Stop the node, and make its next start replace its data by a base backup of the primary."""
         self.stop("immediate")
-        engine.write(self.container(), VOLUME, REBUILD_FILE, "")
+        engine.write_file(self.container(), VOLUME, REBUILD_FILE, "")
 
     def _running_container(self) -> Container:
         container = self.container()
@@ -352,18 +352,18 @@ class ContainerNetwork:
     def __init__(self, servers: Mapping[str, ContainerServer]) -> None:
         self._servers = servers
 
-    def cut_off(self, node: str) -> None:
+    def partition(self, node: str) -> None:
         self._servers[node].isolate()
 
-    def slow(self, node: str, delay_ms: float) -> None:
+    def delay(self, node: str, delay_ms: float) -> None:
         if delay_ms:
             reason = "containers cannot be delayed: that takes tc and NET_ADMIN, and labkit's containers have neither"
             remedies = [advice("use embedded servers"), advice("set recovery_min_apply_delay to delay replay alone")]
             raise ClusterError(reason, node=node, remedy=remedies)
 
-    def mend(self, node: str = "") -> None:
+    def heal(self, node: str = "") -> None:
         for name in [node] if node else self._servers:
             self._servers[name].rejoin_network()
 
-    def are_cut(self) -> set[str]:
+    def partitioned(self) -> set[str]:
         return {name for name, server in self._servers.items() if server.is_isolated()}

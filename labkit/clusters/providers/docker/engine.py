@@ -28,23 +28,23 @@ from docker.errors import APIError, DockerException, NotFound
 from docker.models.containers import Container
 from docker.tls import TLSConfig
 
-from labkit._internal.remedies import Remedy, advice, setting
+from labkit._internal.remedies import Remedy, advice, set_variable
 from labkit.clusters.providers.docker.limits import Capacity
-from labkit.clusters.system.programs import FIXED
+from labkit.clusters.system.external_commands import FIXED_LOCALE
 from labkit.errors import ClusterError, ProviderUnavailable
 
-__all__ = ["EMBEDDED", "LABEL", "Container", "Engine", "refusals"]
+__all__ = ["LABEL", "USE_EMBEDDED_REMEDY", "Container", "Engine", "translate_errors"]
 
-EMBEDDED = advice("use the provider embedded, which needs no Docker")
+USE_EMBEDDED_REMEDY = advice("use the provider embedded, which needs no Docker")
 """The remedy for every error that is caused by a missing or unusable Docker."""
 
 LABEL = "labkit"
 """The label whose value is the name of the cluster."""
-PROGRAM_LABEL = "labkit.program"
+SIDECAR_LABEL = "labkit.program"
 """The label of sidecar containers, which run one program on a node's files. Its value is the cluster's name."""
 SERVICE_LABEL = "com.docker.compose.service"
-LEAST_API = (1, 41)
-LEAST_ENGINE = "20.10"
+MIN_API_VERSION = (1, 41)
+MIN_ENGINE_VERSION = "20.10"
 _STATS_ON_DEMAND_API = (1, 44)  # Docker 25; older engines respond only with their next reading, once a second
 TIMEOUT_S = 60
 _NO_NETWORK: Mapping[str, object] = {"network_mode": "none", "network_disabled": True}  # network_disabled is faster
@@ -62,16 +62,16 @@ class Engine:
         self.described = f"engine {version_info['Version']} at {endpoint.host} ({endpoint.named_by})"
         api = tuple(int(part) for part in version.split("."))
         self.has_stats_on_demand = api >= _STATS_ON_DEMAND_API
-        if api < LEAST_API:
+        if api < MIN_API_VERSION:
             raise ProviderUnavailable(
-                f"the Docker engine speaks API {version}, labkit needs {'.'.join(map(str, LEAST_API))} "
-                f"(Docker {LEAST_ENGINE}) or later",
-                remedy=[advice("upgrade it"), EMBEDDED],
+                f"the Docker engine speaks API {version}, labkit needs {'.'.join(map(str, MIN_API_VERSION))} "
+                f"(Docker {MIN_ENGINE_VERSION}) or later",
+                remedy=[advice("upgrade it"), USE_EMBEDDED_REMEDY],
             )
 
     def containers(self, cluster: str) -> dict[str, Container]:
         """Return a cluster's containers, running or not, by node name and in node order."""
-        with refusals():
+        with translate_errors():
             labelled = self._list_labelled(f"{LABEL}={cluster}")
         by_node = {str(container.labels[SERVICE_LABEL]): container for container in labelled}
         self._container_ids.update({(cluster, node): str(container.id) for node, container in by_node.items()})
@@ -80,7 +80,7 @@ class Engine:
     def find(self, cluster: str, node: str) -> Container | None:
         """Inspect a node's container; None if it has none. Uses the cached ID, as a listing inspects every node."""
         if container_id := self._container_ids.get((cluster, node)):
-            with refusals(), contextlib.suppress(NotFound):  # removed, and perhaps recreated
+            with translate_errors(), contextlib.suppress(NotFound):  # removed, and perhaps recreated
                 return self._client.containers.get(container_id)
         return self.containers(cluster).get(node)
 
@@ -95,9 +95,9 @@ class Engine:
             )
         return container
 
-    def names(self) -> list[str]:
+    def cluster_names(self) -> list[str]:
         """Return the sorted names of the clusters that have containers or volumes."""
-        with refusals():
+        with translate_errors():
             containers = self._list_labelled(LABEL)
             volumes = self._client.volumes.list(filters={"label": LABEL})
         labels = [container.labels for container in containers] + [volume.attrs["Labels"] or {} for volume in volumes]
@@ -105,13 +105,13 @@ class Engine:
 
     def volumes(self, cluster: str) -> list[str]:
         """Return the names of a cluster's volumes."""
-        with refusals():
+        with translate_errors():
             volumes = self._client.volumes.list(filters={"label": f"{LABEL}={cluster}"})
         return sorted(str(volume.name) for volume in volumes)
 
     def remove(self, container: Container, volume: str) -> None:
         """Remove a container, running or not, and the volume with its data."""
-        with refusals():
+        with translate_errors():
             container.remove(force=True)
             data_volume = self._client.volumes.get(volume)
             if LABEL in (data_volume.attrs["Labels"] or {}):
@@ -124,15 +124,15 @@ class Engine:
         )
         return containers
 
-    def end_programs(self, cluster: str) -> None:
+    def remove_sidecars(self, cluster: str) -> None:
         """Remove the sidecar containers that a killed labkit process left behind for a cluster."""
-        with refusals():
-            for sidecar in self._list_labelled(f"{PROGRAM_LABEL}={cluster}"):
+        with translate_errors():
+            for sidecar in self._list_labelled(f"{SIDECAR_LABEL}={cluster}"):
                 sidecar.remove(force=True, v=True)
 
     def ensure_image(self, image: str) -> None:
         """Pull an image unless it is already present. Raises ProviderUnavailable if the pull fails."""
-        with refusals():
+        with translate_errors():
             try:
                 self._client.images.get(image)
             except NotFound:
@@ -143,13 +143,13 @@ class Engine:
                         f"the image {image} is not on this machine and cannot be pulled: {_error_message(error)}",
                         remedy=[
                             advice("check the network"),
-                            setting("LABKIT_PG_IMAGE", "an image that is on this machine"),
+                            set_variable("LABKIT_PG_IMAGE", "an image that is on this machine"),
                         ],
                     ) from error
 
     def capacity(self) -> Capacity:
         """Return the CPUs and memory of the engine's host, and whether its kernel can limit them."""
-        with refusals():
+        with translate_errors():
             info = self._client.info()
         return Capacity(
             cpus=int(info["NCPU"]),
@@ -162,7 +162,7 @@ class Engine:
         """Limit a container to `cpus` CPUs. Raises ClusterError."""
         # The SDK's update() supports only quota and period, which the engine rejects once Compose has set NanoCpus.
         api = self._client.api
-        with refusals():
+        with translate_errors():
             response = api.post(
                 f"{api.base_url}/containers/{container.id}/update",
                 json={"NanoCpus": round(cpus * 1e9)},
@@ -173,19 +173,19 @@ class Engine:
 
     def disconnect(self, container: Container, network: str) -> None:
         """Disconnect a container from a network, if it is connected."""
-        with refusals():
+        with translate_errors():
             if network in networks(container):
                 self._client.networks.get(network).disconnect(container)
 
     def connect(self, container: Container, network: str, aliases: list[str]) -> None:
         """Connect a container to a network under these aliases, unless it is already connected."""
-        with refusals():
+        with translate_errors():
             if network not in networks(container):
                 self._client.networks.get(network).connect(container, aliases=aliases)
 
     def stats(self, container: Container) -> dict[str, Any]:
         """Return one reading of a container's statistics, without waiting for a second sample."""
-        with refusals():
+        with translate_errors():
             reading: dict[str, Any] = self._client.api.stats(str(container.id), stream=False, one_shot=True)
         return reading
 
@@ -194,7 +194,7 @@ class Engine:
         # Use a separate client: the stream, which another thread reads, keeps its connection busy.
         client = _connect()
         try:
-            with refusals():
+            with translate_errors():
                 yield from client.api.stats(str(container.id), stream=True, decode=True)
         finally:
             client.close()
@@ -202,8 +202,8 @@ class Engine:
 
 def execute(container: Container, command: list[str]) -> str:
     """Run a command as user postgres in a running container, and return its output. Raises ClusterError."""
-    with refusals():
-        code, output = container.exec_run(command, user="postgres", environment=FIXED)
+    with translate_errors():
+        code, output = container.exec_run(command, user="postgres", environment=FIXED_LOCALE)
     assert isinstance(output, bytes)
     text = output.decode("utf-8", "replace")
     if code:
@@ -211,13 +211,15 @@ def execute(container: Container, command: list[str]) -> str:
     return text
 
 
-def execute_beside(container: Container, command: list[str], network: str = "", **environment: str) -> str:
+def execute_in_sidecar(container: Container, command: list[str], network: str = "", **environment: str) -> str:
     """Run a command as user postgres in a sidecar container with a stopped container's volumes; return its output.
 
     Without a `network`, this takes less than half the time. Raises ClusterError if the command fails.
     """
     network_options = {"network": network} if network else _NO_NETWORK
-    return _run_sidecar(container, command, user="postgres", environment={**FIXED, **environment}, **network_options)
+    return _run_sidecar(
+        container, command, user="postgres", environment={**FIXED_LOCALE, **environment}, **network_options
+    )
 
 
 def execute_as_root(container: Container, folder: str, script: str) -> None:
@@ -238,13 +240,13 @@ def execute_as_root(container: Container, folder: str, script: str) -> None:
 
 def _run_sidecar(container: Container, command: list[str], **options: Any) -> str:
     assert container.client is not None
-    with refusals():
+    with translate_errors():
         sidecar = container.client.containers.create(
             str(container.attrs["Config"]["Image"]),
             command[1:],
             entrypoint=command[:1],
             volumes_from=[str(container.id)],
-            labels={PROGRAM_LABEL: str(container.labels[LABEL])},
+            labels={SIDECAR_LABEL: str(container.labels[LABEL])},
             **options,
         )
         try:
@@ -258,9 +260,9 @@ def _run_sidecar(container: Container, command: list[str], **options: Any) -> st
     return output
 
 
-def exists(container: Container, path: str) -> bool:
+def file_exists(container: Container, path: str) -> bool:
     """Return whether a file exists in a container, running or not."""
-    with refusals(), contextlib.suppress(NotFound):
+    with translate_errors(), contextlib.suppress(NotFound):
         container.get_archive(path)
         return True
     return False
@@ -273,7 +275,7 @@ def fingerprint(container: Container, path: str) -> str | None:
     """
     assert container.client is not None
     api = container.client.api
-    with refusals():
+    with translate_errors():
         url = f"{api.base_url}/containers/{container.id}/archive"
         response = api.head(url, params={"path": path}, timeout=TIMEOUT_S)
     header: str = response.headers.get("X-Docker-Container-Path-Stat", "")
@@ -283,7 +285,7 @@ def fingerprint(container: Container, path: str) -> str | None:
     return header if "." in stat["mtime"] and not stat.get("linkTarget") else None
 
 
-def write(container: Container, folder: str, name: str, text: str, owner: int = 0) -> None:
+def write_file(container: Container, folder: str, name: str, text: str, owner: int = 0) -> None:
     """Write a file into a container, running or not. `owner` is its user and group ID in the container."""
     tar = io.BytesIO()
     with tarfile.open(fileobj=tar, mode="w") as archive:
@@ -291,13 +293,13 @@ def write(container: Container, folder: str, name: str, text: str, owner: int = 
         entry.size, entry.mode = len(text.encode()), 0o644
         entry.uid = entry.gid = owner
         archive.addfile(entry, io.BytesIO(text.encode()))
-    with refusals():
+    with translate_errors():
         container.put_archive(folder, tar.getvalue())
 
 
 def copy_out(container: Container, path: str, folder: Path) -> None:
     """Copy the contents of a folder of a container, running or not, into `folder`. Raises ClusterError."""
-    with refusals(), tempfile.TemporaryFile(dir=folder) as tar:
+    with translate_errors(), tempfile.TemporaryFile(dir=folder) as tar:
         chunks, _ = container.get_archive(path)
         tar.writelines(chunks)
         tar.seek(0)
@@ -308,7 +310,7 @@ def copy_out(container: Container, path: str, folder: Path) -> None:
         raise ClusterError(f"its data cannot be copied: {message}")
 
 
-def read(container: Container, path: str) -> str | None:
+def read_text(container: Container, path: str) -> str | None:
     """Read a text file in a container, running or not; None if it does not exist."""
     content = read_bytes(container, path)
     return None if content is None else content.decode()
@@ -316,7 +318,7 @@ def read(container: Container, path: str) -> str | None:
 
 def read_bytes(container: Container, path: str) -> bytes | None:
     """Read a file inside a container, running or not; None if there is none. Raises ClusterError."""
-    with refusals():
+    with translate_errors():
         try:
             chunks, _ = container.get_archive(path)
         except NotFound:
@@ -334,7 +336,7 @@ def read_bytes(container: Container, path: str) -> bytes | None:
 
 
 @contextlib.contextmanager
-def refusals(node: str | None = None) -> Iterator[None]:
+def translate_errors(node: str | None = None) -> Iterator[None]:
     """Translate Docker API errors into ClusterError, and a lost connection to the engine into ProviderUnavailable."""
     try:
         yield
@@ -418,9 +420,9 @@ def _unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailable:
         remedy=[
             *remedies,
             advice("start Docker"),
-            setting("DOCKER_HOST", "the address of an engine that runs"),
+            set_variable("DOCKER_HOST", "the address of an engine that runs"),
             Remedy("use_context", "takes the engine that it names", context="CONTEXT"),
-            EMBEDDED,
+            USE_EMBEDDED_REMEDY,
         ],
     )
 

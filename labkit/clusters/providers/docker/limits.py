@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from labkit._internal.units import GIB, MIB
 from labkit.errors import BadInput
 
-CPUS, MEMORY = "LABKIT_NODE_CPUS", "LABKIT_NODE_MEMORY"
-LEAST_CPUS = 0.01
-LEAST_MEMORY_BYTES = 128 * MIB
+CPUS_VARIABLE, MEMORY_VARIABLE = "LABKIT_NODE_CPUS", "LABKIT_NODE_MEMORY"
+MIN_CPUS = 0.01
+MIN_MEMORY_BYTES = 128 * MIB
 """With less memory, a server is killed while it is being created."""
 _UNITS = {"": 1, "b": 1, "k": 2**10, "kb": 2**10, "m": MIB, "mb": MIB, "g": GIB, "gb": GIB}
 
@@ -28,14 +28,14 @@ class Capacity:
 def check(environment: Mapping[str, str], capacity: Capacity) -> None:
     """Raise BadInput, with all problems, if the requested limits are invalid or the engine cannot enforce them."""
     results = [
-        _cpu_problem(environment.get(CPUS, ""), capacity),
-        _memory_problem(environment.get(MEMORY, ""), capacity),
+        _cpu_problem(environment.get(CPUS_VARIABLE, ""), capacity),
+        _memory_problem(environment.get(MEMORY_VARIABLE, ""), capacity),
     ]
     if problems := [problem for problem in results if problem]:
         raise BadInput(problems, subject="limits")
 
 
-def memory_bytes(text: str) -> int:
+def parse_memory(text: str) -> int:
     """Parse an amount of memory, such as `512m`, `1g` or `1073741824`, into bytes. Raises ValueError."""
     number = text.strip().rstrip("bkmgBKMG")
     unit = text.strip()[len(number) :].lower()
@@ -50,24 +50,26 @@ def _cpu_problem(text: str, capacity: Capacity) -> str | None:
     try:
         cpus = float(text)
     except ValueError:
-        return f"{CPUS}: {text!r} is not a number of CPUs, such as 0.25"
+        return f"{CPUS_VARIABLE}: {text!r} is not a number of CPUs, such as 0.25"
     if cpus == 0:
         return None
-    if not LEAST_CPUS <= cpus <= capacity.cpus:
-        return f"{CPUS}: {text} is out of range, the engine can give a node between {LEAST_CPUS} and {capacity.cpus}"
-    return None if capacity.limits_cpus else f"{CPUS}: the engine's kernel cannot limit CPU (CFS quota); unset it"
+    if not MIN_CPUS <= cpus <= capacity.cpus:
+        return f"{CPUS_VARIABLE}: {text} is out of range, the engine can give a node between {MIN_CPUS} and {capacity.cpus}"
+    return (
+        None if capacity.limits_cpus else f"{CPUS_VARIABLE}: the engine's kernel cannot limit CPU (CFS quota); unset it"
+    )
 
 
 def _memory_problem(text: str, capacity: Capacity) -> str | None:
     if not text:
         return None
     try:
-        wanted = memory_bytes(text)
+        wanted = parse_memory(text)
     except (ValueError, OverflowError):
-        return f"{MEMORY}: {text!r} is not an amount of memory, such as 512m or 1g"
+        return f"{MEMORY_VARIABLE}: {text!r} is not an amount of memory, such as 512m or 1g"
     if wanted == 0:
         return None
-    if not LEAST_MEMORY_BYTES <= wanted <= capacity.memory_bytes:
+    if not MIN_MEMORY_BYTES <= wanted <= capacity.memory_bytes:
         max_mib = capacity.memory_bytes // MIB
-        return f"{MEMORY}: {text} is out of range, a node can have between {LEAST_MEMORY_BYTES // MIB}m and {max_mib}m"
-    return None if capacity.limits_memory else f"{MEMORY}: the engine's kernel cannot limit memory; unset it"
+        return f"{MEMORY_VARIABLE}: {text} is out of range, a node can have between {MIN_MEMORY_BYTES // MIB}m and {max_mib}m"
+    return None if capacity.limits_memory else f"{MEMORY_VARIABLE}: the engine's kernel cannot limit memory; unset it"

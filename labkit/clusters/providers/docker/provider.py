@@ -18,12 +18,12 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS, Node
 from labkit.clusters.providers import checks
-from labkit.clusters.providers.declared import DOCKER
+from labkit.clusters.providers.declarations import DOCKER
 from labkit.clusters.providers.docker import compose_cli, limits
 from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer
 from labkit.clusters.providers.docker.engine import Container, Engine
-from labkit.clusters.providers.provisioning import ClusterSpec
-from labkit.clusters.system import conf_files, local_ports, programs
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import conf_files, external_commands, local_ports
 from labkit.errors import ClusterError
 
 IMAGE, DEFAULT_IMAGE = "LABKIT_PG_IMAGE", "postgres:18"
@@ -47,9 +47,9 @@ class ComposeProvider:
         """
         checks.check_spec(spec)
         engine = Engine()
-        compose = compose_cli.command()
+        compose = compose_cli.find_command()
         limits.check(os.environ, engine.capacity())
-        with checks.alone_on(DOCKER.root(), spec.name, self.lock_deadline_s):
+        with checks.lock_cluster(DOCKER.root(), spec.name, self.lock_deadline_s):
             existing = engine.containers(spec.name)
             is_new = not existing and not engine.volumes(spec.name)
             shrink = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
@@ -75,7 +75,7 @@ class ComposeProvider:
 
     def names(self) -> list[str]:
         """Return the sorted names of the clusters that have containers or volumes."""
-        return Engine().names()
+        return Engine().cluster_names()
 
     def down(self, name: str, *, purge: bool = False) -> None:
         """Stop every server, primaries first so that they send their last WAL.
@@ -84,15 +84,15 @@ class ComposeProvider:
         """
         checks.check_spec(ClusterSpec(name))
         engine = Engine()
-        with checks.alone_on(DOCKER.root(), name, self.lock_deadline_s):
+        with checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
             containers = engine.containers(name)
-            engine.end_programs(name)
+            engine.remove_sidecars(name)
             if containers and not purge:
                 servers = [ContainerServer(engine, name, node) for node in containers]
-                for server in sorted(servers, key=lambda server: not server.is_primary_by_data()):
+                for server in sorted(servers, key=lambda server: not server.starts_as_primary()):
                     server.stop()
             elif purge and (containers or engine.volumes(name)):
-                _compose_down(compose_cli.command(), self._environment(name, {}))
+                _compose_down(compose_cli.find_command(), self._environment(name, {}))
                 shutil.rmtree(_password_file(name).parent, ignore_errors=True)
 
     # --- replicas -------------------------------------------------------------------------------------------------
@@ -103,7 +103,7 @@ class ComposeProvider:
         Raises ClusterError if the node is the primary, or if there is no primary.
         """
         engine = Engine()
-        with checks.alone_on(DOCKER.root(), name, self.lock_deadline_s):
+        with checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
             cluster = self._cluster(engine, name)
             target = cluster.node(node)
             primary = cluster.source_for(node)
@@ -115,7 +115,7 @@ class ComposeProvider:
     def remove_replicas(self, name: str) -> list[str]:
         """Remove every node except the primary, with its data and replication slot; return their names."""
         engine = Engine()
-        with checks.alone_on(DOCKER.root(), name, self.lock_deadline_s):
+        with checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
             cluster = self._cluster(engine, name)
             primary = cluster.primary()
             replicas = [node for node in cluster.nodes if node is not primary]
@@ -131,7 +131,7 @@ class ComposeProvider:
     def _start(self, engine: Engine, spec: ClusterSpec) -> Cluster:
         cluster = self._cluster(engine, spec.name)
         cluster.heal()
-        checks.check_one_primary(cluster, [node.name for node in cluster.nodes if _server(node).is_primary_by_data()])
+        checks.check_one_primary(cluster, [node.name for node in cluster.nodes if _server(node).starts_as_primary()])
         settings_before = _apply_settings(cluster, spec.settings)
         try:
             checks.start_all(cluster, READY_DEADLINE_S)
@@ -166,7 +166,7 @@ class ComposeProvider:
 
     def _environment(self, name: str, ports: Mapping[str, int]) -> dict[str, str]:
         return {
-            **programs.environment(),
+            **external_commands.environment(),
             "LABKIT_CLUSTER": name,
             "LABKIT_PASSWORDS": str(_password_file(name)),
             **{f"LABKIT_PORT_{node.removeprefix('pg')}": str(port) for node, port in ports.items()},
@@ -184,14 +184,16 @@ def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dic
         wanted = {node: spec.base_port + int(node.removeprefix("pg")) - 1 for node in spec.node_names}
         if moved := [node for node in existing if existing[node] != wanted[node]]:
             recreate = Remedy("recreate", "starts over without its rows", name=spec.name, provider="docker")
-            raise checks.other_ports(spec, existing.values(), recreate, f", which would move {', '.join(moved)}")
+            raise checks.port_mismatch_error(
+                spec, existing.values(), recreate, f", which would move {', '.join(moved)}"
+            )
     else:
         missing = [node for node in spec.node_names if node not in existing]
-        free = local_ports.free_ports(len(missing), 0, missing, list(existing.values()))
+        free = local_ports.find_free_ports(len(missing), 0, missing, list(existing.values()))
         wanted = existing | dict(zip(missing, free, strict=True))
     for node in spec.node_names:
         if node not in containers or containers[node].status == "exited":
-            local_ports.check_port(node, wanted[node])
+            local_ports.check_port_free(node, wanted[node])
     return {node: wanted[node] for node in spec.node_names}
 
 
@@ -207,13 +209,13 @@ def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, 
     Return the previous text of each node whose settings changed. Raises ClusterError if a running server rejects the
     settings; the old ones then stay in effect.
     """
-    text = conf_files.text(settings)
+    text = conf_files.render(settings)
     before = {node.name: _server(node).settings_text() for node in cluster.nodes}
     before = {name: old for name, old in before.items() if old != text}
     differing = {line for old in before.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
     names = {line.split(" = ")[0] for line in differing}
-    if any(_server(cluster.node(name)).is_primary_by_data() is not None for name in before):
-        checks.check_fixed(cluster, names)
+    if any(_server(cluster.node(name)).starts_as_primary() is not None for name in before):
+        checks.check_fixed_settings(cluster, names)
     for name in before:
         _server(cluster.node(name)).write_settings(text)
     running = [node for node in cluster.nodes if node.name in before and node.control.running()]
@@ -224,7 +226,7 @@ def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, 
         for name, old in before.items():
             _server(cluster.node(name)).write_settings(old)
         raise
-    for node in checks.need_restart(running, names):
+    for node in checks.reload_and_find_pending_restart(running, names):
         node.control.stop()
     return before
 

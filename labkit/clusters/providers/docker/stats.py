@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from typing import Any
 
-from labkit.clusters.powers import Usage
+from labkit.clusters.capabilities import ResourceUsage
 from labkit.errors import ClusterError
 
 Reading = Mapping[str, Any]
@@ -20,7 +20,7 @@ NO_BLOCK_IO = (
 )
 
 
-def usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: int | None = None) -> Usage:
+def parse_usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: int | None = None) -> ResourceUsage:
     """Convert a reading of the stats API, from cgroup v1 or v2, into the node's resource usage since its start.
 
     memory_bytes is anonymous plus shared memory, which only swapping could free. cached_bytes is the page cache.
@@ -31,7 +31,7 @@ def usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: int | No
     # cgroup v1 has two sets of counters; those with the prefix total_ include child groups.
     total = "total_" if "total_inactive_anon" in memory else ""
     networks = (reading.get("networks") or {}).values()
-    return Usage(
+    return ResourceUsage(
         cpu_s=cpu["cpu_usage"]["total_usage"] / 1e9,
         memory_bytes=_sum(memory, f"{total}inactive_anon", f"{total}active_anon"),
         cached_bytes=_sum(memory, f"{total}inactive_file", f"{total}active_file"),
@@ -72,9 +72,9 @@ class StatsStream:
 
     def newest(self) -> Reading:
         """Return the newest reading. Raises ClusterError if the container is not running."""
-        return self.newest_at()[0]
+        return self.newest_with_time()[0]
 
-    def newest_at(self) -> tuple[Reading, int]:
+    def newest_with_time(self) -> tuple[Reading, int]:
         """Return the newest reading and its monotonic arrival time; the engine sends each reading without delay."""
         now = time.monotonic()
         with self._lock:

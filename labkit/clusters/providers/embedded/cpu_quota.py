@@ -74,7 +74,7 @@ def find(data: Path) -> Quota | None:
 
 def apply(data: Path, postmaster: int | None, cpus: float) -> None:
     """Replace a server's quota. If the server is down, the quota takes effect when it starts. Raises ClusterError."""
-    if not procfs.lists_children():
+    if not procfs.can_list_children():
         raise ClusterError("embedded servers can be throttled only on Linux", remedy=advice("use the provider docker"))
     lift(data)
     quota = Quota(cpus)

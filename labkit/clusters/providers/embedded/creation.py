@@ -15,19 +15,19 @@ from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
-from labkit._internal.remedies import Remedy, advice, setting
-from labkit.clusters import logins, sql
+from labkit._internal.remedies import Remedy, advice, set_variable
+from labkit.clusters import connection_reuse, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, Node
-from labkit.clusters.providers.checks import CONNECTION_OPTIONS, check_replicas, other_ports
+from labkit.clusters.providers.checks import CONNECTION_OPTIONS, check_replicas, port_mismatch_error
 from labkit.clusters.providers.embedded.server import server_of
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import conf_files, processes
 from labkit.clusters.system.account import Account
 from labkit.clusters.system.binaries import Binaries
 from labkit.clusters.system.local_ports import HOST
-from labkit.clusters.system.owned_files import make_folder, write_secret
+from labkit.clusters.system.server_files import make_folder, write_secret
 from labkit.errors import ClusterError
 
 DEADLINE_S = 1800.0
@@ -66,8 +66,8 @@ def initdb(
             "--locale=C",
             *([] if sync else ["--no-sync"]),
         ]
-        with account.named() as variables:
-            finish([(node.name, begin(command, account, node.folder, variables))])
+        with account.user_name_environment() as variables:
+            wait_for_programs([(node.name, start_program(command, account, node.folder, variables))])
     finally:
         secret.unlink(missing_ok=True)
 
@@ -108,18 +108,18 @@ def base_backup(
             "--no-password",
             *([] if sync else ["--no-sync"]),
         ]
-        running.append((node.name, begin(command, account, node.folder)))
-    finish(running)
+        running.append((node.name, start_program(command, account, node.folder)))
+    wait_for_programs(running)
 
 
-def begin(
+def start_program(
     command: Sequence[str], account: Account, folder: Path, variables: Mapping[str, str] | None = None
 ) -> subprocess.Popen[str]:
     """Start one of PostgreSQL's programs as the servers' user, inside `folder`."""
     return subprocess.Popen(
         command,
         cwd=folder,
-        env=processes.environment(variables),
+        env=processes.server_environment(variables),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -128,7 +128,7 @@ def begin(
     )
 
 
-def finish(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> None:
+def wait_for_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> None:
     """Wait for every program, and kill the rest on a failure or interrupt. Raises ClusterError with the output."""
     try:
         for node, process in running:
@@ -149,7 +149,7 @@ def finish(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> None:
             process.wait()
 
 
-def check_same(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> None:
+def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> None:
     """Raise ClusterError if the cluster on disk is incompatible with the specification or the chosen binaries."""
     recreate = Remedy("recreate", "starts over without its rows", name=recorded.name)
     ready = [node for node in recorded.nodes if node.ready]
@@ -158,7 +158,7 @@ def check_same(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> N
     for node in (node for node in ready if node.has_data):
         major = (node.data / "PG_VERSION").read_text(encoding="utf-8").strip()
         if major != str(chosen.major):
-            remedies = [setting("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"), recreate]
+            remedies = [set_variable("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"), recreate]
             with_extension = ""
             if recorded.extension:
                 with_extension = f" with the extension {recorded.extension}"
@@ -172,7 +172,7 @@ def check_same(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> N
             )
     check_replicas(spec, len(ready), recreate)
     if spec.base_port and spec.base_port != recorded.base_port:
-        raise other_ports(spec, [node.port for node in ready], recreate)
+        raise port_mismatch_error(spec, [node.port for node in ready], recreate)
 
 
 def _program_name(process: subprocess.Popen[str]) -> str:
@@ -187,7 +187,7 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
     with primary.session(dbname="postgres") as connection:
         sql.create_roles(connection, DATABASE, passwords)
     with primary.session() as connection:
-        sql.grant_rows(connection)
+        sql.grant_default_privileges(connection)
         connection.execute("SELECT pg_switch_wal()")  # a replica requests its last segment again from the start
     primary.control.stop("fast")
     server_of(primary).state.log.unlink()  # this shutdown would confuse readers of the cluster's log
@@ -197,8 +197,8 @@ def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account:
     """Copy the data directory of a stopped server into all `nodes` in parallel. Raises ClusterError."""
     for node in nodes:
         make_folder(node.folder, account)
-    commands = [(node, [*processes.COPY, str(stopped.data), str(node.data)]) for node in nodes]
-    finish([(node.name, begin(command, account, node.folder)) for node, command in commands])
+    commands = [(node, [*processes.COPY_COMMAND, str(stopped.data), str(node.data)]) for node in nodes]
+    wait_for_programs([(node.name, start_program(command, account, node.folder)) for node, command in commands])
 
 
 def configure_replicas(cluster: Cluster) -> None:
@@ -206,10 +206,10 @@ def configure_replicas(cluster: Cluster) -> None:
     primary, *replicas = cluster.nodes
     for node in replicas:
         server_of(node).put("standby.signal", "")
-        server_of(node).put("postgresql.auto.conf", conf_files.text(node.following(primary)), append=True)
+        server_of(node).put("postgresql.auto.conf", conf_files.render(node.following(primary)), append=True)
 
 
-@logins.shared()
+@connection_reuse.reuse_connections()
 def start_new_cluster(cluster: Cluster, deadline_s: float) -> None:
     """Start every node, and wait until the replicas have caught up. Raises ClusterError, WaitTimeout."""
     primary, *replicas = cluster.nodes

@@ -15,9 +15,9 @@ from psycopg.conninfo import conninfo_to_dict
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.relays import control
 from labkit.clusters.system import conf_files
 from labkit.errors import ClusterError
-from labkit.ha.managers import links
 
 _MARKER = "links.on_demand"
 """Marker file that exists while a `primary_conninfo` may point at an on-demand relay.
@@ -34,43 +34,43 @@ class OnDemandRelays:
 
     def address(self, node: str) -> tuple[str, int] | None:
         """Return the address of a node's relay; None while no relays run."""
-        return relays.peer(node) if (relays := self._running_relays()) else None
+        return relays.peer_address(node) if (relays := self._running_relays()) else None
 
-    def cut_off(self, node: str) -> None:
-        self._ensure_relays().cut_off(node)
+    def partition(self, node: str) -> None:
+        self._ensure_relays().partition(node)
 
-    def slow(self, node: str, delay_ms: float) -> None:
-        self._ensure_relays().slow(node, delay_ms)
+    def delay(self, node: str, delay_ms: float) -> None:
+        self._ensure_relays().delay(node, delay_ms)
 
-    def mend(self, node: str = "") -> None:
+    def heal(self, node: str = "") -> None:
         if relays := self._running_relays():
-            relays.mend(node)
+            relays.heal(node)
 
-    def are_cut(self) -> set[str]:
-        return relays.are_cut() if (relays := self._running_relays()) else set()
+    def partitioned(self) -> set[str]:
+        return relays.partitioned() if (relays := self._running_relays()) else set()
 
     def remove(self) -> None:
         """Stop the relays, if there are any, and let the replicas connect directly again."""
         if relays := self._installed_relays():
             relays.agent.kill()
-            self._update_primary_conninfo({node.name: [relays.peer(node.name)] for node in self._nodes})
-            relays.forget()
+            self._update_primary_conninfo({node.name: [relays.peer_address(node.name)] for node in self._nodes})
+            relays.delete_files()
         (self._folder / _MARKER).unlink(missing_ok=True)
 
-    def _installed_relays(self) -> links.Relays | None:
-        return links.find(self._folder) if (self._folder / _MARKER).exists() else None
+    def _installed_relays(self) -> control.Relays | None:
+        return control.find_relays(self._folder) if (self._folder / _MARKER).exists() else None
 
-    def _running_relays(self) -> links.Relays | None:
+    def _running_relays(self) -> control.Relays | None:
         return relays if (relays := self._installed_relays()) and relays.agent.running() else None
 
-    def _ensure_relays(self) -> links.Relays:
+    def _ensure_relays(self) -> control.Relays:
         if relays := self._running_relays():
             return relays
         self.remove()  # clean up after relays that have died
         direct = {node.name: node.addresses for node in self._nodes}
         streaming = [node for node in self._nodes if _is_streaming(node)]
         (self._folder / _MARKER).touch()
-        relays = links.up(self._folder, {node.name: node.port for node in self._nodes})
+        relays = control.start_relays(self._folder, {node.name: node.port for node in self._nodes})
         for replica, upstream in self._update_primary_conninfo(direct).items():
             if replica in streaming and not server_of(upstream).is_paused():
                 with replica.session() as connection:
@@ -83,10 +83,10 @@ class OnDemandRelays:
         upstreams = {}
         for node in (node for node in self._nodes if server_of(node).state.has_data):
             server = server_of(node)
-            current = conninfo_to_dict(server.setting("primary_conninfo"))
+            current = conninfo_to_dict(server.read_setting("primary_conninfo"))
             if upstream := known.get((str(current.get("host")), str(current.get("port")))):
                 # Not ALTER SYSTEM: the server may be stopped or frozen.
-                line = conf_files.text({"primary_conninfo": node.source(upstream)})
+                line = conf_files.render({"primary_conninfo": node.source(upstream)})
                 server.put("postgresql.auto.conf", line, append=True)
                 server.reload()
                 upstreams[node] = upstream
@@ -95,5 +95,5 @@ class OnDemandRelays:
 
 def _is_streaming(node: Node) -> bool:
     with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
-        return sql.receives(connection)
+        return sql.has_wal_receiver(connection)
     return False

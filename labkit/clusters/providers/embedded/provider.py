@@ -14,21 +14,21 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from labkit._internal import interrupts, paths
-from labkit._internal.progress import notice
+from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, advice
 from labkit._internal.units import count
 from labkit.clusters import sql
+from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS, Node
-from labkit.clusters.powers import StopMode
 from labkit.clusters.providers import checks
-from labkit.clusters.providers.declared import EMBEDDED
-from labkit.clusters.providers.embedded import copying, cpu_quota, creation, state
+from labkit.clusters.providers.declarations import EMBEDDED
+from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
-from labkit.clusters.providers.provisioning import ClusterSpec
-from labkit.clusters.system import account, agents, binaries, local_ports, owned_files, processes
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import account, background_agents, binaries, local_ports, processes, server_files
 from labkit.errors import ClusterError, WaitTimeout
 
 READY_DEADLINE_S = 60.0
@@ -55,7 +55,7 @@ class EmbeddedProvider:
         running servers of an existing one keep running.
         """
         checks.check_spec(spec)
-        with checks.alone_on(paths.clusters(), spec.name, self.lock_deadline_s):
+        with checks.lock_cluster(paths.clusters(), spec.name, self.lock_deadline_s):
             recorded = state.read(paths.clusters(), spec.name)
             if recorded is not None and recorded.phase == "creating":
                 self._remove(recorded)
@@ -77,7 +77,7 @@ class EmbeddedProvider:
     def down(self, name: str, *, purge: bool = False) -> None:
         """Stop every server; with `purge`, delete their data too. Do nothing if the cluster does not exist."""
         checks.check_spec(ClusterSpec(name))
-        with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
+        with checks.lock_cluster(paths.clusters(), name, self.lock_deadline_s):
             try:
                 recorded = state.read(paths.clusters(), name)
             except ClusterError:
@@ -105,16 +105,16 @@ class EmbeddedProvider:
 
         Raises ClusterError if the node is the only primary, or if there is no primary that can be backed up.
         """
-        with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
+        with checks.lock_cluster(paths.clusters(), name, self.lock_deadline_s):
             recorded = self._read_state(name)
             cluster = self._cluster(recorded, recorded.nodes)
             target = cluster.node(node)
             primary = cluster.source_for(node)
-            user = account.choose()
-            chosen = account.reachable(binaries.find(recorded.extension), user)
+            user = account.choose_server_account()
+            chosen = account.accessible_binaries(binaries.find(recorded.extension), user)
             target_state = server_of(target).state
             with primary.session() as connection:
-                server_of(target).check_copy(connection)
+                server_of(target).check_base_backup(connection)
             server_of(target).stop("immediate")
             # Keep the node in cluster.json: after an interrupted rebuild it may be streaming, and hold the only copy of
             # a commit.
@@ -125,7 +125,7 @@ class EmbeddedProvider:
 
     def remove_replicas(self, name: str) -> list[str]:
         """Remove every node except the primary, with its data and replication slot; return their names."""
-        with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
+        with checks.lock_cluster(paths.clusters(), name, self.lock_deadline_s):
             recorded = self._read_state(name)
             cluster = self._cluster(recorded, recorded.nodes)
             primary = cluster.primary()
@@ -134,7 +134,7 @@ class EmbeddedProvider:
                 node.ready = False
             state.write(paths.clusters(), recorded)
             for node in replicas:
-                owned_files.remove(node.folder)
+                server_files.kill_and_remove(node.folder)
             with primary.session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)
@@ -151,9 +151,9 @@ class EmbeddedProvider:
     # --- creating -------------------------------------------------------------------------------------------------
 
     def _create(self, spec: ClusterSpec) -> Cluster:
-        user = account.choose()
-        chosen = account.reachable(binaries.find(self.extension), user)
-        ports = local_ports.free_ports(len(spec.node_names), spec.base_port, spec.node_names)
+        user = account.choose_server_account()
+        chosen = account.accessible_binaries(binaries.find(self.extension), user)
+        ports = local_ports.find_free_ports(len(spec.node_names), spec.base_port, spec.node_names)
         clusters = paths.clusters()
         servers = account.server_folder(state.folder(clusters, spec.name) / "servers", user)
         recorded = ClusterState(
@@ -170,7 +170,7 @@ class EmbeddedProvider:
         try:
             checks.check_disk(servers, checks.NODE_BYTES * len(recorded.nodes), count(len(recorded.nodes), "server"))
             state.write(clusters, recorded)
-            owned_files.remove(servers)  # left by a cluster whose cluster.json was lost
+            server_files.kill_and_remove(servers)  # left by a cluster whose cluster.json was lost
             passwords = state.make_passwords(clusters, spec.name, list(USERS.values()))
             creation.initdb(recorded.nodes[0], chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=False)
             unsynced = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
@@ -180,7 +180,7 @@ class EmbeddedProvider:
             creation.copy_data_directory(recorded.nodes[0], recorded.nodes[1:], user)
             cluster = self._cluster(recorded, recorded.nodes)
             creation.configure_replicas(cluster)
-            with creation.fsync_in_background(recorded.nodes if recorded.syncs else []):
+            with creation.fsync_in_background(recorded.nodes if recorded.uses_fsync else []):
                 creation.start_new_cluster(cluster, READY_DEADLINE_S)
             for node in recorded.nodes:
                 node.ready = True
@@ -208,16 +208,16 @@ class EmbeddedProvider:
                     # Create all slots first: one backup's checkpoint may recycle WAL that another needs.
                     sql.create_slot(connection, node.name)
             login = USERS["replication"], state.read_passwords(paths.clusters(), recorded.name)[USERS["replication"]]
-            if "pg_basebackup" in chosen.lacks:
+            if "pg_basebackup" in chosen.missing_programs:
                 for node in nodes:
-                    owned_files.make_folder(node.folder, user)
+                    server_files.make_folder(node.folder, user)
                     creation.write_passfile(node, user, *login)
                     with primary.session() as connection:
                         replica = cluster.node(node.name)
-                        server_of(replica).copy_from(connection, replica.following(primary))
+                        server_of(replica).take_base_backup(connection, replica.following(primary))
             else:
                 host, port = primary.upstream
-                creation.base_backup(nodes, port, *login, chosen, user, host, sync=recorded.syncs)
+                creation.base_backup(nodes, port, *login, chosen, user, host, sync=recorded.uses_fsync)
             for node in nodes:
                 cluster.node(node.name).control.start()
         for node in nodes:
@@ -229,41 +229,41 @@ class EmbeddedProvider:
     # --- resuming -------------------------------------------------------------------------------------------------
 
     def _resume(self, recorded: ClusterState, spec: ClusterSpec) -> Cluster:
-        user = account.choose()
+        user = account.choose_server_account()
         recorded.extension = self.extension or recorded.extension
-        chosen = account.reachable(binaries.find(recorded.extension), user)
+        chosen = account.accessible_binaries(binaries.find(recorded.extension), user)
         clusters = paths.clusters()
-        creation.check_same(recorded, spec, chosen)
+        creation.check_matches_spec(recorded, spec, chosen)
         without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
-            owned_files.remove(node.folder)  # left by an interrupted attempt to add the node
+            server_files.kill_and_remove(node.folder)  # left by an interrupted attempt to add the node
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = chosen.folder, chosen.version
         OnDemandRelays(recorded.servers, self._cluster(recorded, recorded.nodes).nodes).remove()
         # Reassign ports before checking roles, because an old primary needs a port to rejoin. Skip this under an HA
         # manager, which has the ports in its DCS.
         if not (state.folder(clusters, recorded.name) / "manager.json").exists():
-            self.leave_taken_ports(recorded, spec)
+            self.reassign_taken_ports(recorded, spec)
         changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
         cluster = self._cluster(recorded, recorded.nodes)
         with_data = [node for node in cluster.nodes if node.name not in without_data]
-        checks.check_one_primary(cluster, [node.name for node in with_data if server_of(node).is_primary_by_data])
+        checks.check_one_primary(cluster, [node.name for node in with_data if server_of(node).starts_as_primary])
         if changed and not without_data:
             self._apply_settings(recorded, spec)
         cluster = self._cluster(recorded, recorded.nodes)
         checks.start_all(cluster, READY_DEADLINE_S, without_data)
         if chosen.major >= 16 and (
-            outdated := [node.name for node in recorded.nodes if processes.is_unguarded(node.data)]
+            outdated := [node.name for node in recorded.nodes if processes.lacks_require_auth(node.data)]
         ):
             with contextlib.redirect_stdout(sys.stderr):
-                notice(
+                print_notice(
                     f"{', '.join(outdated)}: started by an earlier labkit. As replicas they give their password to "
                     "whoever takes the port of a dead primary; take the cluster down and bring it up again"
                 )
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
         if missing:
             with cluster.primary().session() as connection:
-                copying.check(connection, missing[0])
+                low_level_backup.check_no_tablespaces(connection, missing[0])
             taken = [node.port for node in recorded.nodes]
             size = max(server_of(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
             checks.check_disk(
@@ -272,14 +272,14 @@ class EmbeddedProvider:
             if spec.base_port:
                 ports = [spec.base_port + spec.node_names.index(name) for name in missing]
                 for name, port in zip(missing, ports, strict=True):
-                    local_ports.check_port(name, port)
+                    local_ports.check_port_free(name, port)
             else:
-                ports = local_ports.free_ports(len(missing), 0, missing, taken)
+                ports = local_ports.find_free_ports(len(missing), 0, missing, taken)
             added = [NodeState(name, port, recorded.servers / name) for name, port in zip(missing, ports, strict=True)]
             recorded.nodes = sorted([*recorded.nodes, *added], key=lambda node: node.name)
             state.write(clusters, recorded)
             for node in added:
-                owned_files.remove(node.folder)
+                server_files.kill_and_remove(node.folder)
             cluster = self._cluster(recorded, recorded.nodes)
             self._add_replicas(recorded, cluster, added, chosen, user)
         else:
@@ -287,7 +287,7 @@ class EmbeddedProvider:
         state.write(clusters, recorded)
         return cluster
 
-    def leave_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
+    def reassign_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
         """Move each stopped node whose port is in use to a free one.
 
         Raises ClusterError if a base port is requested.
@@ -295,19 +295,19 @@ class EmbeddedProvider:
         servers = [server_of(node) for node in self._cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
-                local_ports.check_port(node.name, node.port)
+                local_ports.check_port_free(node.name, node.port)
             except ClusterError as error:
                 if spec.base_port:
                     error.remedies = (advice("end that process"), advice("leave the base port out: it gets another"))
                     raise
-                [port] = local_ports.free_ports(1, 0, [], [other.port for other in recorded.nodes])
-                with interrupts.shielded():
+                [port] = local_ports.find_free_ports(1, 0, [], [other.port for other in recorded.nodes])
+                with interrupts.defer_sigterm():
                     for server in servers:
-                        server.follow_to(node.port, port)
+                        server.change_upstream_port(node.port, port)
                     node.port, recorded.base_port = port, 0
                     state.write(paths.clusters(), recorded)
                 with contextlib.redirect_stdout(sys.stderr):
-                    notice(f"{node.name}: {error.reason}; it listens on {port} from now on")
+                    print_notice(f"{node.name}: {error.reason}; it listens on {port} from now on")
 
     def _apply_settings(self, recorded: ClusterState, spec: ClusterSpec) -> None:
         """Apply the experiment's settings to every node, and stop the servers if a setting needs a restart.
@@ -316,7 +316,7 @@ class EmbeddedProvider:
         """
         before, after = recorded.settings, {key: str(value) for key, value in spec.settings.items()}
         differing = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
-        checks.check_fixed(self._cluster(recorded, recorded.nodes), differing)
+        checks.check_fixed_settings(self._cluster(recorded, recorded.nodes), differing)
         recorded.settings = after
         nodes = self._cluster(recorded, recorded.nodes).nodes
         try:
@@ -327,13 +327,13 @@ class EmbeddedProvider:
             for node in self._cluster(recorded, recorded.nodes).nodes:
                 server_of(node).write_settings()
             raise
-        restart = checks.need_restart([node for node in nodes if node.control.running()], differing)
+        restart = checks.reload_and_find_pending_restart([node for node in nodes if node.control.running()], differing)
         state.write(paths.clusters(), recorded)
         if restart:
             self._stop(recorded)
 
     def _cluster(self, recorded: ClusterState, nodes: Sequence[NodeState]) -> Cluster:
-        user = account.choose()
+        user = account.choose_server_account()
         passwords = state.read_passwords(paths.clusters(), recorded.name)
         for node in nodes:
             if node.folder.exists():  # otherwise it is about to be created, with its password file
@@ -367,13 +367,13 @@ class EmbeddedProvider:
 
     def _stop(self, recorded: ClusterState, mode: StopMode = "fast") -> None:
         """Stop every server, primaries first: in mode `fast` they send their last WAL before they end."""
-        agents.end_all(recorded.servers)  # an HA manager would restart the servers, or promote one
-        user = account.choose()
+        background_agents.kill_all(recorded.servers)  # an HA manager would restart the servers, or promote one
+        user = account.choose_server_account()
         servers = [EmbeddedServer(node, recorded.binaries, user, recorded.settings) for node in recorded.nodes]
         for server in servers:
             with contextlib.suppress(ClusterError):  # not running
                 server.resume()  # a primary waits for a paused replica until wal_sender_timeout
-        for server in sorted(servers, key=lambda server: not server.is_primary_by_data):
+        for server in sorted(servers, key=lambda server: not server.starts_as_primary):
             try:
                 server.stop(mode)
             except WaitTimeout:  # the server is unresponsive; crash recovery will restore its commits
@@ -381,12 +381,12 @@ class EmbeddedProvider:
             server.end_orphans()
 
     def _remove(self, recorded: ClusterState) -> None:
-        owned_files.remove(recorded.servers)
+        server_files.kill_and_remove(recorded.servers)
         shutil.rmtree(state.folder(paths.clusters(), recorded.name), ignore_errors=True)
 
     def _remove_unrecorded(self, name: str) -> None:
         """Remove a cluster whose cluster.json is missing or unreadable, from the default location of its files."""
         home = state.folder(paths.clusters(), name)
         if home.exists():
-            owned_files.remove(account.server_folder(home / "servers", account.choose()))
-            owned_files.remove(home)
+            server_files.kill_and_remove(account.server_folder(home / "servers", account.choose_server_account()))
+            server_files.kill_and_remove(home)

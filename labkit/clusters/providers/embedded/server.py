@@ -17,15 +17,15 @@ import psutil
 from labkit._internal import files, paths
 from labkit._internal.remedies import Remedy, advice
 from labkit.clusters import sql
+from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.node import Node
-from labkit.clusters.powers import MIN_CPUS, KillScope, Signalled, StopMode, Usage
-from labkit.clusters.providers.embedded import copying, cpu_quota, usage
+from labkit.clusters.providers.embedded import cpu_quota, low_level_backup, resource_usage
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import conf_files, processes, shared_memory
 from labkit.clusters.system.account import Account
 from labkit.clusters.system.binaries import has_program
-from labkit.clusters.system.local_ports import HOST, check_port
-from labkit.clusters.system.processes import signal_together
+from labkit.clusters.system.local_ports import HOST, check_port_free
+from labkit.clusters.system.processes import signal_simultaneously
 from labkit.errors import ClusterError
 
 STOP_DEADLINE_S = 60.0
@@ -45,20 +45,20 @@ class EmbeddedServer:
     Implements NodeControl, Killable, CpuLimitable, Measurable, Repairable and Damageable.
     """
 
-    not_measured: Mapping[str, str] = usage.NOT_MEASURED
+    not_measured: Mapping[str, str] = resource_usage.NOT_MEASURED
     can_move = True
     """Whether `up` may give the server another port. It may not if an HA manager has the port in its DCS."""
 
     def __init__(self, state: NodeState, binaries: Path, account: Account, settings: Mapping[str, str]) -> None:
         self.state, self.binaries, self.account, self.settings = state, binaries, account, settings
-        self._meter: usage.UsageMeter | None = None
+        self._meter: resource_usage.UsageMeter | None = None
 
     @property
     def data_directory(self) -> Path:
         return self.state.data
 
     @property
-    def is_primary_by_data(self) -> bool:
+    def starts_as_primary(self) -> bool:
         """Whether the server would start as a primary, judging by its files. Query a running server instead."""
         return not any((self.state.data / name).exists() for name in ("standby.signal", _BACKUP_LABEL))
 
@@ -76,7 +76,7 @@ class EmbeddedServer:
 
     def pid(self) -> int | None:
         """Return the postmaster's pid; None if it is not running."""
-        process = processes.postmaster(self.state.data)
+        process = processes.find_postmaster(self.state.data)
         return process.pid if process else None
 
     def running(self) -> bool:
@@ -88,7 +88,7 @@ class EmbeddedServer:
         A running server is left alone, and a paused one is resumed. Raises ClusterError if the port is taken or the
         settings are rejected.
         """
-        running = processes.postmaster(self.state.data)
+        running = processes.find_postmaster(self.state.data)
         if running is not None:
             if running.status() == psutil.STATUS_STOPPED:
                 self.resume()
@@ -97,7 +97,7 @@ class EmbeddedServer:
         if (self.state.data / _BACKUP_LABEL).exists():
             self.put("standby.signal", "")
         try:
-            check_port(self.state.name, self.state.port)
+            check_port_free(self.state.name, self.state.port)
         except ClusterError as error:
             if self.can_move:
                 error.remedies = (Remedy("up", "gives it another port, with its rows", name="NAME"), *error.remedies)
@@ -107,7 +107,7 @@ class EmbeddedServer:
         # Wait for postmaster.pid, which appears shortly after the process: until then `running` returns False.
         deadline = time.monotonic() + 30.0
         while processes.recorded_pid(self.state.data) != pid:
-            processes.collect()
+            processes.reap_children()
             if not psutil.pid_exists(pid) or time.monotonic() > deadline:
                 raise ClusterError("the server did not start", node=self.state.name, log_tail=self.log_tail())
             time.sleep(0.002)
@@ -119,38 +119,38 @@ class EmbeddedServer:
 
         Raises ClusterError with the server's own message if it would reject them.
         """
-        source = paths.configs() / "postgresql" / ("primary" if self.is_primary_by_data else "replica")
+        source = paths.configs() / "postgresql" / ("primary" if self.starts_as_primary else "replica")
         for name in ("postgresql.conf", "pg_hba.conf"):
             self._own(shutil.copyfile(source / name, self.state.folder / name))
         if (extra_hba := self.state.folder / _EXTRA_HBA_FILE).exists():
             with (self.state.folder / "pg_hba.conf").open("a", encoding="utf-8") as hba:
                 hba.write(extra_hba.read_text(encoding="utf-8"))
         experiment = self.state.folder / "experiment.conf"
-        experiment.write_text(conf_files.text(self.settings), encoding="utf-8")
+        experiment.write_text(conf_files.render(self.settings), encoding="utf-8")
         self._own(experiment)
         # With -C the server reads and checks its whole configuration, prints one value and ends.
         checked = processes.run([*self._command(), "-C", "max_connections"], self.account, self.state.folder)
         if checked.returncode:
             raise ClusterError("the server refuses its settings", node=self.state.name, log_tail=checked.stderr)
 
-    def allow(self, lines: str) -> None:
+    def add_hba_lines(self, lines: str) -> None:
         """Add permanent lines to pg_hba.conf, effective from the next reload. Raises as `write_settings` does."""
         (self.state.folder / _EXTRA_HBA_FILE).write_text(lines, encoding="utf-8")
         self.write_settings()
 
-    def follow_to(self, old_port: int, new_port: int) -> None:
+    def change_upstream_port(self, old_port: int, new_port: int) -> None:
         """Replace `old_port` by `new_port` in this server's primary_conninfo, whether or not it is running."""
         file = self.state.data / "postgresql.auto.conf"
         before = file.read_text(encoding="utf-8") if file.exists() else ""
         after = re.sub(rf"(?m)^(primary_conninfo\b.*\bport='*){old_port}\b", rf"\g<1>{new_port}", before)
         if after != before:
-            files.replace(file, after)
+            files.write_atomically(file, after)
             self._own(file)
             self.reload()
 
     def reload(self) -> None:
         """Send SIGHUP to the server, if it runs."""
-        if running := processes.postmaster(self.state.data):
+        if running := processes.find_postmaster(self.state.data):
             processes.signal_all([running], signal.SIGHUP)
 
     def _command(self) -> list[str]:
@@ -168,16 +168,16 @@ class EmbeddedServer:
 
     def stop(self, mode: StopMode = "fast") -> None:
         """Stop the server and wait until it has exited. Raises WaitTimeout."""
-        process = processes.postmaster(self.state.data)
+        process = processes.find_postmaster(self.state.data)
         if process is None:
             return
-        members = processes.tree(process)
+        members = processes.process_tree(process)
         processes.signal_all([process], _SIGNALS[mode])
         # A paused process handles the signal only once it continues.
         processes.signal_all(members, signal.SIGCONT)
-        processes.wait_gone([process], STOP_DEADLINE_S, f"{self.state.name} (stop mode {mode})")
+        processes.wait_for_exit([process], STOP_DEADLINE_S, f"{self.state.name} (stop mode {mode})")
 
-    def kill(self, scope: KillScope = "tree") -> Signalled:
+    def kill(self, scope: KillScope = "tree") -> SignalTiming:
         """Send SIGKILL to all its processes simultaneously, or only to the postmaster, and wait for their exit.
 
         With the scope `postmaster`, the backends live on briefly until each one notices. Raises ClusterError if the
@@ -185,10 +185,10 @@ class EmbeddedServer:
         """
         process = self._process()
         if scope == "postmaster":
-            members, signalled = [process], signal_together([process], signal.SIGKILL)
+            members, signalled = [process], signal_simultaneously([process], signal.SIGKILL)
         else:
             members, signalled = processes.signal_tree(process, signal.SIGKILL)
-        processes.wait_gone(members, 10.0, self.state.name)
+        processes.wait_for_exit(members, 10.0, self.state.name)
         shared_memory.release(self.state.data)
         return signalled
 
@@ -199,21 +199,21 @@ class EmbeddedServer:
         """
         data = self.state.data
         shared_memory.release(data)  # the backends may have exited by themselves
-        return not self.running() and shared_memory.in_use(data) and processes.end_within(data)
+        return not self.running() and shared_memory.in_use(data) and processes.kill_in_folder(data)
 
-    def pause(self) -> Signalled:
+    def pause(self) -> SignalTiming:
         """Send SIGSTOP to all its processes: connections stay open but get no response. Raises ClusterError."""
         return processes.signal_tree(self._process(), signal.SIGSTOP)[1]
 
     def is_paused(self) -> bool:
         with contextlib.suppress(psutil.NoSuchProcess):
-            process = processes.postmaster(self.state.data)
+            process = processes.find_postmaster(self.state.data)
             return process is not None and process.status() == psutil.STATUS_STOPPED
         return False
 
     def resume(self) -> None:
         """Send SIGCONT to all its processes. Raises ClusterError if the server is not running."""
-        processes.signal_all(processes.tree(self._process())[::-1], signal.SIGCONT)
+        processes.signal_all(processes.process_tree(self._process())[::-1], signal.SIGCONT)
 
     def describe(self) -> Mapping[str, str | int | None]:
         """Return the server's pid, data directory and log file."""
@@ -221,13 +221,13 @@ class EmbeddedServer:
 
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the server log; empty if there are none."""
-        return files.tail(self.state.log, lines)
+        return files.read_tail(self.state.log, lines)
 
-    def usage(self) -> Usage:
+    def usage(self) -> ResourceUsage:
         """Return the resource usage of the server's processes so far. Raises ClusterError if it is not running."""
         # Reading the pid file and checking the process each time would double the cost.
         if self._meter is None or not self._meter.process.is_running():
-            self._meter = usage.UsageMeter(self._process())
+            self._meter = resource_usage.UsageMeter(self._process())
         try:
             used = self._meter.read()
         except psutil.NoSuchProcess:
@@ -253,7 +253,7 @@ class EmbeddedServer:
         return quota.cpus if quota and quota.cpus < (psutil.cpu_count() or 1) else None
 
     def disk_usage(self) -> Mapping[str, int]:
-        return usage.disk_usage(self.state.data)
+        return resource_usage.disk_usage(self.state.data)
 
     # --- Repairable -----------------------------------------------------------------------------------------------
 
@@ -271,7 +271,7 @@ class EmbeddedServer:
         except OSError as error:
             raise ClusterError(f"{path} cannot be written ({error.strerror})", node=self.state.name) from error
 
-    def remove(self, name: str) -> None:
+    def remove_file(self, name: str) -> None:
         """Delete a file of the data directory, if it exists. Raises ClusterError."""
         path = self.state.data / name
         try:
@@ -279,14 +279,14 @@ class EmbeddedServer:
         except OSError as error:
             raise ClusterError(f"{path} cannot be deleted ({error.strerror})", node=self.state.name) from error
 
-    def names(self, folder: str) -> list[str]:
+    def list_files(self, folder: str) -> list[str]:
         """List a folder of the data directory. Raises ClusterError."""
         try:
             return [path.name for path in (self.state.data / folder).iterdir()]
         except OSError as error:
             raise ClusterError(f"{self.state.data / folder}: {error.strerror}", node=self.state.name) from error
 
-    def read(self, name: str, offset: int, length: int) -> bytes:
+    def read_file(self, name: str, offset: int, length: int) -> bytes:
         """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
         try:
             with (self.state.data / name).open("rb") as file:
@@ -297,24 +297,24 @@ class EmbeddedServer:
         except OSError as error:
             raise ClusterError(f"{self.state.data / name}: {error.strerror}", node=self.state.name) from error
 
-    def has(self, program: str) -> bool:
+    def has_program(self, program: str) -> bool:
         """Return whether this PostgreSQL build includes `program`; some builds have only the server."""
         return has_program(self.binaries, program)
 
-    def check_copy(self, primary: sql.Connection) -> None:
+    def check_base_backup(self, primary: sql.Connection) -> None:
         """Raise ClusterError if a base backup of `primary` cannot be restored on this machine."""
-        copying.check(primary, self.state.name)
+        low_level_backup.check_no_tablespaces(primary, self.state.name)
 
-    def copy_from(self, primary: sql.Connection, settings: Mapping[str, str]) -> None:
+    def take_base_backup(self, primary: sql.Connection, settings: Mapping[str, str]) -> None:
         """Take a base backup without pg_basebackup. Raises ClusterError."""
         try:
-            copying.base_backup(primary, self.state.data, self.account, settings)
+            low_level_backup.base_backup(primary, self.state.data, self.account, settings)
         except OSError as error:
             raise ClusterError(f"its primary cannot be copied: {error}", node=self.state.name) from error
 
     def program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user, and return its output. Raises ClusterError."""
-        if not self.has(name):
+        if not self.has_program(name):
             raise ClusterError(f"there is no {name} in {self.binaries}", node=self.state.name)
         extra = {"PGPASSWORD": password} if password else None
         result = processes.run([str(self.binaries / name), *arguments], self.account, self.state.folder, extra)
@@ -326,11 +326,11 @@ class EmbeddedServer:
             )
         return result.stdout
 
-    def setting(self, name: str) -> str:
+    def read_setting(self, name: str) -> str:
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
         # postgresql.conf is outside the data directory, so without the data `postgres -C` would still print a value,
         # but one that ignores ALTER SYSTEM.
-        if "PG_VERSION" not in self.names("."):
+        if "PG_VERSION" not in self.list_files("."):
             raise ClusterError("its data is gone", node=self.state.name)
         return self.program("postgres", *self._configuration(), "-C", name).strip()
 
@@ -340,7 +340,7 @@ class EmbeddedServer:
 
     def copy_to(self, folder: Path) -> None:
         """Copy the data directory, preserving owner and modes. Raises BadInput if `folder` exists, and ClusterError."""
-        with files.new_folder(folder, f"a copy of {self.state.name}") as target:
+        with files.create_atomically(folder, f"a copy of {self.state.name}") as target:
             command = ["cp", "-Rp", f"{self.state.data}/.", str(target)]
             result = subprocess.run(command, capture_output=True, text=True, check=False)
             if result.returncode:
@@ -354,7 +354,7 @@ class EmbeddedServer:
             raise ClusterError(
                 "the server runs", node=self.state.name, remedy=advice("stop it before its data is deleted")
             )
-        processes.end_within(self.state.folder)  # includes programs that a killed labkit process left there
+        processes.kill_in_folder(self.state.folder)  # includes programs that a killed labkit process left there
         if self.state.data.exists():
             shutil.rmtree(self.state.data)
 
@@ -364,7 +364,7 @@ class EmbeddedServer:
     def owner(self) -> int:
         return self.account.uid
 
-    def as_root(self, script: str) -> None:
+    def run_as_root(self, script: str) -> None:
         """Run a shell script in the data directory, as the user that labkit runs as.
 
         Raises ClusterError if it fails.
@@ -375,7 +375,7 @@ class EmbeddedServer:
             raise ClusterError(result.stderr.strip() or f"exit {result.returncode}", node=self.state.name)
 
     def _process(self) -> psutil.Process:
-        process = processes.postmaster(self.state.data)
+        process = processes.find_postmaster(self.state.data)
         if process is None:
             raise self._not_running_error()
         return process
@@ -387,7 +387,7 @@ class EmbeddedServer:
         """Kill a crashed server's leftover processes, and remove the pid and socket files that would block a start."""
         pid_file = self.state.data / "postmaster.pid"
         if pid_file.exists():
-            processes.end_within(self.state.data)
+            processes.kill_in_folder(self.state.data)
             pid_file.unlink(missing_ok=True)
         # The socket's lock file names a pid that may have been reused.
         for socket_file in self.state.folder.glob(".s.PGSQL.*"):
@@ -395,7 +395,7 @@ class EmbeddedServer:
 
     def _own(self, path: Path) -> None:
         path.chmod(0o600)
-        self.account.give(path)
+        self.account.chown(path)
 
 
 def server_of(node: Node) -> EmbeddedServer:

@@ -63,7 +63,7 @@ class ClusterState:
     extension: str = ""
 
     @property
-    def syncs(self) -> bool:
+    def uses_fsync(self) -> bool:
         """Whether the servers run with fsync on. If they do not, the programs that create them can skip it too."""
         return self.settings.get("fsync") != "off"
 
@@ -104,7 +104,7 @@ def write(clusters: Path, state: ClusterState) -> None:
     home = folder(clusters, state.name)
     home.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"schema": SCHEMA_VERSION, **asdict(state)}
-    files.replace(home / "cluster.json", json.dumps(content, indent=1, default=str) + "\n")
+    files.write_atomically(home / "cluster.json", json.dumps(content, indent=1, default=str) + "\n")
 
 
 def read_passwords(clusters: Path, name: str) -> dict[str, str]:
@@ -120,11 +120,13 @@ def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[s
     """Generate passwords for the `roles` not in `known`, and store all in a file that only this user can read."""
     passwords = {**known, **{role: secrets.token_urlsafe(24) for role in roles if role not in known}}
     if passwords != known:
-        files.replace(folder(clusters, name) / "passwords.json", json.dumps(passwords, indent=1) + "\n", mode=0o600)
+        files.write_atomically(
+            folder(clusters, name) / "passwords.json", json.dumps(passwords, indent=1) + "\n", mode=0o600
+        )
     return passwords
 
 
-def more_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str]:
+def add_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str]:
     """Add passwords for the `roles` that have none, and return all. Raises ClusterError if the file is damaged."""
     return make_passwords(clusters, name, roles, read_passwords(clusters, name))
 

@@ -9,12 +9,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from labkit.course.exercises.on_runs import failovers, limits, own, reads, users
-from labkit.course.exercises.on_runs.judging import RunExercise
+from labkit.course.exercises.on_runs import capacity, consistency_and_routing, failovers, own_experiments, read_load
+from labkit.course.exercises.on_runs.grading import RunExercise
 from labkit.experiments.catalogue import EXPERIMENTS
 
 RUN_EXERCISES: Mapping[str, RunExercise] = {
     exercise.name: replace(exercise, lesson=exercise.lesson or EXPERIMENTS[exercise.experiment].notebook)
-    for exercise in (*reads.EXERCISES, *limits.EXERCISES, *users.EXERCISES, *failovers.EXERCISES, *own.EXERCISES)
+    for exercise in (
+        *read_load.EXERCISES,
+        *capacity.EXERCISES,
+        *consistency_and_routing.EXERCISES,
+        *failovers.EXERCISES,
+        *own_experiments.EXERCISES,
+    )
 }
 """All exercises on recorded runs by name, with `lesson` filled in."""

@@ -8,19 +8,19 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.statistics.intervals import share_at_most
-from labkit.course.exercises.on_runs.judging import (
-    Blank,
+from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.course.exercises.on_runs.grading import (
+    ParameterField,
     RunExercise,
     Worksheet,
-    around,
-    as_number,
-    figure,
-    not_shown,
-    one_of,
-    prediction,
+    missing_data_error,
+    number_check,
+    parse_number,
+    prediction_check,
+    require_choice,
+    tolerance_bounds,
 )
-from labkit.course.exercises.points import Guide, Point
+from labkit.course.exercises.rubric import Guide, RubricPoint
 from labkit.experiments.durability_matrix.findings import cells
 from labkit.experiments.failover import findings as failover
 from labkit.experiments.managed_failover import findings as managed
@@ -37,15 +37,15 @@ _PHASE_END_COLUMNS = ["detected_ms", "elected_ms", "promoted_ms", "written_ms"]
 def _outage_ms(run: Run) -> tuple[float, float]:
     block = next((block for block in run.blocks if isinstance(block, TrialBlock)), None)
     if block is None or block.rto_ms is None:
-        raise not_shown(run, "an outage that was measured")
+        raise missing_data_error(run, "an outage that was measured")
     return block.rto_ms, block.rto_ms
 
 
 def _sync_commit_ratio(run: Run) -> tuple[float, float]:
     """Return bounds on the commit latency at the first synchronous level, as a multiple of a local commit's."""
-    times = quorum_commit.waiting(run)
+    times = quorum_commit.slowdown_limits(run)
     if times is None:
-        raise not_shown(run, "what waiting for a replica costs", "with three rounds or more does")
+        raise missing_data_error(run, "what waiting for a replica costs", "with three rounds or more does")
     return times
 
 
@@ -54,7 +54,7 @@ def _rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
     lost = other.counts["lost"] if other is not None else None
     if not lost:
         what = "what the other replica had" if lost is None else "a row that the other replica lacked"
-        raise not_shown(run, what, "with two replicas and `fault=kill-one-behind` does")
+        raise missing_data_error(run, what, "with two replicas and `fault=kill-one-behind` does")
     return float(lost), float(lost)
 
 
@@ -71,9 +71,9 @@ class _SettingResult:
     def safe(self) -> bool:
         return self.judged > 0 and not self.losing
 
-    def no_loss_point(self) -> Point:
+    def no_loss_point(self) -> RubricPoint:
         hint = "Count the trials that lost rows, over all faults."
-        return Point(
+        return RubricPoint(
             f"{self.name} lost no acknowledged row in this run",
             self.safe,
             hint,
@@ -89,16 +89,16 @@ def _results_by_setting(run: Run) -> dict[str, _SettingResult]:
     return settings
 
 
-def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[Point]:
+def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     settings = _results_by_setting(run)
-    setting = settings[one_of(settings, answer[0])]
+    setting = settings[require_choice(settings, answer[0])]
     safe = [other.commit_ms for other in settings.values() if other.safe]
     if not safe:
-        raise not_shown(run, "a mode and level that lost nothing", "with the mode `ANY 1` may")
+        raise missing_data_error(run, "a mode and level that lost nothing", "with the mode `ANY 1` may")
     hint = "Compare the median commit latencies."
     return [
         setting.no_loss_point(),
-        Point(
+        RubricPoint(
             "no other safe setting has clearly faster commits",
             setting.commit_ms <= _LATENCY_TOLERANCE * min(safe),
             hint,
@@ -107,14 +107,14 @@ def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[Point]:
     ]
 
 
-def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[Point]:
+def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     """Check the student's 95 % upper confidence bound on the share of failovers that lose rows."""
     settings = _results_by_setting(run)
-    setting, percent = settings[one_of(settings, answer[0])], as_number(answer[1])
-    low, high = around(100 * share_at_most(setting.losing, setting.judged), 0.15)
+    setting, percent = settings[require_choice(settings, answer[0])], parse_number(answer[1])
+    low, high = tolerance_bounds(100 * proportion_upper_bound(setting.losing, setting.judged), 0.15)
     return [
         setting.no_loss_point(),
-        Point(
+        RubricPoint(
             f"up to {answer[1]} % of such failovers could still lose a row",
             low <= percent <= high,
             "If losses were that common, how often would you see none in as many trials as this run has, all faults "
@@ -129,20 +129,23 @@ def _recovered_outages(run: Run) -> pd.DataFrame:
     results = managed.cells(run)
     recovered: pd.DataFrame = results[results["stopped"] & np.isfinite(results["written_ms"])]
     if recovered.empty:
-        raise not_shown(run, "that writes resumed")
+        raise missing_data_error(run, "that writes resumed")
     return recovered
 
 
-def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[Point]:
+def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     """Check the named phase against the median durations over all timings, modes and faults that stopped writes."""
     recovered = _recovered_outages(run)
-    manager, phase = one_of(list(dict.fromkeys(recovered["manager"])), answer[0]), one_of(_PHASES, answer[1])
+    manager, phase = (
+        require_choice(list(dict.fromkeys(recovered["manager"])), answer[0]),
+        require_choice(_PHASES, answer[1]),
+    )
     ends = recovered.loc[recovered["manager"] == manager, _PHASE_END_COLUMNS].dropna()
     if ends.empty:
-        raise not_shown(run, f"all phases of {manager}")
+        raise missing_data_error(run, f"all phases of {manager}")
     durations = ends.diff(axis=1).fillna(ends).set_axis(list(_PHASES), axis=1).median()
     return [
-        Point(
+        RubricPoint(
             f"with {manager} it takes longest to {phase}",
             bool(durations[phase] >= 0.9 * durations.max()),
             "The phases follow one another, from the fault to the first row that is written again. Each begins "
@@ -155,7 +158,7 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[Point]:
 def _audit_worksheet(run: Run) -> Worksheet:
     other = failover.audits(run).get("other")
     if other is None:
-        raise not_shown(run, "what the other replica had", "with two replicas does")
+        raise missing_data_error(run, "what the other replica had", "with two replicas does")
     kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
     heads = ["acknowledged by the old primary", "of them on the other replica"]
     return Worksheet("Rows, looked up key by key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]])
@@ -189,8 +192,8 @@ EXERCISES = (
         task="The primary is killed once more. For how many milliseconds will no row be acknowledged? Predict it "
         "before the run, as `expect_outage_ms`; within a factor of two is right.",
         experiment="failover",
-        check=prediction("expect_outage_ms", "ms", _outage_ms, "Which step of a failover takes the longest?"),
-        blanks=(Blank("expect_outage_ms", "I expect an outage of (ms)"),),
+        check=prediction_check("expect_outage_ms", "ms", _outage_ms, "Which step of a failover takes the longest?"),
+        blanks=(ParameterField("expect_outage_ms", "I expect an outage of (ms)"),),
         guide=Guide(
             difficulty="easy",
             minutes=2,
@@ -210,14 +213,14 @@ EXERCISES = (
         task="How many times as long does a commit take that waits for a replica? Predict it before the run "
         "(`expect_times`). The extra time may be off by a factor of two: if it is 1.4, then 1.2 to 1.8 are right.",
         experiment="quorum-commit",
-        check=prediction(
+        check=prediction_check(
             "expect_times",
             "times",
             _sync_commit_ratio,
             "Where does such a commit go before it is acknowledged?",
             above=1.0,
         ),
-        blanks=(Blank("expect_times", "I expect it to take (times as long)"),),
+        blanks=(ParameterField("expect_times", "I expect it to take (times as long)"),),
         guide=Guide(
             difficulty="medium",
             minutes=3,
@@ -238,7 +241,7 @@ EXERCISES = (
         "the replica that has received the most WAL. How many acknowledged rows would have been lost with the other "
         "one?",
         experiment="failover",
-        check=figure(
+        check=number_check(
             "{} rows would have been lost",
             _rows_missing_on_other_replica,
             "Every row that was acknowledged was looked up on both replicas.",

@@ -8,22 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from labkit.course.exercises.on_servers import commits, connections, promotion, replicas
+from labkit.course.exercises.on_servers import broken_replicas, connection_strings, promotion, synchronous_commit
 from labkit.course.exercises.on_servers.exercise import Exercise
 
 EXERCISES: Mapping[str, Exercise] = {
     exercise.name: exercise
     for exercise in (
-        connections.FIND_PRIMARY,
-        replicas.STALE,
-        replicas.SLOT,
-        commits.VISIBLE,
-        connections.PAUSE,
-        commits.SURVIVE,
-        promotion.BY_HAND,
-        promotion.UNPROMOTABLE,
-        commits.STILL,
-        connections.FAILOVER,
+        connection_strings.FIND_PRIMARY,
+        broken_replicas.FIND_THE_STALE_REPLICA,
+        broken_replicas.BRING_A_REPLICA_BACK,
+        synchronous_commit.BE_SEEN_BY_ALL,
+        connection_strings.SURVIVE_A_PAUSE,
+        synchronous_commit.SURVIVE_A_REPLICA,
+        promotion.PROMOTE_BY_HAND,
+        promotion.MAKE_IT_PROMOTABLE,
+        synchronous_commit.HAVE_COMMITS_END,
+        connection_strings.FOLLOW_THE_PRIMARY,
     )
 }
 """All exercises on live servers by name, in course order."""

@@ -16,19 +16,19 @@ from labkit._internal import files, paths
 from labkit._internal.lsn import lsn_text
 from labkit._internal.remedies import Remedy, advice
 from labkit.clusters import sql
+from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Killable
-from labkit.clusters.providers.declared import EMBEDDED
+from labkit.clusters.providers.declarations import EMBEDDED
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.sql import Connection
 from labkit.clusters.waiting import wait_until
-from labkit.course.exercises.points import Guide, Point
+from labkit.course.exercises.rubric import Guide, RubricPoint
 from labkit.errors import BadInput, WaitTimeout
 
 STREAMING_TIMEOUT_S = 3.0
 """How long to wait for a repointed replica to start streaming."""
-SETTLED_S = 1.0
+RELOAD_DELAY_S = 1.0
 """After a reload it may take this long until every process of a server uses the new settings."""
 REPLICAS = 2
 _IS_RECEIVING = """
@@ -53,7 +53,7 @@ class Exercise:
     lesson: str
     task: str
     prepare: Callable[[Cluster], object]
-    check: Callable[[Cluster, Sequence[str]], list[Point]]
+    check: Callable[[Cluster, Sequence[str]], list[RubricPoint]]
     guide: Guide
     first_sql: str
     answer: tuple[str, ...] = ()
@@ -63,27 +63,27 @@ class Exercise:
         """Prepare the cluster for this exercise. Raises ClusterError."""
         for replica in cluster.replicas():
             replica.configure(_FAST_RETRY)
-        note(cluster, _UNFINISHED)
+        record_exercise(cluster, _UNFINISHED)
         self.prepare(cluster)
-        note(cluster, self.name)
+        record_exercise(cluster, self.name)
 
-    def check_begun(self, cluster: Cluster) -> None:
+    def require_prepared(self, cluster: Cluster) -> None:
         """Raise BadInput unless the cluster was prepared for this exercise and still has its original size."""
-        current, servers = begun_on(cluster), 1 + REPLICAS
+        current, servers = current_exercise(cluster), 1 + REPLICAS
         if current != self.name:
             problem = f"is the exercise {current}" if current else "was made for no exercise"
         elif len(cluster.nodes) != servers:
             problem = f"has {len(cluster.nodes)} servers, and the exercise began with {servers}"
         else:
             return
-        remedy = begin(self.name, cluster.name if current else "", discard=bool(unsolved_on(cluster)))
+        remedy = start_remedy(self.name, cluster.name if current else "", discard=bool(unsolved_exercise(cluster)))
         raise BadInput(f"cluster {cluster.name} {problem}", remedy=remedy)
 
 
 _UNFINISHED = "that was cut off while it was set up"
 
 
-def begin(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
+def start_remedy(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
     """Build the remedy that starts an exercise on `cluster`, or on the default cluster.
 
     `exercise` may be any non-empty result of `current_exercise`, including the marker of an interrupted setup.
@@ -94,24 +94,24 @@ def begin(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
     return Remedy("begin", effect, exercise=named, **{option: value for option, value in options.items() if value})
 
 
-def note(cluster: Cluster, exercise: str) -> None:
+def record_exercise(cluster: Cluster, exercise: str) -> None:
     """Record which exercise the cluster is prepared for. The file is deleted with the cluster's data."""
     _solved_marker(cluster).unlink(missing_ok=True)
-    files.replace(_exercise_file(cluster), exercise)
+    files.write_atomically(_exercise_file(cluster), exercise)
 
 
-def note_solved(cluster: Cluster) -> None:
+def mark_solved(cluster: Cluster) -> None:
     """Mark the cluster's exercise as solved, which allows the next exercise to delete the cluster."""
     _solved_marker(cluster).touch()
 
 
-def unsolved_on(cluster: Cluster) -> str:
+def unsolved_exercise(cluster: Cluster) -> str:
     """Return the name of the cluster's exercise if it is ready and still unsolved, or "" otherwise."""
-    begun = begun_on(cluster)
+    begun = current_exercise(cluster)
     return "" if begun in ("", _UNFINISHED) or _solved_marker(cluster).exists() else begun
 
 
-def begun_on(cluster: Cluster) -> str:
+def current_exercise(cluster: Cluster) -> str:
     """Return the name of the exercise that the cluster was prepared for, or "" if there is none."""
     if cluster.provider != EMBEDDED.name:
         return ""
@@ -121,10 +121,10 @@ def begun_on(cluster: Cluster) -> str:
         return ""
 
 
-def check_by_hand(cluster: Cluster) -> None:
+def refuse_during_exercise(cluster: Cluster) -> None:
     """Raise BadInput on an exercise's cluster, so that a labkit command cannot do the student's work."""
-    if task := begun_on(cluster):
-        restart = begin(task, cluster.name, discard=bool(unsolved_on(cluster)))
+    if task := current_exercise(cluster):
+        restart = start_remedy(task, cluster.name, discard=bool(unsolved_exercise(cluster)))
         remedies = [advice("ask its servers, and change them, in SQL"), restart]
         raise BadInput(f"cluster {cluster.name} is the exercise {task}, which is done by hand", remedy=remedies)
 
@@ -159,7 +159,7 @@ class ExerciseRows:
             cursor.executemany("INSERT INTO exercise VALUES (%s, %s)", numbered)
 
 
-def all_there(connection: Connection) -> bool:
+def has_all_exercise_rows(connection: Connection) -> bool:
     """Return whether the table `exercise` has all of its original rows. Rows added later are ignored."""
     query = """
         WITH written AS (SELECT string_to_array(obj_description('exercise'::regclass), ' ') AS number_and_total)
@@ -170,7 +170,7 @@ def all_there(connection: Connection) -> bool:
     return row is not None and bool(row[0])
 
 
-def promote_one(cluster: Cluster) -> Node:
+def kill_primary_and_promote(cluster: Cluster) -> Node:
     """Let the replicas catch up, kill the primary and promote a random replica. The other is not repointed."""
     cluster.wait_for_catchup(20)
     primary, promoted = cluster.primary(), secrets.choice(cluster.replicas())
@@ -180,7 +180,7 @@ def promote_one(cluster: Cluster) -> Node:
     return promoted
 
 
-def node_and_rows(cluster: Cluster, answer: Sequence[str]) -> tuple[str, int]:
+def parse_node_and_rows(cluster: Cluster, answer: Sequence[str]) -> tuple[str, int]:
     """Parse an answer that consists of a node name and a row count. Raises BadInput with all problems."""
     named, rows = answer
     if problems := [
@@ -199,7 +199,7 @@ def count_rows(node: Node) -> int:
         return int(row[0])
 
 
-def follows(node: Node, primary: Node) -> bool:
+def is_streaming_from(node: Node, primary: Node) -> bool:
     """Return whether a replica streams current WAL from `primary`, waiting briefly if it is configured to.
 
     The status in pg_stat_wal_receiver is not enough: it also reads `streaming` while the primary rejects the replica.
@@ -209,12 +209,14 @@ def follows(node: Node, primary: Node) -> bool:
         if str(primary.port) not in str(conninfo.get("port")).split(","):  # it may name several servers
             return False
         with primary.session() as source:
-            expected = (primary.port, sql.timeline(source), lsn_text(sql.flush_wal(source)))
-        return soon(lambda: connection.execute(_IS_RECEIVING, expected).fetchone() is not None, STREAMING_TIMEOUT_S)
+            expected = (primary.port, sql.newest_timeline(source), lsn_text(sql.flush_wal(source)))
+        return becomes_true(
+            lambda: connection.execute(_IS_RECEIVING, expected).fetchone() is not None, STREAMING_TIMEOUT_S
+        )
 
 
 @contextlib.contextmanager
-def hanging(node: Node) -> Iterator[None]:
+def frozen_server(node: Node) -> Iterator[None]:
     """Freeze a server for the duration of the block: its connections stay open, but it does not respond."""
     assert isinstance(node.control, Killable)
     node.control.pause()
@@ -224,7 +226,7 @@ def hanging(node: Node) -> Iterator[None]:
         node.control.resume()
 
 
-def soon(condition: Callable[[], bool], within_s: float) -> bool:
+def becomes_true(condition: Callable[[], bool], within_s: float) -> bool:
     """Return whether `condition` becomes true within `within_s`. A student's change may take a moment to apply."""
     with contextlib.suppress(WaitTimeout):
         return wait_until(condition, within_s, "what was changed to take effect")

@@ -6,11 +6,11 @@ import secrets
 from collections.abc import Sequence
 
 from labkit.clusters import promotion, sql
+from labkit.clusters.capabilities import Damageable, Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.powers import Damageable, Killable
-from labkit.course.exercises.on_servers.exercise import Exercise, ExerciseRows, all_there, follows
-from labkit.course.exercises.points import Guide, Point
+from labkit.course.exercises.on_servers.exercise import Exercise, ExerciseRows, has_all_exercise_rows, is_streaming_from
+from labkit.course.exercises.rubric import Guide, RubricPoint
 from labkit.errors import ClusterError
 from labkit.ha.failover.faults import stop_receiving
 
@@ -37,7 +37,7 @@ def _kill_primary_with_replica_behind(cluster: Cluster) -> None:
     behind.configure(source)
 
 
-def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[Point]:
+def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
     roles = cluster.roles()
     primaries = [node for node in cluster.nodes if roles[node.name] == "primary"]
     hint = (
@@ -45,7 +45,7 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[Point]:
         if primaries
         else "No server accepts writes: all that run are still in recovery. What ends it?"
     )
-    single_primary = Point(
+    single_primary = RubricPoint(
         "one server accepts writes",
         len(primaries) == 1,
         hint,
@@ -55,24 +55,24 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[Point]:
         return [single_primary]
     (primary,) = primaries
     with primary.session() as connection:
-        has_all_rows, promoted = all_there(connection), sql.timeline(connection) > 1
-    followers = [node for node in cluster.replicas() if follows(node, primary)]
+        has_all_rows, promoted = has_all_exercise_rows(connection), sql.newest_timeline(connection) > 1
+    followers = [node for node in cluster.replicas() if is_streaming_from(node, primary)]
     return [
         single_primary,
-        Point(
+        RubricPoint(
             "it is a replica that was promoted",
             promoted,
             "That is the old primary. It will not come back: go on as if its disk were gone.",
             "the server that accepts writes was never promoted",
         ),
-        Point(
+        RubricPoint(
             "it has every row that was acknowledged",
             has_all_rows,
             "The other replica had more. Before a promotion, ask each survivor how far it has *received* and, if it "
             "was restarted, replayed. A promotion cannot be taken back, so begin the exercise again.",
             "the new primary lacks rows that were acknowledged",
         ),
-        Point(
+        RubricPoint(
             "another server follows it",
             bool(followers),
             "The next failure would lose everything. Where does a replica look for its primary?",
@@ -84,12 +84,12 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[Point]:
 def _delete_standby_signal(cluster: Cluster) -> None:
     control = secrets.choice(cluster.replicas()).control
     assert isinstance(control, Damageable)
-    control.as_root("rm standby.signal")
+    control.run_as_root("rm standby.signal")
 
 
-def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[Point]:
+def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
     roles = cluster.roles()
-    single_primary = Point(
+    single_primary = RubricPoint(
         "one server accepts writes, and the others are its replicas",
         list(roles.values()).count("primary") == 1 and None not in roles.values(),
         "A server that is started looks for a file to learn whether it is a replica. Begin the exercise again.",
@@ -99,7 +99,7 @@ def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[Point]:
         return [single_primary]
     return [
         single_primary,
-        Point(
+        RubricPoint(
             "every replica could be promoted",
             not any(_preflight_problems(node) for node in cluster.replicas()),
             "Compare the data directories of the two replicas: at the end of a promotion the server deletes a file, "
@@ -113,12 +113,12 @@ def _preflight_problems(node: Node) -> list[str]:
     """Return the problems that the promotion preflight check finds on a replica."""
     try:
         with node.session() as connection:
-            return promotion.preflight(connection) if sql.role(connection) == "replica" else []
+            return promotion.preflight_problems(connection) if sql.role(connection) == "replica" else []
     except ClusterError as error:
         return [error.reason]
 
 
-BY_HAND = Exercise(
+PROMOTE_BY_HAND = Exercise(
     name="promote-by-hand",
     lesson="11_failover.ipynb",
     task="The primary was killed and will not come back. Both replicas run, and one of them received less WAL than the "
@@ -148,7 +148,7 @@ BY_HAND = Exercise(
         "SELECT pg_reload_conf();",
     ),
 )
-UNPROMOTABLE = Exercise(
+MAKE_IT_PROMOTABLE = Exercise(
     name="make-it-promotable",
     lesson="13_the_promotion_that_crashed.ipynb",
     task="Both replicas stream. If the primary failed now, the promotion of one of them would end with a crash. Find "

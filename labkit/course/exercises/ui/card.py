@@ -9,7 +9,7 @@ from pathlib import Path
 import anywidget
 import traitlets
 
-from labkit.course.exercises.ui.desk import Click, Desk
+from labkit.course.exercises.ui.controller import CardController, Click
 from labkit.course.exercises.ui.view import CardView
 from labkit.results.store import Run
 
@@ -22,7 +22,7 @@ class ExerciseCard(anywidget.AnyWidget):  # type: ignore[misc]
     view = traitlets.Dict().tag(sync=True)
 
     def __init__(self, notebook: str, run: Run | None) -> None:
-        self._controller = Desk(notebook, run, self._set_view)
+        self._controller = CardController(notebook, run, self._set_view)
         super().__init__(view=asdict(self._controller.view()))
         self.on_msg(self._on_message)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from labkit.course.exercises.on_runs.judging import Worksheet
+from labkit.course.exercises.on_runs.grading import Worksheet
 
 
 @dataclass(frozen=True)
@@ -18,7 +18,7 @@ class TaskTab:
 
 
 @dataclass(frozen=True)
-class Entry:
+class InputField:
     """An input field. `kind` is `line`, `wide`, `text` (multi-line), `one` (single choice) or `several`."""
 
     name: str
@@ -29,7 +29,7 @@ class Entry:
 
 
 @dataclass(frozen=True)
-class ServerLine:
+class ServerStatus:
     """A server as listed in the card. Its role is omitted, because the student has to find that out."""
 
     name: str
@@ -38,19 +38,19 @@ class ServerLine:
 
 
 @dataclass(frozen=True)
-class Printout:
+class ConsoleOutput:
     source: str
     text: str
 
 
 @dataclass(frozen=True)
-class Remark:
+class FeedbackLine:
     is_right: bool
     words: str
 
 
 @dataclass(frozen=True)
-class Reward:
+class SolvedPanel:
     """The panel shown once an exercise is solved. `next_lesson` is set if the next exercise is in another lesson."""
 
     explanation: str
@@ -72,15 +72,15 @@ class CardView:
     task: str
     offers: dict[str, str]
     about: str
-    servers: Sequence[ServerLine]
+    servers: Sequence[ServerStatus]
     first_sql: str
-    printed: Sequence[Printout]
+    printed: Sequence[ConsoleOutput]
     worksheet: Worksheet | None
-    blanks: Sequence[Entry]
-    answers: Sequence[Entry]
+    blanks: Sequence[InputField]
+    answers: Sequence[InputField]
     waiting: str
     is_busy: bool
     problem: str
-    remarks: Sequence[Remark]
+    remarks: Sequence[FeedbackLine]
     hints: Sequence[str]
-    reward: Reward | None
+    reward: SolvedPanel | None

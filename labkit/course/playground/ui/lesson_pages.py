@@ -63,8 +63,8 @@ def _render_report(notebook: str) -> str:
     records = sorted(file for name in experiments for file in (paths.sample_runs() / name).glob(f"*/{RECORD}"))
     if not records:
         return ""
-    with interrupts.sigterm(), tempfile.TemporaryDirectory() as folder:
-        page = catalogue.report_at(read_run(records[0].parent), Path(folder) / "lesson.html")
+    with interrupts.raise_on_sigterm(), tempfile.TemporaryDirectory() as folder:
+        page = catalogue.render_report_to(read_run(records[0].parent), Path(folder) / "lesson.html")
         text = page.read_text(encoding="utf-8")
     note = f"This is a recorded run. To do the lesson yourself, run <code>labkit lab</code> and open {notebook}."
     return text.replace("<main>", f"<main><p><b>{note}</b></p>", 1)

@@ -5,19 +5,19 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from labkit.ha.managers import record
+from labkit.ha.managers import manager_record
 from labkit.ha.managers.builtin.manager import BuiltinManager
 from labkit.ha.managers.builtin.watcher import Watcher
-from labkit.ha.managers.declared import LABKIT
+from labkit.ha.managers.declarations import BUILTIN
 
 
 def main(name: str) -> None:
-    cluster, stored = BuiltinManager().find(name), record.read(name)
+    cluster, stored = BuiltinManager().find(name), manager_record.read(name)
     if cluster is None or stored is None:
         sys.exit(f"the built-in manager has no cluster {name}")
     for node in cluster.nodes:
         node.host, node.port = node.peer  # connect through the relays, so that partitions affect the watcher too
-    Watcher(cluster.servers, LABKIT.timings(stored.preset, stored.timings), Path.cwd()).run()
+    Watcher(cluster.servers, BUILTIN.timings(stored.preset, stored.timings), Path.cwd()).run()
 
 
 if __name__ == "__main__":

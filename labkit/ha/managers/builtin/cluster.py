@@ -11,18 +11,24 @@ from pathlib import Path
 
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.relays.control import Relays
 from labkit.clusters.system import account
-from labkit.clusters.system.agents import Agent
+from labkit.clusters.system.background_agents import Agent
 from labkit.errors import ClusterError
-from labkit.ha.failover import note
+from labkit.ha.failover import journal
 from labkit.ha.failover.switchover import check_successor, switch_over
 from labkit.ha.managers.builtin import log
-from labkit.ha.managers.builtin.watcher import WORD
-from labkit.ha.managers.links import Relays
-from labkit.ha.managers.managed_cluster import ManagedCluster, Member, Said, log_lines, streaming_from
+from labkit.ha.managers.builtin.watcher import STATUS_FILE
+from labkit.ha.managers.managed_cluster import (
+    FailoverLogEntry,
+    ManagedCluster,
+    Member,
+    read_log_lines,
+    streaming_replicas,
+)
 
 
-class OwnStepsCluster(ManagedCluster):
+class BuiltinCluster(ManagedCluster):
     """A cluster that the built-in watcher process monitors.
 
     `cluster` comes from the embedded provider, and `folder` contains the folders of all its servers.
@@ -43,11 +49,11 @@ class OwnStepsCluster(ManagedCluster):
     def start_watcher(self) -> None:
         """Start the watcher unless it is already running. Raises ClusterError."""
         self.watcher.folder.mkdir(exist_ok=True)
-        (self.watcher.folder / WORD).unlink(missing_ok=True)
+        (self.watcher.folder / STATUS_FILE).unlink(missing_ok=True)
         inherited = {name: os.environ[name] for name in ("LABKIT_PG_USER",) if name in os.environ}
         command = [sys.executable, "-P", "-m", "labkit.ha.managers.builtin", self.name]
         # Run as the user who runs labkit, who may kill the servers and read their passwords.
-        self.watcher.start(command, account.own(), inherited | {"LABKIT_DATA": str(paths.data())})
+        self.watcher.start(command, account.current_account(), inherited | {"LABKIT_DATA": str(paths.data())})
 
     # --- status -----------------------------------------------------------------------------------------------------
 
@@ -57,7 +63,7 @@ class OwnStepsCluster(ManagedCluster):
             remedy = self.remedy("up", "starts it")
             raise ClusterError("the watcher is not running", remedy=remedy, log_tail=self.watcher.log_tail())
         try:
-            status = json.loads((self.watcher.folder / WORD).read_text(encoding="utf-8"))
+            status = json.loads((self.watcher.folder / STATUS_FILE).read_text(encoding="utf-8"))
         except FileNotFoundError:
             raise ClusterError("the watcher has found no primary yet", log_tail=self.watcher.log_tail()) from None
         return [
@@ -67,8 +73,8 @@ class OwnStepsCluster(ManagedCluster):
             for node in self.nodes
         ]
 
-    def _parse_logs(self) -> Iterable[Said]:
-        return log.read(log_lines(self.watcher.log))
+    def _parse_logs(self) -> Iterable[FailoverLogEntry]:
+        return log.parse_watcher_log(read_log_lines(self.watcher.log))
 
     def _log_tail(self) -> str:
         return self.watcher.log_tail()
@@ -81,10 +87,10 @@ class OwnStepsCluster(ManagedCluster):
             primary = self.primary()
             if primary.name != self.leader():
                 return f"the watcher calls {self.leader()} primary, {primary.name} is the primary"
-            streaming = streaming_from(primary)
+            streaming = streaming_replicas(primary)
             if absent := [n.name for n in self.nodes if n is not primary and n.application_name not in streaming]:
                 return f"{', '.join(absent)} does not stream from {primary.name}"
-            if returning := [node.name for node in self.nodes if note.returning(self, node.name).begun]:
+            if returning := [node.name for node in self.nodes if journal.read_rejoin(self, node.name).begun]:
                 return f"the rejoin of {', '.join(returning)} has not ended"
         except ClusterError as error:
             return error.reason
@@ -99,21 +105,21 @@ class OwnStepsCluster(ManagedCluster):
         switchover would lose data or is impossible; the old primary then serves again. Raises WaitTimeout.
         """
         deadline = time.monotonic() + deadline_s
-        self.wait_whole(deadline_s)
+        self.wait_healthy(deadline_s)
         old = self.primary()
         check_successor(self, old, to)
         self.watcher.stop()
         try:
             return switch_over(self.servers, old, to, max(1.0, deadline - time.monotonic()), self._log_step).name
         finally:
-            self.watcher.start_again()
+            self.watcher.relaunch()
 
     def _log_step(self, kind: str, **details: object) -> None:
-        if line := log.of_step(time.time(), kind, details):
+        if line := log.format_step(time.time(), kind, details):
             with self.watcher.log.open("a", encoding="utf-8") as log_file:
                 log_file.write(f"{line}\n")
 
     def start_agent(self, node: str) -> None:
         """Restart the watcher, which is the agent of every node."""
         self.node(node)
-        self.start_stores()
+        self.start_dcs()

@@ -11,34 +11,34 @@ from datetime import UTC, datetime
 from typing import Literal, get_args
 
 from labkit._internal import names
-from labkit.ha.managers.managed_cluster import Said, dated
-from labkit.results import steps
+from labkit.ha.managers.managed_cluster import FailoverLogEntry, parse_timestamped_lines
+from labkit.results import failover_steps
 
-Deed = names.Phase | Literal["watched", "fenced", "refused", "failed", "returned", "started"]
-_LINE = re.compile(rf"(\S+) ({'|'.join(get_args(names.Phase))}): (.*)")
+EventKind = names.FailoverPhase | Literal["watched", "fenced", "refused", "failed", "returned", "started"]
+_LINE = re.compile(rf"(\S+) ({'|'.join(get_args(names.FailoverPhase))}): (.*)")
 
 
-def line(at_s: float, node: str, event: Deed, text: str) -> str:
+def format_line(at_s: float, node: str, event: EventKind, text: str) -> str:
     """Format an event at a wall-clock time as one log line. The lines of `text` are joined with semicolons."""
     timestamp = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
     return f"{timestamp} {node} {event}: {'; '.join(part.strip() for part in text.splitlines())}"
 
 
-def of_step(at_s: float, kind: str, details: Mapping[str, object]) -> str | None:
+def format_step(at_s: float, kind: str, details: Mapping[str, object]) -> str | None:
     """Format a failover step as a log line; None if that step is not logged."""
-    if kind == steps.DECIDE.name:
+    if kind == failover_steps.DECIDE.name:
         node = str(details["chosen"]).partition(",")[0]
         loss = details.get("loss")
-        return line(at_s, node, "elected", f"it is promoted; lost: {loss}" if loss else "it is promoted")
-    if kind == steps.FENCE.name and details.get("loss"):
-        return line(at_s, "-", "fenced", f"lost by now: {details['loss']}")
-    if kind == steps.PROMOTE.name:
-        return line(at_s, str(details["node"]), "promoted", "it takes writes")
+        return format_line(at_s, node, "elected", f"it is promoted; lost: {loss}" if loss else "it is promoted")
+    if kind == failover_steps.FENCE.name and details.get("loss"):
+        return format_line(at_s, "-", "fenced", f"lost by now: {details['loss']}")
+    if kind == failover_steps.PROMOTE.name:
+        return format_line(at_s, str(details["node"]), "promoted", "it takes writes")
     return None
 
 
-def read(lines: Iterable[str]) -> Iterator[Said]:
+def parse_watcher_log(lines: Iterable[str]) -> Iterator[FailoverLogEntry]:
     """Yield the log entries that report a phase of a failover."""
-    for at_s, text in dated(lines):
+    for at_s, text in parse_timestamped_lines(lines):
         if match := _LINE.match(text):
-            yield Said(at_s, *match.groups())  # type: ignore[arg-type]
+            yield FailoverLogEntry(at_s, *match.groups())  # type: ignore[arg-type]

@@ -7,54 +7,55 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import server_of
-from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.relays import control
 from labkit.clusters.system import binaries
-from labkit.ha.managers import links, record
-from labkit.ha.managers.builtin.cluster import OwnStepsCluster
-from labkit.ha.managers.declared import LABKIT
-from labkit.ha.managers.embedded_manager import EmbeddedManager
+from labkit.ha.managers import manager_record
+from labkit.ha.managers.base_manager import EmbeddedManager
+from labkit.ha.managers.builtin.cluster import BuiltinCluster
+from labkit.ha.managers.declarations import BUILTIN
 from labkit.ha.managers.managed_cluster import ManagedSpec
-from labkit.ha.managers.record import ManagerRecord
+from labkit.ha.managers.manager_record import ManagerRecord
 
 
-class BuiltinManager(EmbeddedManager[OwnStepsCluster]):
+class BuiltinManager(EmbeddedManager[BuiltinCluster]):
     """The built-in HA manager.
 
     Its takeover changes nothing on the servers that would need undoing: after a failed `up`, the next one continues.
     """
 
-    declared = LABKIT
+    declared = BUILTIN
 
     def check(self) -> str:
         return f"PostgreSQL {binaries.find().version}"
 
-    def accepted(self, spec: ManagedSpec) -> ManagedSpec:
+    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
         return spec
 
-    def managed(self, cluster: Cluster, stored: ManagerRecord) -> OwnStepsCluster:
-        folder = record.servers(cluster.name).servers
-        return OwnStepsCluster(cluster, folder, links.find(folder) if stored.links else None)
+    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
+        folder = manager_record.read_cluster_state(cluster.name).servers
+        return BuiltinCluster(cluster, folder, control.find_relays(folder) if stored.links else None)
 
-    def give_back(self, cluster: Cluster, stored: ManagerRecord) -> None:
+    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
         pass
 
-    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> OwnStepsCluster:
+    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
         return self.resume(cluster, stored)
 
-    def resume(self, cluster: Cluster, stored: ManagerRecord) -> OwnStepsCluster:
+    def resume(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
         """Start whichever of the relays, the servers and the watcher are not running yet."""
-        record_changed = stored != record.read(cluster.name)
-        record.write(cluster.name, stored)  # the watcher reads its timings from this record
-        cluster_state, embedded = record.servers(cluster.name), EmbeddedProvider()
-        embedded.leave_taken_ports(cluster_state, ClusterSpec(cluster.name))
+        record_changed = stored != manager_record.read(cluster.name)
+        manager_record.write(cluster.name, stored)  # the watcher reads its timings from this record
+        cluster_state, embedded = manager_record.read_cluster_state(cluster.name), EmbeddedProvider()
+        embedded.reassign_taken_ports(cluster_state, ClusterSpec(cluster.name))
         ports = {node.name: node.port for node in cluster_state.nodes}
         if ports_changed := any(ports[node.name] != node.port for node in cluster.nodes):
             cluster = embedded.find(cluster.name) or cluster
         if stored.links:
-            links.up(cluster_state.servers, {node.name: node.port for node in cluster.nodes})
-        managed = self.managed(cluster, stored)
+            control.start_relays(cluster_state.servers, {node.name: node.port for node in cluster.nodes})
+        managed = self.wrap_cluster(cluster, stored)
         if not any(node.control.running() for node in managed.nodes):
-            checks.check_one_primary(managed, [n.name for n in managed.nodes if server_of(n).is_primary_by_data])
+            checks.check_one_primary(managed, [n.name for n in managed.nodes if server_of(n).starts_as_primary])
             for node in managed.nodes:
                 node.control.start()
         elif not stored.ready:
@@ -62,7 +63,7 @@ class BuiltinManager(EmbeddedManager[OwnStepsCluster]):
         if record_changed or ports_changed:
             managed.watcher.stop()
         managed.start_watcher()
-        managed.wait_whole()
+        managed.wait_healthy()
         return managed
 
 
@@ -71,6 +72,6 @@ def _repoint_to_peer_address(cluster: Cluster) -> None:
     primary = cluster.primary()
     for node in cluster.replicas():
         with node.session() as connection:
-            is_following = sql.streaming_from(connection) in primary.addresses
+            is_following = sql.upstream_address(connection) in primary.addresses
         if not is_following:
             node.repoint(primary)

@@ -24,11 +24,11 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import server_of
 from labkit.errors import ClusterError, LabkitError
-from labkit.ha.failover import FailoverSteps, note, offline_state
-from labkit.ha.failover.watching import Watch
-from labkit.ha.managers.builtin import log, returning
+from labkit.ha.failover import FailoverSteps, journal, offline_state
+from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.ha.managers.builtin import log, node_recovery
 
-WORD = "watcher.json"
+STATUS_FILE = "watcher.json"
 """The file in the watcher's folder that names the primary and the streaming replicas."""
 _CHECK_INTERVAL_S = 0.5
 _RETRY_INTERVAL_S = 3.0
@@ -61,11 +61,11 @@ class Watcher:
 
     def _watch(self, primary: Node) -> Node:
         """Watch the primary until it fails, fail over, and return the new one. Raises ClusterError if there is none."""
-        with Watch(primary, (), self._interval_s, self._timeout_s) as watch:
+        with FailureDetector(primary, (), self._interval_s, self._timeout_s) as watch:
             self._log(primary.name, "watched", f"it is the primary, on timeline {watch.timeline}")
             next_check = 0.0
-            while not (problem := watch.failed()):
-                if time.monotonic() >= next_check and (streaming := watch.streaming()) is not None:
+            while not (problem := watch.detect_failure()):
+                if time.monotonic() >= next_check and (streaming := watch.streaming_replicas()) is not None:
                     self._look(watch, streaming)
                     next_check = time.monotonic() + _CHECK_INTERVAL_S
                 time.sleep(self._interval_s)
@@ -86,21 +86,21 @@ class Watcher:
                 )
             )
 
-    def _look(self, watch: Watch, streaming: set[str]) -> None:
+    def _look(self, watch: FailureDetector, streaming: set[str]) -> None:
         """Keep sessions to the streaming replicas ready for a promotion, and recover the other nodes one at a time."""
         replicas = [node for node in self.cluster.nodes if node is not watch.node]
         streaming_nodes = [node for node in replicas if node.application_name in streaming]
-        watch.hold(streaming_nodes)
+        watch.keep_connections(streaming_nodes)
         self._members |= {node.name for node in streaming_nodes}
-        files.replace(
-            self._folder / WORD,
+        files.write_atomically(
+            self._folder / STATUS_FILE,
             json.dumps({"primary": watch.node.name, "streaming": [node.name for node in streaming_nodes]}),
             durable=False,
         )
         if self._returning is not None and self._returning.is_alive():
             return
         now = time.monotonic()
-        healthy = [node for node in streaming_nodes if not note.returning(self.cluster, node.name).begun]
+        healthy = [node for node in streaming_nodes if not journal.read_rejoin(self.cluster, node.name).begun]
         absent = [node for node in replicas if node not in healthy and now >= self._retry_at.get(node.name, 0.0)]
         if absent:
             node = min(absent, key=lambda node: self._retry_at.get(node.name, 0.0))
@@ -110,7 +110,7 @@ class Watcher:
 
     def _bring_back(self, node: Node, primary: Node) -> None:
         try:
-            if action := returning.bring_back(self.cluster, node, primary):
+            if action := node_recovery.recover_node(self.cluster, node, primary):
                 self._log(node.name, "returned", action)
         except LabkitError as error:
             self._log(node.name, "failed", f"it was not brought back: {error.reason}")
@@ -123,7 +123,7 @@ class Watcher:
         others = [node for node in self.cluster.nodes if node.name not in self._members]
         # Read the timeline from disk: since the last check, a node may have come back, acknowledged commits and
         # become unresponsive again.
-        return [node.name for node in others if (offline_state.timeline(node) or 0) < timeline]
+        return [node.name for node in others if (offline_state.read_timeline(node) or 0) < timeline]
 
     def _run_failover(self, failover: FailoverSteps) -> Node:
         """Run all steps of a failover and return the primary. Raises ClusterError."""
@@ -147,7 +147,7 @@ class Watcher:
 
         Without a running primary, resume an interrupted failover or restart the last primary. Raises ClusterError.
         """
-        if (unfinished := note.read(self.cluster)) is not None:
+        if (unfinished := journal.read_failover(self.cluster)) is not None:
             if unfinished.promoting is not None:
                 self._start_node(self.cluster.node(unfinished.promoting), "its promotion had been requested")
             return self._run_failover(FailoverSteps(self.cluster, log=self._log_step))
@@ -155,7 +155,7 @@ class Watcher:
         primaries = [node for node in self.cluster.nodes if roles[node.name] == "primary"]
         if primaries:
             return max(primaries, key=_query_timeline)
-        primaries_on_disk = [node for node in self.cluster.nodes if server_of(node).is_primary_by_data]
+        primaries_on_disk = [node for node in self.cluster.nodes if server_of(node).starts_as_primary]
         if len(primaries_on_disk) != 1:
             listed = ", ".join(node.name for node in primaries_on_disk) or "no node"
             raise ClusterError(f"{listed} would start as the primary: it is not known which one is current")
@@ -177,13 +177,13 @@ class Watcher:
     # --- logging ----------------------------------------------------------------------------------------------------
 
     def _log_step(self, kind: str, **details: object) -> None:
-        if line := log.of_step(time.time(), kind, details):
+        if line := log.format_step(time.time(), kind, details):
             print(line, flush=True)
 
-    def _log(self, node: str, event: log.Deed, text: str) -> None:
-        print(log.line(time.time(), node, event, text), flush=True)
+    def _log(self, node: str, event: log.EventKind, text: str) -> None:
+        print(log.format_line(time.time(), node, event, text), flush=True)
 
 
 def _query_timeline(node: Node) -> int:
     with node.session() as connection:
-        return sql.timeline(connection)
+        return sql.newest_timeline(connection)

@@ -12,20 +12,20 @@ import yaml
 from labkit._internal.remedies import advice
 from labkit._internal.replication import Level, Mode, Replication
 from labkit.clusters import sql
+from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import role_or_none
-from labkit.clusters.powers import StopMode
 from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
+from labkit.clusters.relays import port_owner
+from labkit.clusters.relays.control import Relays
 from labkit.clusters.system import account
-from labkit.clusters.system.agents import Agent
+from labkit.clusters.system.background_agents import Agent
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.managers import listeners
-from labkit.ha.managers.links import Relays
-from labkit.ha.managers.managed_cluster import ManagedCluster, Member, Said, log_lines
+from labkit.ha.managers.managed_cluster import FailoverLogEntry, ManagedCluster, Member, read_log_lines
 from labkit.ha.managers.patroni import configuration, log
-from labkit.ha.managers.patroni.http import HttpRefusal, Silent, ask, basic
+from labkit.ha.managers.patroni.http import HttpStatusError, NoResponse, basic_auth_header, request_json
 
 _CONFIGURE_TIMEOUT_S = 30.0
 _START_TIMEOUT_S = 60.0
@@ -42,7 +42,7 @@ class PatroniCluster(ManagedCluster):
     ) -> None:
         agents = {node.name: Agent("patroni", server_of(node).state.folder) for node in cluster.nodes}
         super().__init__(cluster, agents, list(stores), links)
-        self.rest, self._auth_header = dict(rest), basic(configuration.REST_USER, password)
+        self.rest, self._auth_header = dict(rest), basic_auth_header(configuration.REST_USER, password)
         for node in self.nodes:
             node.control = PatroniServer(server_of(node), agents[node.name])
 
@@ -63,12 +63,12 @@ class PatroniCluster(ManagedCluster):
             if node.name in by_name
         ]
 
-    def _parse_logs(self) -> list[Said]:
+    def _parse_logs(self) -> list[FailoverLogEntry]:
         """Parse the logs of Patroni and of the servers; see log.py."""
-        entries: list[Said] = []
+        entries: list[FailoverLogEntry] = []
         for name, agent in self.agents.items():
-            entries += log.of_agent(name, log_lines(agent.log))
-            entries += log.of_server(name, log_lines(server_of(self.node(name)).state.log))
+            entries += log.parse_patroni_log(name, read_log_lines(agent.log))
+            entries += log.parse_postgres_log(name, read_log_lines(server_of(self.node(name)).state.log))
         return sorted(entries, key=lambda entry: entry.at_s)
 
     def _log_tail(self) -> str:
@@ -83,11 +83,13 @@ class PatroniCluster(ManagedCluster):
         try:
             members, config, primary = self._get_members(), self._get("/config"), self.primary()
             with primary.session() as connection:
-                rows, timeline = sql.replication(connection), sql.timeline(connection)
+                rows, timeline = sql.stat_replication(connection), sql.newest_timeline(connection)
         except ClusterError as error:
             return error.reason
         streaming = [row["application_name"] for row in rows if row["state"] == "streaming"]
-        return lacks(members, config, [node.name for node in self.nodes], primary.name, streaming, timeline)
+        return find_health_problem(
+            members, config, [node.name for node in self.nodes], primary.name, streaming, timeline
+        )
 
     # --- commands ---------------------------------------------------------------------------------------------------
 
@@ -113,17 +115,17 @@ class PatroniCluster(ManagedCluster):
         assert promoted is not None
         return promoted
 
-    def retime(self, timings: Mapping[str, int]) -> None:
+    def set_timings(self, timings: Mapping[str, int]) -> None:
         """Change the timings of every Patroni agent, with immediate effect. Raises ClusterError."""
         for node in self.rest:  # a PATCH wakes that agent's HA loop, even if the values are unchanged
             self._patch_config(timings, node)
 
-    def prefer(self, node: str, priority: int, deadline_s: float = 60.0) -> None:
+    def set_failover_priority(self, node: str, priority: int, deadline_s: float = 60.0) -> None:
         """Set a node's failover_priority until the next `up`. The highest priority wins a tie; 0 is never promoted.
 
         Raises ClusterError, WaitTimeout.
         """
-        file = configuration.file(server_of(self.node(node)).state.folder)
+        file = configuration.config_path(server_of(self.node(node)).state.folder)
         content = yaml.safe_load(file.read_text(encoding="utf-8"))
         file.write_text(yaml.safe_dump(content | {"tags": {"failover_priority": priority}}, sort_keys=False))
         self._send("/reload", {}, node=node)
@@ -136,7 +138,7 @@ class PatroniCluster(ManagedCluster):
 
     def start_agent(self, node: str) -> None:
         """Restart a node's killed Patroni, which then decides whether and how to start the server."""
-        self.agents[node].start_again()
+        self.agents[node].relaunch()
 
     def synchronous(
         self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
@@ -153,23 +155,23 @@ class PatroniCluster(ManagedCluster):
         With `wait=False`, returns an empty dict as soon as Patroni accepts the change, even if too few replicas are
         running.
         """
-        wanted = Replication.of_arguments(mode, k, level)
+        wanted = Replication.from_arguments(mode, k, level)
         if not wait:
             wanted.check(len(self.nodes) - 1)
-            self._patch_config(configuration.synchronous(wanted))
+            self._patch_config(configuration.build_sync_config(wanted))
             return {}
         primary = self.primary()
         others = [node for node in self.nodes if node is not primary]
         running = [node.name for node in others if role_or_none(node) is not None]
         wanted.check(len(running), [node.name for node in others if node.name not in running])
-        before, change = self._get("/config"), configuration.synchronous(wanted)
+        before, change = self._get("/config"), configuration.build_sync_config(wanted)
         self._patch_config(change)
         sync_states: dict[str, str] = {}
 
         def is_applied() -> bool:
             nonlocal sync_states
             with primary.session() as connection:
-                sync_states = {row["application_name"]: row["sync_state"] for row in sql.replication(connection)}
+                sync_states = {row["application_name"]: row["sync_state"] for row in sql.stat_replication(connection)}
                 current_level = sql.settings(connection, ["synchronous_commit"])["synchronous_commit"]
             chosen, members = (
                 sorted(name for name, sync_state in sync_states.items() if sync_state in ("sync", "quorum")),
@@ -200,8 +202,8 @@ class PatroniCluster(ManagedCluster):
         failures = []
         for node, port in list(self.rest.items()):
             try:
-                response = ask(port, path)
-            except (HttpRefusal, Silent) as error:  # an error status means that this agent cannot reach etcd
+                response = request_json(port, path)
+            except (HttpStatusError, NoResponse) as error:  # an error status means that this agent cannot reach etcd
                 failures.append(f"{node}: {error}")
                 continue
             if not isinstance(response, dict):  # the agent exited in the middle of its response
@@ -218,7 +220,7 @@ class PatroniCluster(ManagedCluster):
             try:
                 self._send("/config", changes, method="PATCH", node=node)
             except ClusterError as error:
-                if isinstance(error.__cause__, HttpRefusal) and error.__cause__.status == HTTPStatus.CONFLICT:
+                if isinstance(error.__cause__, HttpStatusError) and error.__cause__.status == HTTPStatus.CONFLICT:
                     return False  # this agent has not yet seen a change made through another agent
                 raise
             return True
@@ -231,14 +233,16 @@ class PatroniCluster(ManagedCluster):
         """Send an authenticated request to the agent of `node`, or the leader's. Raises ClusterError."""
         target = node or self.leader() or next(iter(self.rest))
         self._check_agents([target])  # the request carries the password, so a dead agent's port must not get it
-        if listeners.is_foreign((HOST, self.rest[target]), account.choose().uid):
+        if port_owner.belongs_to_other_user((HOST, self.rest[target]), account.choose_server_account().uid):
             raise ClusterError(f"another user listens on port {self.rest[target]} of its Patroni", node=target)
         try:
-            ask(self.rest[target], path, content, method=method, headers=self._auth_header, timeout_s=timeout_s)
-        except HttpRefusal as refused:
+            request_json(
+                self.rest[target], path, content, method=method, headers=self._auth_header, timeout_s=timeout_s
+            )
+        except HttpStatusError as refused:
             log_tail = self.agents[target].log_tail(12)  # the response may omit the reason
             raise ClusterError(f"Patroni refuses: {refused.body}", node=target, log_tail=log_tail) from refused
-        except Silent as silent:
+        except NoResponse as silent:
             raise ClusterError(f"Patroni does not respond: {silent}", node=target) from silent
 
 
@@ -257,7 +261,7 @@ class PatroniServer(EmbeddedServer):
         self.agent.resume()
         if self.running():
             super().start()
-        self.agent.start_again()
+        self.agent.relaunch()
         wait_until(self.running, _START_TIMEOUT_S, "Patroni to start the server", _NodeStandIn(self))
 
     def stop(self, mode: StopMode = "fast") -> None:
@@ -301,7 +305,7 @@ def _has_expected_sync_standbys(
     return len(_sync_standbys(members)) == expected
 
 
-def lacks(
+def find_health_problem(
     members: Sequence[Mapping[str, Any]],
     config: Mapping[str, Any],
     nodes: Collection[str],

@@ -15,7 +15,7 @@ from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system.local_ports import HOST
 
 REST_USER = "patroni"
-PARAMETERS = (
+COMMAND_LINE_SETTINGS = (
     "max_connections",
     "max_locks_per_transaction",
     "max_prepared_transactions",
@@ -30,12 +30,12 @@ PARAMETERS = (
 """Settings that Patroni passes on every server's command line, with its own defaults unless they are configured."""
 
 
-def file(folder: Path) -> Path:
+def config_path(folder: Path) -> Path:
     """Return the path of patroni.yml in a node's folder."""
     return folder / "patroni.yml"
 
 
-def of_node(
+def render_node_config(
     scope: str,
     node: NodeState,
     binaries: Path,
@@ -76,7 +76,7 @@ def of_node(
             "connect_address": f"{server[0]}:{server[1]}",
             "data_dir": str(node.data),
             "bin_dir": str(binaries),
-            "bin_name": {"postgres": str(wrapper(node.folder))},
+            "bin_name": {"postgres": str(wrapper_path(node.folder))},
             # labkit's settings, including an experiment's. Patroni's own settings override them.
             "custom_conf": str(node.folder / "postgresql.conf"),
             "pgpass": str(node.folder / "patroni.pgpass"),
@@ -89,26 +89,28 @@ def of_node(
     return yaml.safe_dump(content, sort_keys=False)
 
 
-def wrapper(folder: Path) -> Path:
+def wrapper_path(folder: Path) -> Path:
     """Return the path of the wrapper script through which Patroni starts postgres."""
     return folder / "postgres"
 
 
-def wrapper_text(node: NodeState, binaries: Path) -> str:
+def render_wrapper(node: NodeState, binaries: Path) -> str:
     """Return the wrapper script, which redirects PostgreSQL's log so that it does not mix with Patroni's."""
     return f'#!/bin/sh\nexec {_shell_quote(binaries / "postgres")} "$@" 2>>{_shell_quote(node.log)}\n'
 
 
-def of_all(timings: Mapping[str, int], parameters: Mapping[str, str], replication: Replication) -> dict[str, Any]:
+def build_dynamic_config(
+    timings: Mapping[str, int], parameters: Mapping[str, str], replication: Replication
+) -> dict[str, Any]:
     """Return the cluster-wide dynamic configuration. `parameters` are the servers' values of COMMAND_LINE_SETTINGS."""
     common = {
         **timings,
         "postgresql": {"use_pg_rewind": True, "use_slots": True, "parameters": dict(parameters)},
     }
-    return merged(common, synchronous(replication))
+    return merge_config(common, build_sync_config(replication))
 
 
-def synchronous(wanted: Replication) -> dict[str, Any]:
+def build_sync_config(wanted: Replication) -> dict[str, Any]:
     """Return the Patroni settings for a synchronous replication setting. A value of None removes its key.
 
     Without synchronous_mode_strict, Patroni would acknowledge unreplicated commits whenever no replica is synchronous.
@@ -123,14 +125,14 @@ def synchronous(wanted: Replication) -> dict[str, Any]:
     }
 
 
-def merged(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+def merge_config(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Merge `changes` as Patroni's PATCH /config does: dictionaries recursively, and None removes a key."""
     result = dict(before)
     for key, value in changes.items():
         if value is None:
             result.pop(key, None)
         elif isinstance(value, Mapping) and isinstance(result.get(key), Mapping):
-            result[key] = merged(result[key], value)
+            result[key] = merge_config(result[key], value)
         else:
             result[key] = value
     return result

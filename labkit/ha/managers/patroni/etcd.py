@@ -16,16 +16,15 @@ from pathlib import Path
 from typing import Any
 
 from labkit.clusters.providers.embedded import creation
-from labkit.clusters.system import owned_files
+from labkit.clusters.system import program_versions, server_files
 from labkit.clusters.system.account import Account
-from labkit.clusters.system.agents import Agent
+from labkit.clusters.system.background_agents import Agent
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.managers import requirements
-from labkit.ha.managers.patroni.http import HttpRefusal, Silent, ask
+from labkit.ha.managers.patroni.http import HttpStatusError, NoResponse, request_json
 
-LEAST = (3, 4)
+MIN_VERSION = (3, 4)
 USER = "root"
 """The name of etcd's superuser. Authentication cannot be enabled without this user."""
 _READY_TIMEOUT_S = 60.0
@@ -47,11 +46,13 @@ subjectKeyIdentifier = hash
 subjectAltName = {addresses}"""
 
 
-def installed() -> tuple[str, str]:
+def find_etcd() -> tuple[str, str]:
     """Return etcd's path and version. Raises ProviderUnavailable if etcd or openssl is missing or too old."""
     program = shutil.which("etcd")
-    version = requirements.version(program, "etcd, which Patroni needs,", LEAST, "etcd-server")
-    requirements.version(shutil.which("openssl"), "openssl, which makes etcd's key,", (1, 1), "openssl", "version")
+    version = program_versions.check_version(program, "etcd, which Patroni needs,", MIN_VERSION, "etcd-server")
+    program_versions.check_version(
+        shutil.which("openssl"), "openssl, which makes etcd's key,", (1, 1), "openssl", "version"
+    )
     assert program is not None
     return program, version
 
@@ -85,7 +86,7 @@ class Etcd:
 
     def start(self, program: str, user: Account) -> None:
         """Start the members that are not running, and wait until all are healthy. Raises ClusterError, WaitTimeout."""
-        if not self.agents[0].note.exists():
+        if not self.agents[0].record_file.exists():
             self._create_certificate(user)
         scheme, tls = "http", {}
         if self.tls:
@@ -94,7 +95,7 @@ class Etcd:
         members = ",".join(f"etcd{n}={scheme}://{HOST}:{port}" for n, port in enumerate(self.peers, 1))
         for agent, port, peer, address in zip(self.agents, self.ports, self.peers, self.addresses, strict=True):
             if not agent.folder.exists():
-                owned_files.make_folder(agent.folder, user)
+                server_files.make_folder(agent.folder, user)
             options = {
                 "name": agent.name,
                 "data-dir": str(agent.folder / "data"),
@@ -117,7 +118,7 @@ class Etcd:
         entries = self._authenticated_request("/v3/kv/range", {"key": _base64(key)}).get("kvs")
         return b64decode(entries[0].get("value", "")).decode() if entries else None
 
-    def leased(self, key: str) -> tuple[str | None, int]:
+    def get_with_ttl(self, key: str) -> tuple[str | None, int]:
         """Return the value of a key and the whole seconds until its lease expires. Raises ClusterError."""
         token = {"Authorization": self._authenticate()}
         entries = self._request("/v3/kv/range", {"key": _base64(key)}, token).get("kvs")
@@ -133,13 +134,15 @@ class Etcd:
 
     def _create_certificate(self, user: Account) -> None:
         folder = self.agents[0].folder
-        owned_files.make_folder(folder, user)
+        server_files.make_folder(folder, user)
         hosts = sorted({HOST, *(address.partition(":")[0] for address in self.addresses)})
         request = _OPENSSL_CONFIG.format(addresses=", ".join(f"IP:{host}" for host in hosts))
-        owned_files.write_secret(folder / "request.conf", request, user)
+        server_files.write_secret(folder / "request.conf", request, user)
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-pkeyopt", "ec_param_enc:named_curve"]
         command = ["openssl", "req", "-x509", "-config", "request.conf", "-days", "7300", "-out", _CERTIFICATE]
-        creation.finish([(folder.name, creation.begin([*command, *key, "-nodes", "-keyout", _KEY], user, folder))])
+        creation.wait_for_programs(
+            [(folder.name, creation.start_program([*command, *key, "-nodes", "-keyout", _KEY], user, folder))]
+        )
 
     def _ssl_context(self) -> ssl.SSLContext | None:
         if self.tls is None:
@@ -153,8 +156,8 @@ class Etcd:
             if not agent.running():
                 raise ClusterError("etcd has exited", node=agent.name, log_tail=agent.log_tail())
             try:
-                return str(ask(port, "/health", tls=self._ssl_context()).get("health")) == "true"
-            except (HttpRefusal, Silent):
+                return str(request_json(port, "/health", tls=self._ssl_context()).get("health")) == "true"
+            except (HttpStatusError, NoResponse):
                 return False
 
         wait_until(healthy, _READY_TIMEOUT_S, f"{agent.name} to be healthy", interval_s=0.02)
@@ -183,8 +186,8 @@ class Etcd:
         failures = []
         for agent, port in zip(self.agents, self.ports, strict=True):
             try:
-                return ask(port, path, content, headers=headers, timeout_s=5.0, tls=self._ssl_context())
-            except (HttpRefusal, Silent) as error:
+                return request_json(port, path, content, headers=headers, timeout_s=5.0, tls=self._ssl_context())
+            except (HttpStatusError, NoResponse) as error:
                 failures.append(f"{agent.name}: {error}")
         raise ClusterError(f"etcd request {path} failed ({'; '.join(failures)})")
 

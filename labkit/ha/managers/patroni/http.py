@@ -15,7 +15,7 @@ _NO_PROXY = urllib.request.ProxyHandler({})  # a proxy cannot reach this machine
 _OPENER = urllib.request.build_opener(_NO_PROXY)
 
 
-class HttpRefusal(Exception):
+class HttpStatusError(Exception):
     """An HTTP response with an error status. `body` is its text."""
 
     def __init__(self, status: int, body: str) -> None:
@@ -23,11 +23,11 @@ class HttpRefusal(Exception):
         self.status, self.body = status, body
 
 
-class Silent(Exception):
+class NoResponse(Exception):
     """The server did not respond, or not within the timeout."""
 
 
-def ask(
+def request_json(
     port: int,
     path: str,
     content: object = None,
@@ -51,10 +51,10 @@ def ask(
     try:
         status, reason, text = _fetch(opener, request, timeout_s)
     except (OSError, http.client.HTTPException) as error:
-        raise Silent(str(error)) from error
+        raise NoResponse(str(error)) from error
     if status is not None:
         # An HTML error page adds nothing to the status line.
-        raise HttpRefusal(status, reason if text.lower().startswith(("<!doctype", "<html")) else text)
+        raise HttpStatusError(status, reason if text.lower().startswith(("<!doctype", "<html")) else text)
     try:
         return json.loads(text)
     except ValueError:
@@ -75,6 +75,6 @@ def _fetch(
         return error.code, error.reason, error.read().decode("utf-8", "replace").strip()
 
 
-def basic(user: str, password: str) -> dict[str, str]:
+def basic_auth_header(user: str, password: str) -> dict[str, str]:
     """Return the Authorization header for HTTP Basic authentication."""
     return {"Authorization": f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}

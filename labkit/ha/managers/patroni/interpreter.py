@@ -24,15 +24,15 @@ from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 
-from labkit._internal.remedies import Remedy, setting
+from labkit._internal.remedies import Remedy, set_variable
 from labkit.clusters.system import account, processes
 from labkit.clusters.system.account import Account
 from labkit.errors import ProviderUnavailable
 
-VARIABLE = "LABKIT_PYTHON"
-LEAST = (4, 1)
+PYTHON_VARIABLE = "LABKIT_PYTHON"
+MIN_VERSION = (4, 1)
 EXTRAS = ("etcd3", "psycopg3")
-PACKAGES = f"patroni[{','.join(EXTRAS)}]>={LEAST[0]}.{LEAST[1]}"
+PACKAGES = f"patroni[{','.join(EXTRAS)}]>={MIN_VERSION[0]}.{MIN_VERSION[1]}"
 _PROBE_SCRIPT = """
 import sys
 from importlib.util import find_spec
@@ -70,15 +70,15 @@ class Interpreter:
         return {"PYTHONPATH": str(self.packages)} if self.packages else {}
 
 
-def installed() -> str:
+def installed_version() -> str:
     """Return the version of Patroni in labkit's environment. Raises ProviderUnavailable if it is missing or too old."""
     install = Remedy("install", packages=PACKAGES)
     try:
         version = metadata.version("patroni")
     except metadata.PackageNotFoundError:
         raise ProviderUnavailable("Patroni is not installed", remedy=install) from None
-    if _major_minor(version) < LEAST:
-        minimum = ".".join(map(str, LEAST))
+    if _major_minor(version) < MIN_VERSION:
+        minimum = ".".join(map(str, MIN_VERSION))
         raise ProviderUnavailable(f"Patroni {version} is too old, {minimum} or later is needed", remedy=install)
     return version
 
@@ -86,27 +86,27 @@ def installed() -> str:
 def _installation_error() -> ProviderUnavailable | None:
     """Return the error if Patroni is missing or too old in labkit's environment, which leaves nothing to copy."""
     try:
-        installed()
+        installed_version()
     except ProviderUnavailable as error:
         return error
     return None
 
 
-def find(user: Account) -> Interpreter:
+def find_interpreter(user: Account) -> Interpreter:
     """Return an interpreter that runs Patroni as `user`. Raises ProviderUnavailable, listing the candidates tried."""
-    return _find(user, os.environ.get(VARIABLE, ""))
+    return _find_cached(user, os.environ.get(PYTHON_VARIABLE, ""))
 
 
 @functools.cache
-def _find(user: Account, requested: str) -> Interpreter:
+def _find_cached(user: Account, requested: str) -> Interpreter:
     tried, missing = [], _installation_error()
     for program in _candidates(requested):
-        probe = _ask(program, user)
+        probe = _probe_interpreter(program, user)
         if probe.version:
             return Interpreter(program, probe.version)
         if probe.python == sys.version_info[:2] and missing is None:
             packages = _copy_packages()
-            probe = _ask(program, user, packages)
+            probe = _probe_interpreter(program, user, packages)
             if probe.version:
                 return Interpreter(program, probe.version, packages)
         tried.append(f"{program}: {probe.problem}")
@@ -117,14 +117,14 @@ def _find(user: Account, requested: str) -> Interpreter:
         f"Patroni runs as user {user.name}, who has no Python {minor} for it ({'; '.join(tried)})",
         remedy=[
             Remedy("install", system=f"python{minor}"),
-            setting(VARIABLE, f"a Python {minor} that {user.name} may run"),
-            setting("LABKIT_PG_USER", "a user who may run the lab's own"),
+            set_variable(PYTHON_VARIABLE, f"a Python {minor} that {user.name} may run"),
+            set_variable("LABKIT_PG_USER", "a user who may run the lab's own"),
         ],
     )
 
 
 @dataclass(frozen=True)
-class _Versions:
+class _ProbeResult:
     """The result of probing an interpreter: its Python version if it runs, and Patroni's version if it imports."""
 
     python: tuple[int, ...] = ()
@@ -132,18 +132,18 @@ class _Versions:
     problem: str = ""
 
 
-def _ask(program: str, user: Account, packages: Path | None = None) -> _Versions:
+def _probe_interpreter(program: str, user: Account, packages: Path | None = None) -> _ProbeResult:
     extra = {"PYTHONPATH": str(packages)} if packages else None
     try:
         completed = processes.run([program, "-P", "-c", _PROBE_SCRIPT], user, Path("/"), extra, 60)
     except (OSError, subprocess.SubprocessError) as error:
-        return _Versions(problem=getattr(error, "strerror", "") or str(error))
+        return _ProbeResult(problem=getattr(error, "strerror", "") or str(error))
     printed = str(completed.stdout).splitlines()
     python, version = [*printed, "", ""][:2]
     problem = (completed.stderr.strip().splitlines() or [f"exit {completed.returncode}"])[-1]
-    if version and _major_minor(version) < LEAST:
+    if version and _major_minor(version) < MIN_VERSION:
         version, problem = "", f"its Patroni {version} is too old"
-    return _Versions(tuple(int(number) for number in python.split()), version, problem)
+    return _ProbeResult(tuple(int(number) for number in python.split()), version, problem)
 
 
 def _candidates(requested: str) -> Iterator[str]:
@@ -161,7 +161,7 @@ def _copy_packages() -> Path:
     """Copy Patroni and its dependencies to a world-readable folder, and return it. Raises ProviderUnavailable."""
     needed = _required_distributions()
     key = hashlib.sha256(repr((sorted((d.name, d.version) for d in needed), sys.version_info[:2])).encode())
-    copy = account.aside() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
+    copy = account.fallback_folder() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
     if copy.exists():
         return copy
     staging = copy.with_name(f"{copy.name}.{os.getpid()}")
@@ -176,7 +176,7 @@ def _copy_packages() -> Path:
     compileall.compile_dir(staging, quiet=2)
     for path in [staging, *staging.rglob("*")]:
         path.chmod(0o755 if path.is_dir() else 0o644)
-    account.take_place(staging, copy)
+    account.rename_into_place(staging, copy)
     return copy
 
 
@@ -191,7 +191,7 @@ def _required_distributions() -> list[metadata.Distribution]:
         except metadata.PackageNotFoundError:  # required only on another platform or Python version
             continue
         if distribution.files is None:
-            remedy = setting(VARIABLE, "an interpreter that has Patroni")
+            remedy = set_variable(PYTHON_VARIABLE, "an interpreter that has Patroni")
             raise ProviderUnavailable(f"the package {name} cannot be copied: it does not list its files", remedy=remedy)
         if name in distributions and not extras:
             continue

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 from labkit._internal import names
-from labkit.ha.managers.managed_cluster import Said, dated
+from labkit.ha.managers.managed_cluster import FailoverLogEntry, parse_timestamped_lines
 
 _LOCK_OWNER = re.compile(r"INFO: Lock owner: (\S+); I am (\S+)")
 _LEADER_RACE = ("INFO: Got response from ", "WARNING: Request failed to ")
@@ -21,14 +21,14 @@ _NOT_RUNNING = "WARNING: Postgresql is not running."
 _ACCEPTS_WRITES = "LOG:  database system is ready to accept connections"
 
 
-def of_agent(node: str, lines: Iterable[str]) -> Iterator[Said]:
+def parse_patroni_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEntry]:
     """Yield the `detected` and `elected` entries of a Patroni log.
 
     `detected` means that the node's primary server has exited, that it has lost the DCS, or that there is no leader.
     """
     stopped: tuple[float, str] | None = None
     racing = False
-    for at_s, text in dated(lines):
+    for at_s, text in parse_timestamped_lines(lines):
         owner = _LOCK_OWNER.match(text)
         if text.startswith(_NOT_RUNNING):
             stopped = at_s, text
@@ -47,12 +47,12 @@ def of_agent(node: str, lines: Iterable[str]) -> Iterator[Said]:
             racing = False
 
 
-def of_server(node: str, lines: Iterable[str]) -> Iterator[Said]:
+def parse_postgres_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEntry]:
     """Yield a `promoted` entry whenever the server starts to accept writes, after a promotion or a restart in place."""
-    for at_s, text in dated(lines):
+    for at_s, text in parse_timestamped_lines(lines):
         if text.endswith(_ACCEPTS_WRITES):
             yield _make_entry(at_s, text, node, "promoted")
 
 
-def _make_entry(at_s: float, text: str, node: str, phase: names.Phase) -> Said:
-    return Said(at_s, node, phase, text.partition(": {")[0])  # drop the member's long JSON response
+def _make_entry(at_s: float, text: str, node: str, phase: names.FailoverPhase) -> FailoverLogEntry:
+    return FailoverLogEntry(at_s, node, phase, text.partition(": {")[0])  # drop the member's long JSON response

@@ -13,16 +13,15 @@ from __future__ import annotations
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded import state
-from labkit.clusters.system import account
+from labkit.clusters.system import account, program_versions
 from labkit.errors import BadInput
-from labkit.ha.managers import requirements
-from labkit.ha.managers.declared import PATRONI
-from labkit.ha.managers.embedded_manager import EmbeddedManager
+from labkit.ha.managers.base_manager import EmbeddedManager
+from labkit.ha.managers.declarations import PATRONI
 from labkit.ha.managers.managed_cluster import ManagedSpec
-from labkit.ha.managers.patroni import etcd, interpreter, parts
+from labkit.ha.managers.manager_record import ManagerRecord
+from labkit.ha.managers.patroni import deployment, etcd, interpreter
 from labkit.ha.managers.patroni.cluster import PatroniCluster
-from labkit.ha.managers.patroni.parts import Parts
-from labkit.ha.managers.record import ManagerRecord
+from labkit.ha.managers.patroni.deployment import PatroniDeployment
 
 _ETCD_SIZES = (1, 3)
 
@@ -33,43 +32,47 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
     declared = PATRONI
 
     def check(self) -> str:
-        return requirements.everything(
+        return program_versions.check_all(
             [
-                lambda: f"Patroni {interpreter.find(account.choose()).version}",
-                lambda: f"etcd {etcd.installed()[1]}",
+                lambda: f"Patroni {interpreter.find_interpreter(account.choose_server_account()).version}",
+                lambda: f"etcd {etcd.find_etcd()[1]}",
             ]
         )
 
-    def accepted(self, spec: ManagedSpec) -> ManagedSpec:
+    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
         if spec.stores not in _ETCD_SIZES:
             raise BadInput(f"stores: etcd has 1 member or 3, not {spec.stores}", subject="cluster specification")
-        return self.guarded(spec)
+        return self.add_relays_if_needed(spec)
 
-    def planned(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:
-        state.more_passwords(paths.clusters(), cluster.name, parts.SECRETS)  # they must exist before the record does
-        ports = parts.ports([node.name for node in cluster.nodes], spec.stores, [node.port for node in cluster.nodes])
+    def plan_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:
+        state.add_passwords(
+            paths.clusters(), cluster.name, deployment.PASSWORD_NAMES
+        )  # they must exist before the record does
+        ports = deployment.allocate_ports(
+            [node.name for node in cluster.nodes], spec.stores, [node.port for node in cluster.nodes]
+        )
         return {"stores": spec.stores, "ports": ports}
 
-    def managed(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
-        return Parts(cluster, stored).cluster
+    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
+        return PatroniDeployment(cluster, stored).cluster
 
     def take_over(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
-        patroni = parts.begin(cluster, stored)
+        patroni = deployment.start_etcd_and_relays(cluster, stored)
         patroni.take_over()
         return _start_cluster(patroni)
 
     def resume(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster | None:
-        patroni = parts.begin(cluster, stored)
-        if stored.ready or patroni.is_told():
+        patroni = deployment.start_etcd_and_relays(cluster, stored)
+        if stored.ready or patroni.has_config_in_etcd():
             return _start_cluster(patroni)
-        patroni.give_back()  # the interrupted `up` may have reset settings
+        patroni.undo_takeover()  # the interrupted `up` may have reset settings
         return None
 
-    def give_back(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        Parts(cluster, stored).give_back()
+    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
+        PatroniDeployment(cluster, stored).undo_takeover()
 
 
-def _start_cluster(patroni: Parts) -> PatroniCluster:
+def _start_cluster(patroni: PatroniDeployment) -> PatroniCluster:
     patroni.start()
-    patroni.cluster.retime(patroni.known.all_timings)
+    patroni.cluster.set_timings(patroni.known.all_timings)
     return patroni.cluster

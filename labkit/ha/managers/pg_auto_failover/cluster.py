@@ -12,17 +12,23 @@ from labkit._internal.replication import Level, Mode, Replication
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.relays.control import Relays
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.managers.declared import PG_AUTO_FAILOVER
-from labkit.ha.managers.links import Relays
-from labkit.ha.managers.managed_cluster import ManagedCluster, Member, Said, log_lines, streaming_from
+from labkit.ha.managers.declarations import PG_AUTO_FAILOVER
+from labkit.ha.managers.managed_cluster import (
+    FailoverLogEntry,
+    ManagedCluster,
+    Member,
+    read_log_lines,
+    streaming_replicas,
+)
 from labkit.ha.managers.pg_auto_failover import log
 from labkit.ha.managers.pg_auto_failover.monitor import Monitor
-from labkit.ha.managers.pg_auto_failover.server import WatchedServer
+from labkit.ha.managers.pg_auto_failover.server import KeeperServer
 
 FORMATION = "default"
-OF_NODES = ("network_partition_timeout",)
+KEEPER_TIMINGS = ("network_partition_timeout",)
 """The timings that are set on pg_autoctl, in seconds. All others are set on the monitor, in milliseconds."""
 _STABLE_PRIMARY_STATES = ("single", "primary")
 _WRITABLE_STATES = (*_STABLE_PRIMARY_STATES, "wait_primary", "apply_settings", "join_primary")
@@ -40,7 +46,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         self.monitor = monitor
         self._in_transition: list[str] = []
 
-    def server(self, node: str) -> WatchedServer:
+    def server(self, node: str) -> KeeperServer:
         return _keeper_server(self.node(node))
 
     def members(self) -> list[Member]:
@@ -58,8 +64,8 @@ class PgAutoFailoverCluster(ManagedCluster):
             for row in rows
         ]
 
-    def _parse_logs(self) -> list[Said]:
-        return log.told(log_lines(self.monitor.agent.log))
+    def _parse_logs(self) -> list[FailoverLogEntry]:
+        return log.parse_monitor_log(read_log_lines(self.monitor.agent.log))
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
         """Have the monitor switch over to `to`, or to a node of its choice. Return the new primary's name.
@@ -73,9 +79,9 @@ class PgAutoFailoverCluster(ManagedCluster):
         if to == old:
             raise ClusterError("it is the primary already", node=to)
         if to:
-            self.monitor.ask("SELECT pgautofailover.perform_promotion(%s, %s)", FORMATION, to)
+            self.monitor.query_value("SELECT pgautofailover.perform_promotion(%s, %s)", FORMATION, to)
         else:
-            self.monitor.ask("SELECT pgautofailover.perform_failover(%s, 0)", FORMATION)
+            self.monitor.query_value("SELECT pgautofailover.perform_failover(%s, 0)", FORMATION)
 
         def new_primary() -> str | None:
             leader = self.leader()
@@ -84,7 +90,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         left_s = max(0.0, deadline - time.monotonic())
         return wait_until(new_primary, left_s, "the monitor to make another node primary", interval_s=0.05) or ""
 
-    def prefer(self, priorities: Mapping[str, int], deadline_s: float = 60.0) -> None:
+    def set_candidate_priorities(self, priorities: Mapping[str, int], deadline_s: float = 60.0) -> None:
         """Set the nodes' candidate priority, from 0 (never promoted) to 100 (promoted first). The default is 50.
 
         Raises ClusterError, WaitTimeout.
@@ -93,14 +99,14 @@ class PgAutoFailoverCluster(ManagedCluster):
         for node, priority in priorities.items():
             self._wait_stable(deadline)
             query = "SELECT pgautofailover.set_node_candidate_priority(%s, %s, %s)"
-            self.monitor.ask(query, FORMATION, node, priority)
+            self.monitor.query_value(query, FORMATION, node, priority)
         self._wait_stable(deadline)
 
-    def retime(self, timings: Mapping[str, int]) -> None:
+    def set_timings(self, timings: Mapping[str, int]) -> None:
         """Apply new timings to the monitor and to every pg_autoctl. Raises ClusterError."""
-        self.monitor.configure({name: value for name, value in timings.items() if name not in OF_NODES})
+        self.monitor.configure({name: value for name, value in timings.items() if name not in KEEPER_TIMINGS})
         for node in self.nodes:
-            self.server(node.name).keeper.configure({name: timings[name] for name in OF_NODES})
+            self.server(node.name).keeper.configure({name: timings[name] for name in KEEPER_TIMINGS})
 
     def start_agent(self, node: str) -> None:
         """Restart a node's killed pg_autoctl, which then brings the server into the state that the monitor assigns."""
@@ -109,7 +115,7 @@ class PgAutoFailoverCluster(ManagedCluster):
             server.prepare()
         server.keeper.run()
 
-    def start_stores(self) -> None:
+    def start_dcs(self) -> None:
         """Restart the monitor, and wait until it accepts connections."""
         server = self.server(self.nodes[0].name)
         self.monitor.start(server.binaries, server.account)
@@ -136,7 +142,7 @@ class PgAutoFailoverCluster(ManagedCluster):
             raise BadInput(
                 "wait: the monitor changes it in steps, which must be waited for", subject="synchronous replication"
             )
-        wanted = Replication.of_arguments(mode, k, level)
+        wanted = Replication.from_arguments(mode, k, level)
         primary = self.primary()
         others = [node.name for node in self.nodes if node is not primary]
         responding = [name for name in others if role_or_none(self.node(name)) is not None]
@@ -145,7 +151,7 @@ class PgAutoFailoverCluster(ManagedCluster):
             raise BadInput(f"mode: {problem}", subject="synchronous replication")
         deadline = time.monotonic() + deadline_s
         old_quorum = {row["name"]: row["quorum"] for row in self.monitor.nodes()}
-        old_number = self.monitor.ask(
+        old_number = self.monitor.query_value(
             "SELECT number_sync_standbys FROM pgautofailover.formation WHERE formationid = %s", FORMATION
         )
         old_level = primary.settings(["synchronous_commit"])["synchronous_commit"]
@@ -158,7 +164,7 @@ class PgAutoFailoverCluster(ManagedCluster):
                 node_names = {node.application_name: node.name for node in self.nodes}
 
                 def is_applied() -> bool:
-                    rows = [row for row in sql.replication(connection) if row["application_name"] in node_names]
+                    rows = [row for row in sql.stat_replication(connection) if row["application_name"] in node_names]
                     states = {node_names[row["application_name"]]: row["sync_state"] for row in rows}
                     return states == {name: expected[name] for name in responding}
 
@@ -179,12 +185,14 @@ class PgAutoFailoverCluster(ManagedCluster):
 
         def set_quorum() -> None:
             for name, in_quorum in quorum.items():
-                self.monitor.ask(
+                self.monitor.query_value(
                     "SELECT pgautofailover.set_node_replication_quorum(%s, %s, %s)", FORMATION, name, in_quorum
                 )
 
         def set_number() -> None:
-            self.monitor.ask("SELECT pgautofailover.set_formation_number_sync_standbys(%s, %s)", FORMATION, number)
+            self.monitor.query_value(
+                "SELECT pgautofailover.set_formation_number_sync_standbys(%s, %s)", FORMATION, number
+            )
 
         for step in (set_quorum, set_number) if any(quorum.values()) else (set_number, set_quorum):
             self._wait_stable(deadline)
@@ -217,12 +225,12 @@ class PgAutoFailoverCluster(ManagedCluster):
             return False
         with contextlib.suppress(ClusterError):
             primary = self.primary()
-            return primary.name == primaries[0] and streaming_from(primary).issuperset(replicas)
+            return primary.name == primaries[0] and streaming_replicas(primary).issuperset(replicas)
         return False
 
 
-def _keeper_server(node: Node) -> WatchedServer:
-    assert isinstance(node.control, WatchedServer)
+def _keeper_server(node: Node) -> KeeperServer:
+    assert isinstance(node.control, KeeperServer)
     return node.control
 
 

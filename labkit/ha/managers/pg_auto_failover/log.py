@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from labkit.ha.managers.managed_cluster import Said, messages
+from labkit.ha.managers.managed_cluster import FailoverLogEntry, parse_server_messages
 
 _NODE = r'node \d+ "([^"]+)" \([^)]*\)'
 _DETECTED = re.compile(rf"Setting goal state of {_NODE} ?(?:at LSN \S+ )?to draining ")
@@ -16,23 +16,23 @@ _ELECTED = re.compile(rf"(?:Setting goal state of|and) {_NODE} to (?:prepare_pro
 _PROMOTED = re.compile(rf'New state is reported by {_NODE}: "(?:wait_primary|single)"')
 
 
-def told(lines: Iterable[str]) -> list[Said]:
+def parse_monitor_log(lines: Iterable[str]) -> list[FailoverLogEntry]:
     """Return the entries about failovers and switchovers in the monitor's log, in log order.
 
     `detected` names the old primary; `elected` and `promoted` name the new one. A node that first fetches WAL from
     another node gets only one `elected` entry. `promoted` is the report of `wait_primary`: before that, the node is out
     of recovery but read-only.
     """
-    entries: list[Said] = []
+    entries: list[FailoverLogEntry] = []
     chosen = ""
-    for at_s, text in messages(lines):
+    for at_s, text in parse_server_messages(lines):
         if detected := _DETECTED.search(text):
-            entries.append(Said(at_s, detected[1], "detected", text))
+            entries.append(FailoverLogEntry(at_s, detected[1], "detected", text))
             chosen = ""
         if (elected := _ELECTED.search(text)) and elected[1] != chosen:
-            entries.append(Said(at_s, elected[1], "elected", text))
+            entries.append(FailoverLogEntry(at_s, elected[1], "elected", text))
             chosen = elected[1]
         if (promoted := _PROMOTED.search(text)) and promoted[1] == chosen:
-            entries.append(Said(at_s, promoted[1], "promoted", text))
+            entries.append(FailoverLogEntry(at_s, promoted[1], "promoted", text))
             chosen = ""
     return entries

@@ -15,33 +15,34 @@ import shutil
 import time
 
 from labkit._internal import paths
-from labkit._internal.remedies import setting
-from labkit.clusters import sql, synchronize
+from labkit._internal.remedies import set_variable
+from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.server import server_of
-from labkit.clusters.system import account, agents, binaries, local_ports, owned_files
+from labkit.clusters.relays import control
+from labkit.clusters.relays.control import Relays
+from labkit.clusters.system import account, background_agents, binaries, local_ports, program_versions, server_files
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.managers import links, record, requirements
-from labkit.ha.managers.declared import PG_AUTO_FAILOVER
-from labkit.ha.managers.embedded_manager import EmbeddedManager
-from labkit.ha.managers.giving_back import keep_settings, restore
-from labkit.ha.managers.links import Relays
+from labkit.ha.managers import manager_record
+from labkit.ha.managers.base_manager import EmbeddedManager
+from labkit.ha.managers.declarations import PG_AUTO_FAILOVER
 from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
-from labkit.ha.managers.pg_auto_failover.monitor import EXTENSION, NODE_USER, STARTING, Monitor
+from labkit.ha.managers.pg_auto_failover.monitor import EXTENSION, NODE_USER, STARTUP_TIMINGS, Monitor
 from labkit.ha.managers.pg_auto_failover.server import (
     HEALTH_USER,
+    MAX_SOCKET_PATH_BYTES,
     PROGRAM,
     REPLICATION_USER,
-    SOCKET_BYTES,
     Keeper,
-    WatchedServer,
+    KeeperServer,
 )
-from labkit.ha.managers.record import ManagerRecord
+from labkit.ha.managers.takeover_undo import restore_cluster, save_node_state
 
 MONITOR = "monitor"
 _MIN_VERSION = (2, 0)
@@ -55,26 +56,31 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
     extension = EXTENSION
 
     def check(self) -> str:
-        return requirements.everything([_check_pg_autoctl, _check_postgresql])
+        return program_versions.check_all([_check_pg_autoctl, _check_postgresql])
 
-    def accepted(self, spec: ManagedSpec) -> ManagedSpec:
+    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
         if spec.stores != 1:
             reason = f"stores: pg_auto_failover has one monitor, not {spec.stores}"
             raise BadInput(reason, subject="cluster specification")
-        spec = self.guarded(spec)
+        spec = self.add_relays_if_needed(spec)
         _check_socket_path(spec)
         return spec
 
-    def planned(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
-        return {"ports": {MONITOR: local_ports.free_ports(1, 0, [MONITOR], [node.port for node in cluster.nodes])[0]}}
+    def plan_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
+        return {
+            "ports": {MONITOR: local_ports.find_free_ports(1, 0, [MONITOR], [node.port for node in cluster.nodes])[0]}
+        }
 
-    def managed(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
-        cluster_state = record.servers(cluster.name)
-        user, relays = account.choose(), links.find(cluster_state.servers) if stored.links else None
+    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
+        cluster_state = manager_record.read_cluster_state(cluster.name)
+        user, relays = (
+            account.choose_server_account(),
+            control.find_relays(cluster_state.servers) if stored.links else None,
+        )
         program = shutil.which(PROGRAM) or PROGRAM
         for node in cluster.nodes:
             keeper = Keeper(program, server_of(node).state, cluster_state.binaries, user)
-            node.control = WatchedServer(keeper, cluster_state.settings)
+            node.control = KeeperServer(keeper, cluster_state.settings)
             node.application_name = keeper.slot
         password = state.read_passwords(paths.clusters(), cluster.name)[USERS["admin"]]
         return PgAutoFailoverCluster(cluster, Monitor(cluster_state.servers, stored.ports[MONITOR], password), relays)
@@ -84,38 +90,38 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
 
         Raises BadInput if pg_auto_failover does not support that setting, ClusterError, WaitTimeout.
         """
-        cluster_state, user = record.servers(cluster.name), account.choose()
+        cluster_state, user = manager_record.read_cluster_state(cluster.name), account.choose_server_account()
         primary = cluster.primary()
         replicas = [node for node in cluster.nodes if node is not primary]
         with primary.session() as connection:
-            replication = synchronize.current(connection)
+            replication = sync_replication.read_setting(connection)
         if problem := PG_AUTO_FAILOVER.waits(replication, len(replicas)):
             raise BadInput(f"commits of cluster {cluster.name} wait for {replication}: {problem}", subject="cluster")
         relays = _start_relays(cluster, stored) if stored.links else None
-        passwords = state.more_passwords(paths.clusters(), cluster.name, [NODE_USER, REPLICATION_USER])
+        passwords = state.add_passwords(paths.clusters(), cluster.name, [NODE_USER, REPLICATION_USER])
         with primary.session() as connection:
-            sql.put_login(connection, REPLICATION_USER, passwords[REPLICATION_USER], "SUPERUSER REPLICATION")
+            sql.ensure_login_role(connection, REPLICATION_USER, passwords[REPLICATION_USER], "SUPERUSER REPLICATION")
             # Create this role without LOGIN, which it does not need: pg_autoctl would give it a well-known password.
             connection.execute(
                 f"DO $$ BEGIN CREATE ROLE {HEALTH_USER}; EXCEPTION WHEN duplicate_object THEN NULL; END $$"
             )
         cluster.wait_for_catchup()
         for node in cluster.nodes:
-            keep_settings(node, stored.manager)
+            save_node_state(node, stored.manager)
             # Values set by ALTER SYSTEM would override pg_autoctl's.
             node.configure({"synchronous_standby_names": None, "primary_conninfo": None, "primary_slot_name": None})
         for node in [primary, *replicas]:
             node.control.stop()
-        managed = self.managed(cluster, stored)
+        managed = self.wrap_cluster(cluster, stored)
         monitor = managed.monitor
         postgres = binaries.Binaries(cluster_state.binaries, cluster_state.version, "")
-        monitor.create(postgres, user, passwords[NODE_USER], STARTING)
+        monitor.create(postgres, user, passwords[NODE_USER], STARTUP_TIMINGS)
         logins = {name: passwords[name] for name in (USERS["admin"], REPLICATION_USER, NODE_USER)}
         for node in [primary, *replicas]:
             server = managed.server(node.name)
-            server.adopt(logins)
-            monitor_address = relays.store(node.name) if relays else (HOST, monitor.port)
-            server.keeper.register(monitor_address, relays.peer(node.name)[0] if relays else HOST)
+            server.prepare_takeover(logins)
+            monitor_address = relays.dcs_address(node.name) if relays else (HOST, monitor.port)
+            server.keeper.register(monitor_address, relays.peer_address(node.name)[0] if relays else HOST)
             if node is primary:
                 server.wait_started()
                 what = f"{node.name} to be the monitor's first node"
@@ -125,50 +131,50 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
                     what,
                     node,
                 )
-        managed.wait_whole(_HEALTHY_TIMEOUT_S)
+        managed.wait_healthy(_HEALTHY_TIMEOUT_S)
         for row in monitor.nodes():
-            managed.server(row["name"]).keeper.note_slot(row["slot"])
+            managed.server(row["name"]).keeper.save_slot_name(row["slot"])
             managed.node(row["name"]).application_name = row["slot"]
         with primary.session() as connection:
             for node in replicas:
                 sql.drop_slot(connection, node.name)
         if replication.mode != "off":
             managed.synchronous(replication.mode, replication.k, replication.level)
-        managed.retime(stored.all_timings)
+        managed.set_timings(stored.all_timings)
         return managed
 
     def resume(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster | None:
         if not stored.ready:
-            self.give_back(cluster, stored)
+            self.undo_takeover(cluster, stored)
             return None
         if stored.links:
             _start_relays(cluster, stored)
-        managed = self.managed(cluster, stored)
+        managed = self.wrap_cluster(cluster, stored)
         try:
             if not all(agent.running() for agent in [*managed.stores, *managed.agents.values()]):
                 _start_cluster(managed)
-            managed.wait_whole(_HEALTHY_TIMEOUT_S)
+            managed.wait_healthy(_HEALTHY_TIMEOUT_S)
         finally:
-            managed.retime(stored.all_timings)
+            managed.set_timings(stored.all_timings)
         return managed
 
-    def give_back(self, cluster: Cluster, stored: ManagerRecord) -> None:
+    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Remove pg_autoctl and the monitor, and leave the servers stopped and ready for the embedded provider."""
-        agents.end_all(server_of(cluster.nodes[0]).state.folder.parent)
-        managed = self.managed(cluster, stored)
+        background_agents.kill_all(server_of(cluster.nodes[0]).state.folder.parent)
+        managed = self.wrap_cluster(cluster, stored)
         for node in cluster.nodes:
             server = managed.server(node.name)
             server.stop()
-            server.release()
-        owned_files.remove(managed.monitor.state.folder)
-        restore(cluster.name, stored.manager)
+            server.remove_keeper_files()
+        server_files.kill_and_remove(managed.monitor.state.folder)
+        restore_cluster(cluster.name, stored.manager)
 
 
 def _start_relays(cluster: Cluster, stored: ManagerRecord) -> Relays:
     """Start the relays unless they are running. Raises ClusterError if a relay cannot use its node's port number."""
     servers = {node.name: node.port for node in cluster.nodes}
-    relays = links.up(server_of(cluster.nodes[0]).state.folder.parent, servers, [stored.ports[MONITOR]])
-    if any(relays.peer(name)[1] != port for name, port in servers.items()):
+    relays = control.start_relays(server_of(cluster.nodes[0]).state.folder.parent, servers, [stored.ports[MONITOR]])
+    if any(relays.peer_address(name)[1] != port for name, port in servers.items()):
         raise ClusterError("pg_auto_failover needs a loopback address for each node, and this system has only one")
     return relays
 
@@ -179,12 +185,12 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
     Raises ClusterError before starting anything if a port is taken.
     """
     if not cluster.monitor.agent.running():
-        local_ports.check_port(MONITOR, cluster.monitor.port)
+        local_ports.check_port_free(MONITOR, cluster.monitor.port)
     for node in cluster.nodes:
         if not node.control.running():
-            local_ports.check_port(node.name, node.port)
-    cluster.monitor.configure(STARTING)
-    cluster.start_stores()
+            local_ports.check_port_free(node.name, node.port)
+    cluster.monitor.configure(STARTUP_TIMINGS)
+    cluster.start_dcs()
     began_s, primary = time.time(), cluster.leader()
     others = [node.name for node in cluster.nodes if node.name != primary]
     for group in ([primary] if primary else [], others):
@@ -206,20 +212,22 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
 
 def _check_socket_path(spec: ManagedSpec) -> None:
     """Raise BadInput if the path of a server's Unix socket, which pg_autoctl uses, would be too long."""
-    servers = account.server_folder(state.folder(paths.clusters(), spec.name) / "servers", account.choose())
+    servers = account.server_folder(
+        state.folder(paths.clusters(), spec.name) / "servers", account.choose_server_account()
+    )
     socket = f"{servers}/pg{spec.replicas + 1}/.s.PGSQL.65535"
-    if len(socket.encode()) > SOCKET_BYTES:
+    if len(socket.encode()) > MAX_SOCKET_PATH_BYTES:
         raise BadInput(
-            f"the cluster's folder is too deep: the path of a Unix socket has at most {SOCKET_BYTES} bytes, {socket} "
+            f"the cluster's folder is too deep: the path of a Unix socket has at most {MAX_SOCKET_PATH_BYTES} bytes, {socket} "
             f"has {len(socket.encode())}",
             subject="cluster specification",
-            remedy=setting("LABKIT_DATA", "a folder with a shorter path"),
+            remedy=set_variable("LABKIT_DATA", "a folder with a shorter path"),
         )
 
 
 def _check_pg_autoctl() -> str:
     """Return the version of pg_autoctl. Raises ProviderUnavailable if it is missing or too old."""
-    version = requirements.version(shutil.which(PROGRAM), PROGRAM, _MIN_VERSION, "pg-auto-failover-cli")
+    version = program_versions.check_version(shutil.which(PROGRAM), PROGRAM, _MIN_VERSION, "pg-auto-failover-cli")
     return f"pg_auto_failover {version}"
 
 

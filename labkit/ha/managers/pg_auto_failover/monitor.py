@@ -21,17 +21,17 @@ from labkit.clusters import sql
 from labkit.clusters.node import SCRAM, USERS
 from labkit.clusters.providers.embedded import creation
 from labkit.clusters.providers.embedded.state import NodeState
-from labkit.clusters.system import owned_files
+from labkit.clusters.system import server_files
 from labkit.clusters.system.account import Account
-from labkit.clusters.system.agents import Agent
+from labkit.clusters.system.background_agents import Agent
 from labkit.clusters.system.binaries import Binaries
-from labkit.clusters.system.local_ports import HOST, check_port
+from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 
 EXTENSION = "pgautofailover"
 DATABASE, NODE_USER = "pg_auto_failover", "autoctl_node"  # names that pg_autoctl insists on
-STARTING = {"health_check_period": 500, "startup_grace_period": 60_000}
+STARTUP_TIMINGS = {"health_check_period": 500, "startup_grace_period": 60_000}
 """Timings while nodes are joining: frequent health checks, and a grace period so that a starting node is not failed."""
 _READY_TIMEOUT_S = 60.0
 _NODES_SQL = """
@@ -59,21 +59,21 @@ class Monitor:
         return Agent("monitor", self.state.folder)
 
     @property
-    def timings(self) -> Path:
+    def timings_file(self) -> Path:
         """The path of the timings file that the monitor's postgresql.conf includes."""
         return self.state.folder / "timings.conf"
 
     def create(self, binaries: Binaries, user: Account, node_password: str, timings: Mapping[str, int]) -> None:
         """Create and start the monitor, and wait until nodes can register. Raises ClusterError, WaitTimeout."""
-        owned_files.remove(self.state.folder)
+        server_files.kill_and_remove(self.state.folder)
         creation.initdb(self.state, binaries, user, USERS["admin"], self.password)
         with (self.state.data / "postgresql.conf").open("a", encoding="utf-8") as file:
-            file.write(f"include '../{self.timings.name}'\n")
+            file.write(f"include '../{self.timings_file.name}'\n")
         self.configure(timings)
         self.start(binaries.folder, user)
         with self.session("postgres") as connection:
-            sql.put_login(connection, USERS["admin"], self.password)
-            sql.put_login(connection, NODE_USER, node_password)
+            sql.ensure_login_role(connection, USERS["admin"], self.password)
+            sql.ensure_login_role(connection, NODE_USER, node_password)
             connection.execute(f"CREATE DATABASE {DATABASE} TEMPLATE template0")
         with self.session() as connection:
             connection.execute(f"CREATE EXTENSION {EXTENSION} CASCADE")
@@ -81,7 +81,7 @@ class Monitor:
     def start(self, binaries: Path, user: Account) -> None:
         """Start the monitor if necessary, and wait until it responds. Raises ClusterError if its port is taken."""
         if not self.agent.running():
-            check_port(self.state.name, self.port)
+            check_port_free(self.state.name, self.port)
             options = {
                 "port": self.port,
                 "listen_addresses": HOST,
@@ -103,10 +103,10 @@ class Monitor:
         Raises ClusterError.
         """
         text = "".join(f"{EXTENSION}.{name} = {value}\n" for name, value in timings.items())
-        files.replace(self.timings, text)
-        self.timings.chmod(0o644)  # regardless of the umask: the monitor may run as another user
+        files.write_atomically(self.timings_file, text)
+        self.timings_file.chmod(0o644)  # regardless of the umask: the monitor may run as another user
         if self.agent.running():
-            self.ask("SELECT pg_reload_conf()")
+            self.query_value("SELECT pg_reload_conf()")
 
     @contextlib.contextmanager
     def session(self, database: str = DATABASE) -> Iterator[sql.Connection]:
@@ -124,7 +124,7 @@ class Monitor:
         with self.session() as connection, connection.cursor(row_factory=dict_row) as cursor:
             return cursor.execute(_NODES_SQL).fetchall()
 
-    def ask(self, query: str, *parameters: object) -> Any:
+    def query_value(self, query: str, *parameters: object) -> Any:
         """Run a query and return its first value. Raises ClusterError with the monitor's message if the query fails."""
         with self.session() as connection:
             row = connection.execute(query, parameters).fetchone()

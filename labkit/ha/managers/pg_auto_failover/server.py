@@ -12,23 +12,23 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from labkit.clusters.capabilities import StopMode
 from labkit.clusters.node import DATABASE, USERS
-from labkit.clusters.powers import StopMode
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.embedded.state import NodeState
-from labkit.clusters.system import conf_files, owned_files, processes
+from labkit.clusters.system import conf_files, processes, server_files
 from labkit.clusters.system.account import Account
-from labkit.clusters.system.agents import Agent
-from labkit.clusters.system.local_ports import HOST, check_port
+from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.managers.pg_auto_failover import monitor
 
 PROGRAM = "pg_autoctl"
 REPLICATION_USER, HEALTH_USER = "pgautofailover_replicator", "pgautofailover_monitor"
-SLOT = "pgautofailover_standby_"
+SLOT_PREFIX = "pgautofailover_standby_"
 """The prefix of pg_auto_failover's slot names, which end with the node ID."""
-SOCKET_BYTES = 103
+MAX_SOCKET_PATH_BYTES = 103
 """The longest Unix socket path that every system accepts (sun_path: 108 bytes on Linux, 104 on macOS)."""
 _START_TIMEOUT_S = 60.0
 _HBA_RULES = f"""\
@@ -111,7 +111,7 @@ class Keeper:
         except FileNotFoundError:
             return None
 
-    def note_slot(self, name: str) -> None:
+    def save_slot_name(self, name: str) -> None:
         """Save the slot name in a file, because the monitor, which assigns it, may be down when it is needed."""
         self._slot_file.write_text(name, encoding="ascii")
 
@@ -127,7 +127,7 @@ class Keeper:
             raise ClusterError(f"pg_autoctl {' '.join(arguments)} failed", node=self.state.name, log_tail=output)
 
 
-class WatchedServer(EmbeddedServer):
+class KeeperServer(EmbeddedServer):
     """A server that pg_autoctl starts, keeps running, and stops."""
 
     def __init__(self, keeper: Keeper, settings: Mapping[str, str]) -> None:
@@ -150,7 +150,7 @@ class WatchedServer(EmbeddedServer):
     def prepare(self) -> None:
         """Remove leftovers of a crash, check the port, and write the settings, so that the server can start."""
         self._clear_remains()
-        check_port(self.state.name, self.state.port)
+        check_port_free(self.state.name, self.state.port)
         # A zombie postmaster named in the socket's lock file counts as alive, and pg_autoctl would wait for minutes.
         (self.state.folder / f".s.PGSQL.{self.state.port}.lock").unlink(missing_ok=True)
         self.write_settings()
@@ -200,26 +200,26 @@ class WatchedServer(EmbeddedServer):
             "log_rotation_age": 0,
             "log_rotation_size": 0,
         }
-        (folder / "server.conf").write_text(conf_files.text(settings), encoding="utf-8")
+        (folder / "server.conf").write_text(conf_files.render(settings), encoding="utf-8")
         self._own(folder / "server.conf")
         self.state.log.touch()
         self._own(self.state.log)
 
-    def adopt(self, passwords: Mapping[str, str]) -> None:
+    def prepare_takeover(self, passwords: Mapping[str, str]) -> None:
         """Prepare a stopped embedded server for pg_autoctl. `passwords` are those of the roles that pg_autoctl uses."""
         self.prepare()
         self.put("postgresql.conf", _POSTGRESQL_CONF)
         self.keeper.passfile.unlink(missing_ok=True)
         lines = "\n".join(f"*:*:*:{name}:{password}" for name, password in passwords.items())
-        owned_files.write_secret(self.keeper.passfile, lines, self.account)
+        server_files.write_secret(self.keeper.passfile, lines, self.account)
         run = self.state.folder / "run"  # pg_autoctl falls back to /tmp if this folder is missing
         if not run.exists():
             run.mkdir(mode=0o700)
-            self.account.give(run)
+            self.account.chown(run)
 
-    def release(self) -> None:
+    def remove_keeper_files(self) -> None:
         """Remove pg_autoctl's state folders and replication slots from a stopped server."""
-        slots = (self.state.data / "pg_replslot").glob(f"{SLOT}*")
+        slots = (self.state.data / "pg_replslot").glob(f"{SLOT_PREFIX}*")
         for path in [*(self.state.folder / name for name in (".config", ".local", "run", "backup")), *slots]:
             if path.exists():
                 shutil.rmtree(path)

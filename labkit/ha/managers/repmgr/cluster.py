@@ -11,14 +11,20 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from labkit._internal import names
-from labkit.clusters import history, sql
+from labkit.clusters import sql, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS, Node, role_or_none
+from labkit.clusters.relays.control import Relays
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.managers.links import Relays
-from labkit.ha.managers.managed_cluster import ManagedCluster, Member, Said, log_lines, streaming_from
+from labkit.ha.managers.managed_cluster import (
+    FailoverLogEntry,
+    ManagedCluster,
+    Member,
+    read_log_lines,
+    streaming_replicas,
+)
 from labkit.ha.managers.repmgr import log
-from labkit.ha.managers.repmgr.programs import DATABASE, SAYS_TROUBLE, Programs
+from labkit.ha.managers.repmgr.node_programs import DATABASE, EXIT_NODE_STATUS, RepmgrPrograms
 
 _REPMGRD_STATUS_SQL = "SELECT repmgr.get_repmgrd_pid(), repmgr.get_upstream_node_id(), repmgr.get_upstream_last_seen()"
 _MAX_LOG_BYTES = 1 << 20
@@ -34,7 +40,7 @@ class RepmgrCluster(ManagedCluster):
     manager: names.Manager = "repmgr"
 
     def __init__(
-        self, cluster: Cluster, programs: Mapping[str, Programs], links: Relays | None, interval_s: int
+        self, cluster: Cluster, programs: Mapping[str, RepmgrPrograms], links: Relays | None, interval_s: int
     ) -> None:
         super().__init__(cluster, {name: node_programs.agent for name, node_programs in programs.items()}, (), links)
         self.programs, self._interval_s = programs, interval_s
@@ -44,13 +50,15 @@ class RepmgrCluster(ManagedCluster):
 
         An old primary has the role `old primary`.
         """
-        return shown(self.programs[self._most_current_node().name].tell("cluster", "show", accepted=(0, SAYS_TROUBLE)))
+        return parse_cluster_show(
+            self.programs[self._most_current_node().name].run_repmgr("cluster", "show", accepted=(0, EXIT_NODE_STATUS))
+        )
 
-    def _parse_logs(self) -> list[Said]:
+    def _parse_logs(self) -> list[FailoverLogEntry]:
         """Parse the logs of repmgrd and of the servers; see log.py."""
-        repmgrd_logs = [log_lines(programs.agent.log) for programs in self.programs.values()]
-        server_logs = {name: log_lines(programs.server.state.log) for name, programs in self.programs.items()}
-        return log.told(repmgrd_logs, server_logs)
+        repmgrd_logs = [read_log_lines(programs.agent.log) for programs in self.programs.values()]
+        server_logs = {name: read_log_lines(programs.server.state.log) for name, programs in self.programs.items()}
+        return log.parse_logs(repmgrd_logs, server_logs)
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
         """Run `repmgr standby switchover` on `to`, or else on the replica with the most WAL: repmgr does not choose."""
@@ -62,7 +70,7 @@ class RepmgrCluster(ManagedCluster):
             to = max(replicas, key=lambda node: node.lsn().furthest).name
         if self.node(to) is not old:
             try:
-                self.programs[to].tell("standby", "switchover", "--siblings-follow", deadline_s=deadline_s)
+                self.programs[to].run_repmgr("standby", "switchover", "--siblings-follow", deadline_s=deadline_s)
             except ClusterError as error:
                 error.log_tail += self._collect_rejoin_logs()
                 raise
@@ -77,23 +85,23 @@ class RepmgrCluster(ManagedCluster):
         """
         deadline = time.monotonic() + deadline_s
         self._rejoin_one(node, deadline_s)
-        for other in self.diverged():
+        for other in self.diverged_replicas():
             self._rejoin_one(other, max(0.0, deadline - time.monotonic()))
 
-    def diverged(self) -> list[str]:
+    def diverged_replicas(self) -> list[str]:
         """Return the replicas that have WAL which the primary never had. Raises ClusterError."""
         diverged = []
         with self.primary().session() as primary:
             for node in self.replicas():
                 with node.session() as connection:
-                    shared = history.shared_until(primary, connection)
+                    shared = timeline_history.common_wal_end(primary, connection)
                     if shared is not None and sql.wal_position(connection).furthest > shared:
                         diverged.append(node.name)
         return diverged
 
     def start_agent(self, node: str) -> None:
         """Restart a node's repmgrd. repmgrd never starts a server, and exits at once if its server is not running."""
-        self.programs[node].watch()
+        self.programs[node].start_repmgrd()
 
     def _rejoin_one(self, node: str, deadline_s: float) -> None:
         programs, source = self.programs[node], self.source_for(node)
@@ -112,40 +120,40 @@ class RepmgrCluster(ManagedCluster):
             f"--config-archive-dir={programs.folder}",
         ]
         try:
-            programs.tell(*arguments, deadline_s=deadline_s)
+            programs.run_repmgr(*arguments, deadline_s=deadline_s)
         except WaitTimeout:
             raise
         except ClusterError:
             # The data directory may be half rewound, and a second attempt would treat it as consistent.
             self._clone(programs, source, deadline_s)
-        programs.watch()
+        programs.start_repmgrd()
 
-    def _clone(self, programs: Programs, source: Node, deadline_s: float) -> None:
+    def _clone(self, programs: RepmgrPrograms, source: Node, deadline_s: float) -> None:
         """Replace the node's data with a base backup of `source`, using `repmgr standby clone`."""
         host, port = source.peer
         source_options = [f"--host={host}", f"--port={port}", f"--username={USERS['admin']}", f"--dbname={DATABASE}"]
         programs.server.stop("immediate")
-        programs.tell("standby", "clone", *source_options, "--force", "--fast-checkpoint", deadline_s=deadline_s)
+        programs.run_repmgr("standby", "clone", *source_options, "--force", "--fast-checkpoint", deadline_s=deadline_s)
         programs.server.start()
         self.node(programs.name).wait_ready(deadline_s)
-        programs.tell("standby", "register", "--force")
+        programs.run_repmgr("standby", "register", "--force")
 
     def _collect_rejoin_logs(self) -> str:
         """Delete and return the logs that `repmgr node rejoin` leaves in /tmp during a switchover."""
         nodes = list(self.programs.values())
-        return take_notes(Path("/tmp"), nodes[0].server.account.uid, [programs.folder for programs in nodes])
+        return collect_rejoin_logs(Path("/tmp"), nodes[0].server.account.uid, [programs.folder for programs in nodes])
 
     def _most_current_node(self) -> Node:
         """Return the responding node with the newest timeline, preferring a primary. Raises ClusterError."""
         ranks = {}
         for node in self.nodes:
             with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
-                ranks[node.name] = sql.timeline(connection), sql.role(connection) == "primary"
+                ranks[node.name] = sql.newest_timeline(connection), sql.role(connection) == "primary"
         if not ranks:
             raise ClusterError(f"no node of cluster {self.name} responds, and repmgr keeps its state there")
         return self.node(max(ranks, key=lambda name: ranks[name]))
 
-    def _is_watched(self, node: str, primary: Programs) -> bool:
+    def _is_watched(self, node: str, primary: RepmgrPrograms) -> bool:
         """Return whether the node's repmgrd is running, is registered with its server, and sees the primary.
 
         Otherwise the other nodes would leave this node out of an election.
@@ -168,7 +176,7 @@ class RepmgrCluster(ManagedCluster):
         try:
             if missing := [name for name in roles if not self._is_watched(name, primary)]:
                 return f"repmgrd does not watch {', '.join(missing)}"
-            streaming = streaming_from(self.node(primary.name))
+            streaming = streaming_replicas(self.node(primary.name))
             with self.node(primary.name).session(dbname=DATABASE) as connection:
                 registered = {name: columns for name, *columns in connection.execute(_REGISTERED_NODES_SQL)}
         except ClusterError as error:
@@ -181,7 +189,7 @@ class RepmgrCluster(ManagedCluster):
         return ""
 
 
-def take_notes(tmp_dir: Path, uid: int, folders: Sequence[Path]) -> str:
+def collect_rejoin_logs(tmp_dir: Path, uid: int, folders: Sequence[Path]) -> str:
     """Delete the `repmgr node rejoin` logs that mention one of `folders`, and return their text.
 
     Any user can put a pipe, a symlink or a huge file into `tmp_dir`, so only regular files of `uid` are read, up to a
@@ -203,7 +211,7 @@ def _open_nonblocking(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NONBLOCK | os.O_NOFOLLOW)
 
 
-def shown(table: str) -> list[Member]:
+def parse_cluster_show(table: str) -> list[Member]:
     """Parse the table that `repmgr cluster show` prints, keeping its order by node ID.
 
     `state` is repmgr's status, such as `* running` or `- failed`. `! running` marks an old primary that still runs

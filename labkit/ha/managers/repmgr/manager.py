@@ -23,16 +23,17 @@ from labkit.clusters.node import USERS, Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
 from labkit.clusters.providers.embedded.server import server_of
-from labkit.clusters.system import account, agents, binaries
+from labkit.clusters.relays import control
+from labkit.clusters.system import account, background_agents, binaries, program_versions
 from labkit.errors import BadInput
-from labkit.ha.managers import links, record, requirements
-from labkit.ha.managers.declared import REPMGR
-from labkit.ha.managers.embedded_manager import EmbeddedManager
-from labkit.ha.managers.giving_back import newest_timeline
+from labkit.ha.managers import manager_record
+from labkit.ha.managers.base_manager import EmbeddedManager
+from labkit.ha.managers.declarations import REPMGR
 from labkit.ha.managers.managed_cluster import ManagedSpec
-from labkit.ha.managers.record import ManagerRecord
+from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
-from labkit.ha.managers.repmgr.programs import DATABASE, SENDER_TIMEOUT, Programs, RepmgrServer, slot
+from labkit.ha.managers.repmgr.node_programs import DATABASE, SENDER_TIMEOUT, RepmgrPrograms, RepmgrServer, slot_name
+from labkit.ha.managers.takeover_undo import newest_timeline
 
 EXTENSION = "repmgr"
 _MIN_VERSION = (5, 3)
@@ -46,42 +47,48 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
     extension = EXTENSION
 
     def check(self) -> str:
-        postgres = account.reachable(binaries.find(EXTENSION), account.choose())
-        version = requirements.version(
+        postgres = account.accessible_binaries(binaries.find(EXTENSION), account.choose_server_account())
+        version = program_versions.check_version(
             postgres.program("repmgr"), "repmgr", _MIN_VERSION, f"postgresql-{postgres.major}-repmgr"
         )
         return f"repmgr {version}, PostgreSQL {postgres.version} in {postgres.folder}"
 
-    def accepted(self, spec: ManagedSpec) -> ManagedSpec:
+    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
         if spec.stores != 1:
             raise BadInput("stores: repmgr keeps its state in the database itself", subject="cluster specification")
-        return replace(self.guarded(spec), settings=_server_settings(spec, record.read(spec.name)))
+        return replace(self.add_relays_if_needed(spec), settings=_server_settings(spec, manager_record.read(spec.name)))
 
-    def managed(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
-        cluster_state, user, programs = record.servers(cluster.name), account.choose(), {}
-        relays = links.find(cluster_state.servers) if stored.links else None
+    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
+        cluster_state, user, programs = (
+            manager_record.read_cluster_state(cluster.name),
+            account.choose_server_account(),
+            {},
+        )
+        relays = control.find_relays(cluster_state.servers) if stored.links else None
         for number, node in enumerate(cluster.nodes, 1):
             node.control = RepmgrServer(server_of(node).state, cluster_state.binaries, user, cluster_state.settings)
-            programs[node.name] = Programs(number, node.control, relays.peer(node.name) if relays else node.peer)
+            programs[node.name] = RepmgrPrograms(
+                number, node.control, relays.peer_address(node.name) if relays else node.peer
+            )
         return RepmgrCluster(cluster, programs, relays, stored.all_timings["monitor_interval_secs"])
 
     def take_over(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
         managed = self._start_relays(cluster, stored)
         _register_nodes(managed, stored.all_timings)
-        managed.wait_whole(_HEALTHY_TIMEOUT_S)
+        managed.wait_healthy(_HEALTHY_TIMEOUT_S)
         return managed
 
     def resume(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Start only the servers, and return None so that `up` runs the remaining steps as a takeover."""
         _start_servers(self._start_relays(cluster, stored))
 
-    def give_back(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
+    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
         """Remove repmgr's processes, database and slots, and restore labkit's own replication settings."""
-        agents.end_all(record.servers(cluster.name).servers)
+        background_agents.kill_all(manager_record.read_cluster_state(cluster.name).servers)
         unmanaged = EmbeddedProvider().find(cluster.name)
         assert unmanaged is not None
         stopped = [
-            node for node in unmanaged.nodes if not node.control.running() and not server_of(node).is_primary_by_data
+            node for node in unmanaged.nodes if not node.control.running() and not server_of(node).starts_as_primary
         ]
         for node in stopped:  # start these replicas to repoint them: they still use repmgr's slot and a stopped relay
             node.control.start()
@@ -89,18 +96,18 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         primary = unmanaged.primary()
         for replica in unmanaged.replicas():
             replica.repoint(primary)
-        record.forget(cluster.name)  # not earlier: after an interruption, the next `up` must restart the relays
+        manager_record.delete(cluster.name)  # not earlier: after an interruption, the next `up` must restart the relays
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
             for number in range(1, len(unmanaged.nodes) + 1):
-                sql.drop_slot(connection, slot(number))
+                sql.drop_slot(connection, slot_name(number))
 
     def _start_relays(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
         """Start the cluster's relays, if it has any, and return it as a RepmgrCluster."""
         if stored.links:
-            cluster_state = record.servers(cluster.name)
-            links.up(cluster_state.servers, {node.name: node.port for node in cluster_state.nodes})
-        return self.managed(cluster, stored)
+            cluster_state = manager_record.read_cluster_state(cluster.name)
+            control.start_relays(cluster_state.servers, {node.name: node.port for node in cluster_state.nodes})
+        return self.wrap_cluster(cluster, stored)
 
 
 def _server_settings(spec: ManagedSpec, stored: ManagerRecord | None) -> dict[str, str]:
@@ -128,7 +135,7 @@ def _start_servers(cluster: RepmgrCluster) -> None:
     for node in cluster.nodes:
         if node.name not in old:
             node.wait_ready(READY_DEADLINE_S)
-    for name in [*old, *cluster.diverged()]:
+    for name in [*old, *cluster.diverged_replicas()]:
         cluster.rejoin(name)
     registered = _registered_nodes(cluster.primary())
     for node in cluster.replicas():
@@ -141,7 +148,7 @@ def _old_primaries(cluster: RepmgrCluster) -> list[str]:
     timelines = {
         name: newest_timeline(programs.server)
         for name, programs in cluster.programs.items()
-        if programs.server.is_primary_by_data
+        if programs.server.starts_as_primary
     }
     newest = max(timelines.values(), default=0)
     return [name for name, timeline in timelines.items() if timeline < newest]
@@ -161,11 +168,11 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
     registered = _registered_nodes(primary)
     new = [name for name, programs in managed.programs.items() if registered.get(name) != programs.conninfo]
     if primary.name in new:
-        managed.programs[primary.name].tell("primary", "register", "--force")
+        managed.programs[primary.name].run_repmgr("primary", "register", "--force")
 
     def join(replica: Node) -> None:
         if replica.name in new:
-            managed.programs[replica.name].tell("standby", "register", "--force", "--wait-sync=60")
+            managed.programs[replica.name].run_repmgr("standby", "register", "--force", "--wait-sync=60")
         _follow_primary(managed, replica)
 
     with ThreadPoolExecutor() as pool:  # in parallel, because repmgr polls for completion only once a second
@@ -174,7 +181,7 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
         for node in managed.nodes:  # drop the slots that the replicas used before the takeover
             sql.drop_slot(connection, node.name)
     for programs in managed.programs.values():
-        programs.watch()
+        programs.start_repmgrd()
 
 
 def _has_database(primary: Node) -> bool:
@@ -198,4 +205,4 @@ def _follow_primary(managed: RepmgrCluster, replica: Node) -> None:
     settings = replica.settings(["primary_conninfo", "primary_slot_name"])
     source = conninfo_to_dict(settings["primary_conninfo"])
     if (source.get("host"), source.get("port"), settings["primary_slot_name"]) != (host, str(port), programs.slot):
-        programs.tell("standby", "follow")
+        programs.run_repmgr("standby", "follow")

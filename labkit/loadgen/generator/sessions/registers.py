@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from labkit._internal.remedies import advice
-from labkit.clusters.marks import is_marked, mark
-from labkit.clusters.providers.declared import DECLARED
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.table_ownership import is_marked, mark_table
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
@@ -21,8 +21,8 @@ READ_WITH_POSITION = f"SELECT version, {_LSN_EXPRESSION} FROM {TABLE} WHERE key 
 """The LSN is read after the snapshot is taken, so it covers every commit that the snapshot shows."""
 POSITION = f"SELECT {_LSN_EXPRESSION}"
 READ_SHARED = f"SELECT array_agg(version ORDER BY key) FROM {TABLE} WHERE key < $1"
-WRITTEN = "SELECT pg_current_wal_insert_lsn()"
-REPLAYED = "SELECT pg_last_wal_replay_lsn()"
+INSERT_LSN = "SELECT pg_current_wal_insert_lsn()"
+REPLAY_LSN = "SELECT pg_last_wal_replay_lsn()"
 _MAY_DROP_SQL = """
 SELECT pg_has_role(relowner, 'USAGE') OR pg_has_role(nspowner, 'USAGE')
 FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = to_regclass(%s)"""
@@ -30,7 +30,7 @@ FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_clas
 
 def check_table(cluster: Cluster) -> None:
     """Raise BadInput if attached servers have a table of this name that labkit did not create or cannot drop."""
-    if DECLARED[cluster.provider].owns:
+    if PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
         return
     with cluster.primary().session() as connection:
         if is_marked(connection, TABLE) is False:
@@ -41,7 +41,7 @@ def check_table(cluster: Cluster) -> None:
             raise BadInput(f"{TABLE}: another user of labkit left that table there, and owns it", remedy=remedy)
 
 
-def prepare(cluster: Cluster, count: int, deadline_s: float = 30.0) -> None:
+def create_table(cluster: Cluster, count: int, deadline_s: float = 30.0) -> None:
     """Recreate the table with `count` registers at version 0, and wait until every replica has it.
 
     Raises ClusterError, WaitTimeout.
@@ -53,12 +53,12 @@ def prepare(cluster: Cluster, count: int, deadline_s: float = 30.0) -> None:
         connection.execute(
             f"CREATE TABLE {TABLE} (key int PRIMARY KEY, version bigint NOT NULL) WITH (fillfactor = 20)"
         )
-        mark(connection, TABLE, "registers of read-consistency")
+        mark_table(connection, TABLE, "registers of read-consistency")
         connection.execute(f"INSERT INTO {TABLE} SELECT key, 0 FROM generate_series(0, %s) AS key", [count - 1])
     cluster.wait_for_catchup(deadline_s)
 
 
-def drop(cluster: Cluster) -> None:
+def drop_table(cluster: Cluster) -> None:
     """Drop the table of registers. Raises ClusterError."""
     with cluster.primary().session() as connection:
         connection.execute("SET synchronous_commit = local")

@@ -17,17 +17,22 @@ from typing import Any
 
 import asyncpg
 
-from labkit.clusters.wal import written_to
+from labkit.clusters.wal import last_record_end
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.given_up import CANCEL_S
-from labkit.loadgen.generator.records import FAIL, OK, UNKNOWN, PackedRows
+from labkit.loadgen.generator.cancellation import CANCEL_TIMEOUT_S
+from labkit.loadgen.generator.records import FAIL, OK, UNKNOWN, RowBuffer
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.nodes import KnownNodes, NodeConnections, NotConnected, within
-from labkit.loadgen.generator.sessions.queries import Courses, Queries, ScriptFailed
+from labkit.loadgen.generator.sessions.node_connections import (
+    NodeConnections,
+    NodeTracker,
+    NotConnected,
+    wait_for_condition,
+)
+from labkit.loadgen.generator.sessions.script_runner import ScriptFailed, ScriptRunner, SessionScripts
 from labkit.loadgen.generator.sessions.spec import SessionsSpec
-from labkit.loadgen.routing import sessions as routing
-from labkit.loadgen.service.pool import CANNOT_CONNECT
-from labkit.results.parts import PartWriter
+from labkit.loadgen.routing import session_policies as routing
+from labkit.loadgen.service.pool import CONNECT_ERRORS
+from labkit.results.parquet import PartWriter
 from labkit.results.schema import OUTCOMES
 
 WRITE, READ = range(2)
@@ -37,17 +42,17 @@ _SNAPSHOT_COLUMNS = {"start_ns": "i8", "end_ns": "i8", "observer": "i4", "node":
 
 
 @contextlib.contextmanager
-def recording(spec: SessionsSpec) -> Iterator[tuple[PackedRows, PackedRows]]:
+def open_row_buffers(spec: SessionsSpec) -> Iterator[tuple[RowBuffer, RowBuffer]]:
     """Yield row buffers for the tables `sessions` and `snapshots`, and flush and close their files on exit."""
     names = [node.name for node in spec.nodes]
     with (
         PartWriter(spec.sessions_part, "sessions") as sessions_writer,
         PartWriter(spec.snapshots_part, "snapshots") as snapshots_writer,
     ):
-        operations = PackedRows(
+        operations = RowBuffer(
             sessions_writer, spec.block, _OPERATION_COLUMNS, op=("write", "read"), node=names, outcome=OUTCOMES
         )
-        snapshots = PackedRows(
+        snapshots = RowBuffer(
             snapshots_writer, spec.block, _SNAPSHOT_COLUMNS | {"versions": f"({spec.registers},)i4"}, node=names
         )
         try:
@@ -87,7 +92,9 @@ class LoadState:
         self.sqlstates[sqlstate] += 1
         # The text of an InternalClientError describes only asyncpg's internal state.
         message = "" if isinstance(error, asyncpg.InternalClientError) else str(error).strip()
-        self.problems.setdefault(sqlstate, f"{node}: {message or records.CLIENT_STATES.get(sqlstate, sqlstate)}")
+        self.problems.setdefault(
+            sqlstate, f"{node}: {message or records.CLIENT_ERROR_MESSAGES.get(sqlstate, sqlstate)}"
+        )
 
 
 class Session:
@@ -97,20 +104,20 @@ class Session:
         self,
         number: int,
         spec: SessionsSpec,
-        nodes: KnownNodes,
-        operations: PackedRows,
+        nodes: NodeTracker,
+        operations: RowBuffer,
         state: LoadState,
-        scripts: Courses | None,
+        scripts: SessionScripts | None,
     ) -> None:
         self._number, self._nodes, self._add_row, self._state = number, nodes, operations.add, state
         level = "remote_apply" if spec.policy == "remote-apply" else spec.levels[number % len(spec.levels)]
         self.connections = NodeConnections(nodes, level)
-        self._script_runner = Queries(scripts, nodes, number, level) if scripts else None
-        self._memory = routing.Memory(turn=number)
-        self._route = routing.route(
+        self._script_runner = ScriptRunner(scripts, nodes, number, level) if scripts else None
+        self._memory = routing.SessionState(turn=number)
+        self._route = routing.make_router(
             spec.policy, self.connections, after_write_s=spec.after_write_s, wait_s=spec.wait_s, poll_s=spec.poll_s
         )
-        self._carries_tokens = routing.carries_tokens(spec.policy)
+        self._carries_tokens = routing.uses_lsn_tokens(spec.policy)
         self._timeout_s, self._think_s = spec.timeout_s, spec.think_s
         self._rng = random.Random(f"{spec.seed}:{number}")
         self._shared, self._reloads = spec.registers, spec.reloads
@@ -130,7 +137,7 @@ class Session:
 
     async def close(self) -> None:
         """Close every connection, after the server has cancelled any abandoned statement."""
-        until = time.monotonic() + CANCEL_S
+        until = time.monotonic() + CANCEL_TIMEOUT_S
         await self.connections.close()
         if self._script_runner:
             await asyncio.to_thread(self._script_runner.wait_for_cancellation, until)
@@ -183,12 +190,12 @@ class Session:
         if outcome != OK:
             return
         if not self._carries_tokens:
-            self._memory.wrote(0)
+            self._memory.record_write(0)
             return
         _, position, _ = await self._query_with_retry(
-            self._pick_primary, lambda node: self.connections.fetch_row(node, registers.WRITTEN)
+            self._pick_primary, lambda node: self.connections.fetch_row(node, registers.INSERT_LSN)
         )
-        self._memory.wrote(written_to(position[0]) if position else routing.UNKNOWN)
+        self._memory.record_write(last_record_end(position[0]) if position else routing.UNKNOWN_LSN)
 
     async def read(self, key: int) -> int | None:
         """Read a register on the node that the policy picks. Return its version, or None if the read failed.
@@ -215,9 +222,11 @@ class Session:
         if self._carries_tokens and position and position[0]:
             if not on_primary:
                 self.connections.record_replay_lsn(node, position[0])
-            self._memory.read(node, written_to(position[0]) if on_primary else position[0], on_primary=on_primary)
+            self._memory.record_read(
+                node, last_record_end(position[0]) if on_primary else position[0], on_primary=on_primary
+            )
         elif not self._carries_tokens:
-            self._memory.read(node, 0, on_primary=on_primary)
+            self._memory.record_read(node, 0, on_primary=on_primary)
         return version
 
     async def _think_and_check_end(self) -> bool:
@@ -225,12 +234,12 @@ class Session:
         await self._state.think(self._think_s)
         return self._state.is_over
 
-    async def _run_read_script(self, runner: Queries, node: int) -> tuple[Sequence[Any], int]:
+    async def _run_read_script(self, runner: ScriptRunner, node: int) -> tuple[Sequence[Any], int]:
         """Run the next read-only script on `node`. Return its LSN row, if the policy needs it, and the outcome."""
         try:
             await runner.run(node, "reads")
             return await self.connections.fetch_row(node, registers.POSITION) if self._carries_tokens else (), OK
-        except (NotConnected, ScriptFailed, *CANNOT_CONNECT) as error:
+        except (NotConnected, ScriptFailed, *CONNECT_ERRORS) as error:
             self._state.record_error(error, self._nodes.names[node])
             return (), FAIL
 
@@ -257,11 +266,14 @@ class Session:
                 if time.monotonic() >= deadline or self._state.is_over:
                     self._state.record_error(error, self._nodes.names[node])
                     return node, (), FAIL
-                await within(lambda node=node: not self._nodes.is_unreachable(node) or self._state.is_over, 0.05)  # type: ignore[misc]
+                await wait_for_condition(
+                    lambda node=node: not self._nodes.is_unreachable(node) or self._state.is_over,  # type: ignore[misc]
+                    0.05,
+                )
             except ScriptFailed as error:
                 self._state.record_error(error, self._nodes.names[node])
                 return node, (), FAIL
-            except CANNOT_CONNECT as error:
+            except CONNECT_ERRORS as error:
                 self._state.record_error(error, self._nodes.names[node])
                 refused = isinstance(error, asyncpg.PostgresError) and not self.connections.is_lost(node)
                 return node, (), FAIL if refused else no_response
@@ -271,7 +283,7 @@ class Observer:
     """Repeatedly reads all shared registers on one node in a single statement, with the sessions' think time."""
 
     def __init__(
-        self, number: int, node: int, spec: SessionsSpec, nodes: KnownNodes, snapshots: PackedRows, state: LoadState
+        self, number: int, node: int, spec: SessionsSpec, nodes: NodeTracker, snapshots: RowBuffer, state: LoadState
     ) -> None:
         self._number, self.node, self._nodes, self._add_row, self._state = number, node, nodes, snapshots.add, state
         self._registers, self._think_s = spec.registers, spec.think_s
@@ -286,7 +298,7 @@ class Observer:
             start_ns = time.monotonic_ns()
             try:
                 (versions,) = await self.connections.fetch_row(self.node, registers.READ_SHARED, self._registers)
-            except (NotConnected, *CANNOT_CONNECT):
-                await within(lambda: not self._nodes.is_unreachable(self.node) or self._state.is_over, 0.05)
+            except (NotConnected, *CONNECT_ERRORS):
+                await wait_for_condition(lambda: not self._nodes.is_unreachable(self.node) or self._state.is_over, 0.05)
                 continue
             self._add_row(start_ns - epoch_ns, time.monotonic_ns() - epoch_ns, self._number, self.node, *versions)

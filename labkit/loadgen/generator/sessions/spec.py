@@ -8,12 +8,12 @@ from pathlib import Path
 from labkit._internal.names import ReadPolicy
 from labkit._internal.replication import Level
 from labkit.loadgen.generator.targets import Target
-from labkit.loadgen.routing.sessions import POLL_S
-from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.loadgen.routing.session_policies import POLL_S
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 
 @dataclass(frozen=True)
-class SessionWork:
+class SessionWorkload:
     """The behaviour of the sessions, independent of the read policy.
 
     Attributes:
@@ -21,7 +21,7 @@ class SessionWork:
         registers: the number of shared registers, at most the number of sessions.
         reloads: how many times a session rereads the register that it has just written.
         levels: the synchronous_commit levels, assigned to the sessions round-robin.
-        after_write_s, wait_s, poll_s: settings of the read policy, see `labkit.loadgen.routing.sessions.route`.
+        after_write_s, wait_s, poll_s: settings of the read policy, see `labkit.loadgen.routing.session_policies.make_router`.
         timeout_s: the timeout of one statement, and of one script.
         scripts: scripts that run on the same node as each register access: a read-only script with each read, and a
             writing script with each write.
@@ -37,20 +37,20 @@ class SessionWork:
     warmup_s: float
     timeout_s: float
     seed: int
-    scripts: Scripted | None = None
+    scripts: ScriptWorkload | None = None
     poll_s: float = POLL_S
 
     @staticmethod
-    def of(parameters: object, seed: int, scripts: Scripted | None) -> SessionWork:
+    def from_parameters(parameters: object, seed: int, scripts: ScriptWorkload | None) -> SessionWorkload:
         """Build an instance from the attributes of `parameters` that have the same names as its fields."""
         values = {
-            field.name: getattr(parameters, field.name) for field in fields(SessionWork) if field.name != "scripts"
+            field.name: getattr(parameters, field.name) for field in fields(SessionWorkload) if field.name != "scripts"
         }
-        return SessionWork(**values | {"seed": seed}, scripts=scripts)
+        return SessionWorkload(**values | {"seed": seed}, scripts=scripts)
 
 
 @dataclass(frozen=True, kw_only=True)
-class SessionsSpec(SessionWork):
+class SessionsSpec(SessionWorkload):
     """A load of sessions and observers on a set of nodes. It runs until the stop file appears.
 
     Attributes:

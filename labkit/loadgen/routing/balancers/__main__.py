@@ -11,23 +11,23 @@ import signal
 import sys
 from pathlib import Path
 
-from labkit.clusters.system import owned_files
+from labkit.clusters.system import server_files
 from labkit.errors import LabkitError
-from labkit.loadgen.routing.balancers import workplace
-from labkit.loadgen.routing.balancers.health import answer
+from labkit.loadgen.routing.balancers import workdir
+from labkit.loadgen.routing.balancers.health_checks import serve_health_checks
 
 
 def main() -> None:
     settings = json.loads(sys.stdin.readline())
     try:
-        answer({int(port): conninfo for port, conninfo in settings["health"].items()})
+        serve_health_checks({int(port): conninfo for port, conninfo in settings["health"].items()})
         print("{}", flush=True)
         sys.stdin.read()
     except LabkitError as error:
         print(json.dumps({"error": error.as_dict()}), flush=True)
     finally:
-        workplace.end(Path(settings["folder"]), signal.Signals(settings["ended_by"]))
-        owned_files.remove(Path(settings["folder"]))
+        workdir.stop_balancer(Path(settings["folder"]), signal.Signals(settings["ended_by"]))
+        server_files.kill_and_remove(Path(settings["folder"]))
 
 
 if __name__ == "__main__":

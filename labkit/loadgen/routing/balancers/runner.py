@@ -14,20 +14,19 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.rows import dict_row
 
 from labkit._internal import files
-from labkit._internal.remedies import advice, setting
+from labkit._internal.remedies import advice, set_variable
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM, Node, User
-from labkit.clusters.system import account, local_ports
+from labkit.clusters.system import account, local_ports, program_versions
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
-from labkit.ha.managers import requirements
-from labkit.loadgen.routing.balancers import workplace
-from labkit.loadgen.routing.balancers.declared import READ, WRITE, Backend, DeclaredBalancer, Frontend, Plan, Upstream
-from labkit.loadgen.routing.balancers.workplace import Workplace
+from labkit.loadgen.routing.balancers import workdir
+from labkit.loadgen.routing.balancers.spec import READ, WRITE, Backend, BalancerConfig, BalancerSpec, Frontend, Upstream
+from labkit.loadgen.routing.balancers.workdir import BalancerWorkdir
 
-CONNECTIONS = 100
+DEFAULT_MAX_CLIENTS = 100
 """The default limit on concurrent clients per endpoint."""
 _READY_TIMEOUT_S, _CONNECT_TIMEOUT_S = 30.0, 5.0
 
@@ -35,7 +34,7 @@ _READY_TIMEOUT_S, _CONNECT_TIMEOUT_S = 30.0, 5.0
 class Balancer:
     """A declared balancer that can be checked and started on this machine."""
 
-    def __init__(self, declared: DeclaredBalancer) -> None:
+    def __init__(self, declared: BalancerSpec) -> None:
         self.declared = declared
         self.name, self.title, self.modes = declared.name, declared.title, declared.modes
 
@@ -47,8 +46,8 @@ class Balancer:
         """
         if mode and mode not in self.modes:
             raise BadInput(f"mode: {self.title} has no {mode!r}; there are: {', '.join(self.modes)}")
-        spec, program = self.declared, workplace.program(self.declared)
-        version = requirements.version(
+        spec, program = self.declared, workdir.find_executable(self.declared)
+        version = program_versions.check_version(
             program,
             spec.title,
             spec.oldest,
@@ -58,10 +57,10 @@ class Balancer:
         )
         if spec.check:
             spec.check(version, mode or self.modes[0])
-        if not (user := account.choose()).reaches(Path(str(program))):
+        if not (user := account.choose_server_account()).can_access(Path(str(program))):
             remedies = [
                 advice(f"install {self.title} where every user can run it"),
-                setting("LABKIT_PG_USER", "another user"),
+                set_variable("LABKIT_PG_USER", "another user"),
             ]
             raise ProviderUnavailable(f"user {user.name} cannot run {program}", remedy=remedies)
         return version
@@ -73,9 +72,9 @@ class Balancer:
         mode: str = "",
         *,
         max_lag_bytes: int | None = None,
-        connections: int = CONNECTIONS,
+        connections: int = DEFAULT_MAX_CLIENTS,
         base_port: int = 0,
-    ) -> Running:
+    ) -> RunningBalancer:
         """Start the balancer in front of a running cluster and wait until it is ready. Its log is written to `folder`.
 
         `max_lag_bytes`: replicas with more replay lag get no reads. None disables the lag check.
@@ -90,11 +89,11 @@ class Balancer:
             raise ClusterError(f"{self.title} does not know how far a replica is behind", remedy=advice("use HAProxy"))
         over_http = self.declared.health_checks == "http"
         with contextlib.ExitStack() as stack:
-            directory = stack.enter_context(workplace.opened(self.declared, mode, cluster, folder))
-            ports = workplace.ports(2 if over_http else 1, base_port, self.title)
+            directory = stack.enter_context(workdir.create_workdir(self.declared, mode, cluster, folder))
+            ports = workdir.allocate_ports(2 if over_http else 1, base_port, self.title)
             health, sidecar_checks = _assign_health_ports(cluster, ports) if over_http else ({}, {})
             lag = "" if max_lag_bytes is None else f"?lag={max_lag_bytes}"
-            plan = Plan(
+            plan = BalancerConfig(
                 version=version,
                 mode=mode,
                 host=HOST,
@@ -108,17 +107,17 @@ class Balancer:
                     _conninfo(cluster, ports[0], "admin", keywords), statements
                 ),
             )
-            stack.enter_context(workplace.attended(directory, sidecar_checks))
+            stack.enter_context(workdir.run_sidecar(directory, sidecar_checks))
             for program in self.declared.programs(plan):
                 directory.start(program)
-            running = Running(cluster, directory, plan, stack.pop_all().close)
+            running = RunningBalancer(cluster, directory, plan, stack.pop_all().close)
             stack.callback(running.stop)  # cancelled below once the balancer is ready
             running.wait_ready()
             stack.pop_all()
         return running
 
 
-class Running:
+class RunningBalancer:
     """A running balancer. It stops at the end of the with-block, on `stop`, or soon after this process exits or dies.
 
     Attributes:
@@ -129,7 +128,9 @@ class Running:
         prepares: whether clients may use prepared statements.
     """
 
-    def __init__(self, cluster: Cluster, directory: Workplace, plan: Plan, cleanup: Callable[[], None]) -> None:
+    def __init__(
+        self, cluster: Cluster, directory: BalancerWorkdir, plan: BalancerConfig, cleanup: Callable[[], None]
+    ) -> None:
         self._cluster, self._workdir, self._plan, self._cleanup, self._declared = (
             cluster,
             directory,
@@ -176,15 +177,15 @@ class Running:
             counts[backend.node] += backend.connections
         return counts
 
-    def leads_to(self) -> dict[str, list[str]]:
+    def active_backends(self) -> dict[str, list[str]]:
         """Return the nodes that each endpoint (`read`, `write`) currently forwards to. Raises ClusterError."""
         up = [backend for backend in self._list_backends() if backend.is_up]
         return {name: [backend.node for backend in up if backend.endpoint == name] for name in (READ, WRITE)}
 
-    def check_runs(self) -> None:
+    def check_running(self) -> None:
         """Raise ClusterError, with the tail of the log, if the balancer has exited."""
         if not self._workdir.agents or not all(agent.running() for agent in self._workdir.agents):
-            raise ClusterError(f"{self.name} has ended", log_tail=files.tail(self.log, 20))
+            raise ClusterError(f"{self.name} has ended", log_tail=files.read_tail(self.log, 20))
 
     def wait_ready(self) -> None:
         """Wait until the balancer responds and has health-checked its nodes. Raises ClusterError, WaitTimeout."""
@@ -192,7 +193,7 @@ class Running:
 
         def runs_and_is_ready() -> bool:
             nonlocal last_error
-            self.check_runs()
+            self.check_running()
             try:
                 return all(backend.checked for backend in self._list_backends())
             except ClusterError as error:
@@ -202,7 +203,7 @@ class Running:
         try:
             wait_until(runs_and_is_ready, _READY_TIMEOUT_S, f"{self._declared.title} to respond and check its nodes")
         except WaitTimeout as error:
-            error.log_tail = files.tail(self.log, 20)
+            error.log_tail = files.read_tail(self.log, 20)
             if last_error:
                 error.add_note(last_error)
             raise
@@ -224,7 +225,7 @@ def _upstreams(cluster: Cluster) -> list[Upstream]:
 
     def upstream(node: Node) -> Upstream:
         app, admin = conninfo_to_dict(node.conninfo("app")), conninfo_to_dict(node.conninfo("admin"))
-        private, application_name = workplace.private_host(node), node.application_name or ""
+        private, application_name = workdir.socket_dir_or_host(node), node.application_name or ""
         return Upstream(node.name, node.host, node.port, private, application_name, node in replicas, app, admin)
 
     return [upstream(node) for node in cluster.nodes]
@@ -245,7 +246,7 @@ def _assign_health_ports(cluster: Cluster, taken: Sequence[int]) -> tuple[dict[s
     """
     if isinstance(cluster, _HasPatroniApi):
         return {node.name: cluster.rest[node.name] for node in cluster.nodes}, {}
-    nodes = dict(zip(local_ports.free_ports(len(cluster.nodes), 0, [], taken=taken), cluster.nodes, strict=True))
+    nodes = dict(zip(local_ports.find_free_ports(len(cluster.nodes), 0, [], taken=taken), cluster.nodes, strict=True))
     sidecar_checks = {port: node.own_conninfo("app") for port, node in nodes.items()}
     return {node.name: port for port, node in nodes.items()}, sidecar_checks
 
@@ -260,7 +261,7 @@ def _run_statements(conninfo: str, statements: Sequence[str]) -> list[list[dict[
     Uses `sql.connect_within`, because psycopg.connect does not accept abstract Unix sockets.
     """
     with contextlib.closing(
-        sql.connect_within(make_conninfo(conninfo, require_auth=SCRAM), _CONNECT_TIMEOUT_S)
+        sql.connect_with_timeout(make_conninfo(conninfo, require_auth=SCRAM), _CONNECT_TIMEOUT_S)
     ) as connection:
         cursor = psycopg.ClientCursor(connection, row_factory=dict_row)
         return [cursor.execute(statement.encode()).fetchall() for statement in statements]

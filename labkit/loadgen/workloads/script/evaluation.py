@@ -7,34 +7,34 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
 from labkit.loadgen.workloads.script.expressions import Call, Constant, Expression, Variable
-from labkit.loadgen.workloads.script.randoms import between, permute, random_functions
+from labkit.loadgen.workloads.script.random_functions import make_random_functions, make_uniform_sampler, permute
 from labkit.loadgen.workloads.script.values import (
     FUNCTIONS,
     OPERATORS,
     ScriptError,
     Value,
-    boolean,
-    from_text,
-    same,
-    truth,
+    is_identical,
+    is_true,
+    parse_value,
+    to_boolean,
 )
 
 Variables = dict[str, Value]
-Evaluated = Callable[[Variables], Value]
+CompiledExpression = Callable[[Variables], Value]
 
 
-class Evaluator:
+class ExpressionCompiler:
     """An expression compiler. `known` holds the variables that no script changes; `rng` feeds the random functions."""
 
     def __init__(self, rng: Random, known: Mapping[str, Value]) -> None:
-        self._functions, self._rng = {**_DETERMINISTIC, **random_functions(rng)}, rng
+        self._functions, self._rng = {**_DETERMINISTIC, **make_random_functions(rng)}, rng
         self._known = known
 
-    def function(self, expression: Expression) -> Evaluated:
+    def compile_expression(self, expression: Expression) -> CompiledExpression:
         """Return a function that evaluates the expression for given variables. That function may raise ScriptError."""
         return self._compile_node(self._fold_constants(expression))
 
-    def limits(self, expression: Expression) -> tuple[int, int] | None:
+    def uniform_bounds(self, expression: Expression) -> tuple[int, int] | None:
         """Return (low, high) if the expression is an integer constant or `random` with constant bounds, else None."""
         match self._fold_constants(expression):
             case Constant(int(value)) if type(value) is int:
@@ -48,7 +48,7 @@ class Evaluator:
         if isinstance(expression, Variable) and expression.name in self._known:
             value = self._known[expression.name]
             try:
-                return Constant(from_text(value) if isinstance(value, str) else value)
+                return Constant(parse_value(value) if isinstance(value, str) else value)
             except ScriptError:
                 return expression  # a string can be sent to the server, but not used in arithmetic
         if not isinstance(expression, Call):
@@ -63,7 +63,7 @@ class Evaluator:
                 return call  # it may be in a branch that is never taken
         return call
 
-    def _compile_node(self, expression: Expression) -> Evaluated:
+    def _compile_node(self, expression: Expression) -> CompiledExpression:
         if isinstance(expression, Constant):
             value = expression.value
             return lambda _: value
@@ -77,7 +77,7 @@ class Evaluator:
             and None not in limits
         ):
             with contextlib.suppress(ScriptError):  # the error is then raised when the script gets here
-                return between(self._rng, *limits)
+                return make_uniform_sampler(self._rng, *limits)
         return _compile_strict_call(
             self._functions[expression.function],
             expression.arguments,
@@ -91,20 +91,20 @@ def _constant_values(arguments: Sequence[Expression]) -> list[Value] | None:
     return values if len(values) == len(arguments) else None
 
 
-def _compile_variable(name: str) -> Evaluated:
+def _compile_variable(name: str) -> CompiledExpression:
     def read(variables: Variables) -> Value:
         try:
             value = variables[name]
         except KeyError:
             raise ScriptError(f"variable :{name} has no value yet") from None
-        return from_text(value) if isinstance(value, str) else value
+        return parse_value(value) if isinstance(value, str) else value
 
     return read
 
 
 def _compile_strict_call(
-    function: Callable[..., Value], arguments: Sequence[Expression], operands: Sequence[Evaluated]
-) -> Evaluated:
+    function: Callable[..., Value], arguments: Sequence[Expression], operands: Sequence[CompiledExpression]
+) -> CompiledExpression:
     """Compile a call to a strict function, which returns NULL if any argument is NULL."""
     if (known := _constant_values(arguments)) is not None:
         return (lambda _: None) if None in known else (lambda _: function(*known))
@@ -116,51 +116,51 @@ def _compile_strict_call(
     return call
 
 
-def _compile_and(operands: Sequence[Evaluated]) -> Evaluated:
+def _compile_and(operands: Sequence[CompiledExpression]) -> CompiledExpression:
     """Compile AND. The right operand is not evaluated if the left one is false or NULL."""
     first, second = operands
 
     def both(variables: Variables) -> Value:
         left = first(variables)
-        if left is None or not boolean(left):
+        if left is None or not to_boolean(left):
             return left
         right = second(variables)
-        return None if right is None else boolean(right)
+        return None if right is None else to_boolean(right)
 
     return both
 
 
-def _compile_or(operands: Sequence[Evaluated]) -> Evaluated:
+def _compile_or(operands: Sequence[CompiledExpression]) -> CompiledExpression:
     first, second = operands
 
     def either(variables: Variables) -> Value:
         left = first(variables)
-        if left is None or boolean(left):
+        if left is None or to_boolean(left):
             return left
         right = second(variables)
-        return None if right is None else boolean(right)
+        return None if right is None else to_boolean(right)
 
     return either
 
 
-def _compile_case(operands: Sequence[Evaluated]) -> Evaluated:
+def _compile_case(operands: Sequence[CompiledExpression]) -> CompiledExpression:
     cases, otherwise = list(zip(operands[:-1:2], operands[1::2], strict=True)), operands[-1]
 
     def choose(variables: Variables) -> Value:
         for condition, value in cases:
-            if truth(condition(variables)):
+            if is_true(condition(variables)):
                 return value(variables)
         return otherwise(variables)
 
     return choose
 
 
-def _compile_is(operands: Sequence[Evaluated]) -> Evaluated:
+def _compile_is(operands: Sequence[CompiledExpression]) -> CompiledExpression:
     tested, against = operands
-    return lambda variables: same(tested(variables), against(variables))
+    return lambda variables: is_identical(tested(variables), against(variables))
 
 
-_NON_STRICT: Mapping[str, Callable[[Sequence[Evaluated]], Evaluated]] = {
+_NON_STRICT: Mapping[str, Callable[[Sequence[CompiledExpression]], CompiledExpression]] = {
     "and": _compile_and,
     "or": _compile_or,
     "case": _compile_case,

@@ -11,11 +11,11 @@ import re
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from labkit.loadgen.workloads.script.values import HIGHEST, Value
-from labkit.results.checkers.expectations import NAME, WORD
+from labkit.loadgen.workloads.script.values import INT64_MAX, Value
+from labkit.results.checkers.expect_comments import NAME, WORD
 
 
-class Wrong(Exception):
+class ParseError(Exception):
     """A syntax error at the character offset `at` of a script."""
 
     def __init__(self, at: int, why: str) -> None:
@@ -95,7 +95,7 @@ class _Token(NamedTuple):
     at: int
 
 
-def parse(script: str, begin: int, end: int) -> Expression:
+def parse_expression(script: str, begin: int, end: int) -> Expression:
     """Parse `script[begin:end]` as an expression. Raises ParseError."""
     expression = _Parser(script, begin, end).parse_all()
     level = [expression]
@@ -103,7 +103,7 @@ def parse(script: str, begin: int, end: int) -> Expression:
         level = [argument for node in level if isinstance(node, Call) for argument in node.arguments]
         if not level:
             return expression
-    raise Wrong(begin, _TOO_DEEP)
+    raise ParseError(begin, _TOO_DEEP)
 
 
 class _Parser:
@@ -146,16 +146,16 @@ class _Parser:
         if not self._accept(symbol):
             raise self._unexpected(f"`{symbol}`")
 
-    def _unexpected(self, wanted: str) -> Wrong:
+    def _unexpected(self, wanted: str) -> ParseError:
         token = self._token
         if token.kind == "end":
-            return Wrong(token.at, f"the expression ends where {wanted} should follow")
-        return Wrong(token.at, f"{token.text!r} where {wanted} should be")
+            return ParseError(token.at, f"the expression ends where {wanted} should follow")
+        return ParseError(token.at, f"{token.text!r} where {wanted} should be")
 
     def _parse_expression(self, min_precedence: int) -> Expression:
         """Parse an operand and all following operators whose precedence is at least `min_precedence`."""
         if self._depth > MAX_DEPTH:
-            raise Wrong(self._token.at, _TOO_DEEP)
+            raise ParseError(self._token.at, _TOO_DEEP)
         self._depth += 1
         left = self._parse_operand()
         while self._token.kind == "symbol":
@@ -173,7 +173,7 @@ class _Parser:
                 and self._token.kind == "symbol"
                 and _BINARY_PRECEDENCE.get(self._token.text) == precedence
             ):
-                raise Wrong(self._token.at, f"{self._token.text!r} after another comparison: use parentheses")
+                raise ParseError(self._token.at, f"{self._token.text!r} after another comparison: use parentheses")
             if symbol in (">", ">="):
                 left, right, symbol = right, left, symbol.replace(">", "<")
             left = Call(_ALIASES.get(symbol, symbol), (left, right))
@@ -211,8 +211,8 @@ class _Parser:
 
     def _check_bigint(self, number: int, token: _Token) -> int:
         before = self._tokens[self._next - 2] if self._next > 1 else token
-        if number > HIGHEST + (before.text == "-"):
-            raise Wrong(token.at, f"{token.text} does not fit into a bigint")
+        if number > INT64_MAX + (before.text == "-"):
+            raise ParseError(token.at, f"{token.text} does not fit into a bigint")
         return number
 
     def _parse_prefixed(self) -> Expression:
@@ -224,8 +224,8 @@ class _Parser:
             return self._parse_expression(_SIGN)
         if self._accept("-"):
             value = self._parse_expression(_SIGN)
-            if value == Constant(HIGHEST + 1):
-                return Constant(-HIGHEST - 1)
+            if value == Constant(INT64_MAX + 1):
+                return Constant(-INT64_MAX - 1)
             return Call("-", (Constant(0), value))
         if self._accept("~"):
             return Call("#", (Constant(-1), self._parse_expression(_BITS + 1)))
@@ -251,12 +251,12 @@ class _Parser:
     def _parse_call(self, name: _Token) -> Expression:
         function = name.text.lower()
         if function == "debug":
-            raise Wrong(name.at, "function debug is not supported: it would print a line for every request")
+            raise ParseError(name.at, "function debug is not supported: it would print a line for every request")
         if function not in _ARITY:
             similar = difflib.get_close_matches(function, _ARITY, n=1)
             is_variable = self._token.text != "("
             hint = f"did you mean {similar[0]}?" if similar else f"there are: {', '.join(sorted(_ARITY))}"
-            raise Wrong(
+            raise ParseError(
                 name.at,
                 f"{name.text!r} is not a value; a variable is written with a colon, :{name.text}"
                 if is_variable and not similar
@@ -271,7 +271,7 @@ class _Parser:
         minimum, maximum = _ARITY[function]
         if not minimum <= len(arguments) <= maximum:
             expected = str(minimum) if minimum == maximum else f"{minimum} to {maximum}"
-            raise Wrong(name.at, f"{name.text} takes {expected} arguments, not {len(arguments)}")
+            raise ParseError(name.at, f"{name.text} takes {expected} arguments, not {len(arguments)}")
         if len(arguments) < _SEEDED.get(function, 0):
             arguments.append(Variable(DEFAULT_SEED, name.at))
         return Call(_ALIASES.get(function, function), tuple(arguments))

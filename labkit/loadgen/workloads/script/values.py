@@ -16,7 +16,7 @@ import numpy as np
 
 Value = None | bool | int | float | str
 
-LOWEST, HIGHEST = -(2**63), 2**63 - 1
+INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
 _UINT64_MASK: Final = 2**64 - 1
 _PREFIX_KEYWORDS = {"true": True, "yes": True, "false": False, "no": False}
 _NON_FINITE = {"inf": b"Infinity", "-inf": b"-Infinity", "nan": b"NaN"}
@@ -28,7 +28,7 @@ class ScriptError(Exception):
     """A run-time error in an expression or command, which ends the current run of the script."""
 
 
-def from_text(text: str) -> Value:
+def parse_value(text: str) -> Value:
     """Convert a string from `-D` or \\gset to NULL, a boolean or a number. Raises ScriptError."""
     word = text.lower()
     if word in _EXACT_KEYWORDS:
@@ -36,14 +36,14 @@ def from_text(text: str) -> Value:
     if word and (full_word := next((full_word for full_word in _PREFIX_KEYWORDS if full_word.startswith(word)), None)):
         return _PREFIX_KEYWORDS[full_word]
     if re.fullmatch(r"\s*[-+]?[0-9]+", text):
-        return in_range(int(text), text)
+        return check_int64(int(text), text)
     try:
         return float(text.replace("_", "?"))  # unlike pgbench, float() accepts 1_000
     except ValueError:
         raise ScriptError(f"{text!r} is neither a number nor a boolean") from None
 
 
-def as_text(value: Value) -> bytes | None:
+def encode_parameter(value: Value) -> bytes | None:
     """Encode a value as a statement parameter in text format; None is NULL."""
     if type(value) is int:  # the common case
         return b"%d" % value
@@ -56,14 +56,14 @@ def as_text(value: Value) -> bytes | None:
     return str(value).encode(errors=_KEEP_INVALID_BYTES)
 
 
-def decoded(text: bytes) -> str:
+def decode_text(text: bytes) -> str:
     """Decode text from a server. Non-UTF-8 bytes from an SQL_ASCII database are preserved for sending back."""
     return text.decode(errors=_KEEP_INVALID_BYTES)
 
 
-def in_range(number: int, what: str) -> int:
+def check_int64(number: int, what: str) -> int:
     """Return `number`. Raises ScriptError if it does not fit into a signed 64-bit integer."""
-    if LOWEST <= number <= HIGHEST:
+    if INT64_MIN <= number <= INT64_MAX:
         return number
     raise ScriptError(f"{what} is out of range for a bigint")
 
@@ -73,32 +73,32 @@ def _wrap_to_int64(number: int) -> int:
     return ((number + 2**63) & _UINT64_MASK) - 2**63
 
 
-def kind(value: Value) -> str:
+def type_name(value: Value) -> str:
     """Return the name of the value's type, for error messages."""
     return {type(None): "null", bool: "boolean", int: "integer", float: "double", str: "text"}[type(value)]
 
 
-def boolean(value: Value) -> bool:
+def to_boolean(value: Value) -> bool:
     if isinstance(value, bool):
         return value
-    raise ScriptError(f"a boolean is needed, not the {kind(value)} {value}")
+    raise ScriptError(f"a boolean is needed, not the {type_name(value)} {value}")
 
 
-def integer(value: Value) -> int:
+def to_integer(value: Value) -> int:
     if type(value) is int:
         return value
     if isinstance(value, float):
-        if math.isfinite(value) and LOWEST <= (nearest := round(value)) <= HIGHEST:
+        if math.isfinite(value) and INT64_MIN <= (nearest := round(value)) <= INT64_MAX:
             return nearest
         raise ScriptError(f"the double {value:g} does not fit into a bigint")
-    raise ScriptError(f"a number is needed, not {'null' if value is None else f'the {kind(value)} {value}'}")
+    raise ScriptError(f"a number is needed, not {'null' if value is None else f'the {type_name(value)} {value}'}")
 
 
-def double(value: Value) -> float:
-    return value if isinstance(value, float) else float(integer(value))
+def to_double(value: Value) -> float:
+    return value if isinstance(value, float) else float(to_integer(value))
 
 
-def truth(value: Value) -> bool:
+def is_true(value: Value) -> bool:
     """Return whether a value is true as a condition; zero and NULL are false."""
     return bool(value)
 
@@ -109,10 +109,10 @@ def truth(value: Value) -> bool:
 def _arithmetic_operator(symbol: str, operation: Callable[[Any, Any], Any]) -> Callable[[Value, Value], Value]:
     def calculate(a: Value, b: Value) -> Value:
         if type(a) is int and type(b) is int:
-            return in_range(operation(a, b), f"{a} {symbol} {b}")
+            return check_int64(operation(a, b), f"{a} {symbol} {b}")
         if isinstance(a, float) or isinstance(b, float):
-            return float(operation(double(a), double(b)))
-        return in_range(operation(integer(a), integer(b)), f"{a} {symbol} {b}")
+            return float(operation(to_double(a), to_double(b)))
+        return check_int64(operation(to_integer(a), to_integer(b)), f"{a} {symbol} {b}")
 
     return calculate
 
@@ -120,39 +120,39 @@ def _arithmetic_operator(symbol: str, operation: Callable[[Any, Any], Any]) -> C
 def _comparison_operator(operation: Callable[[Any, Any], bool]) -> Callable[[Value, Value], Value]:
     def compare(a: Value, b: Value) -> Value:
         if isinstance(a, float) or isinstance(b, float):
-            return operation(double(a), double(b))
-        return operation(integer(a), integer(b))
+            return operation(to_double(a), to_double(b))
+        return operation(to_integer(a), to_integer(b))
 
     return compare
 
 
 def _divide(a: Value, b: Value) -> Value:
     if isinstance(a, float) or isinstance(b, float):
-        return _call_with_c_semantics(operator.truediv, np.divide, double(a), double(b))
-    dividend, divisor = integer(a), _nonzero_divisor(b)
+        return _call_with_c_semantics(operator.truediv, np.divide, to_double(a), to_double(b))
+    dividend, divisor = to_integer(a), _nonzero_divisor(b)
     # Truncate towards zero as C does; Python's // rounds down.
     quotient = abs(dividend) // abs(divisor)
-    return in_range(quotient if (dividend < 0) == (divisor < 0) else -quotient, f"{a} / {b}")
+    return check_int64(quotient if (dividend < 0) == (divisor < 0) else -quotient, f"{a} / {b}")
 
 
 def _remainder(a: Value, b: Value) -> Value:
     """Return `a % b` with the sign of the dividend, as in C."""
-    dividend, divisor = integer(a), _nonzero_divisor(b)
+    dividend, divisor = to_integer(a), _nonzero_divisor(b)
     rest = abs(dividend) % abs(divisor)
     return -rest if dividend < 0 else rest
 
 
 def _nonzero_divisor(value: Value) -> int:
-    if (divisor := integer(value)) == 0:
+    if (divisor := to_integer(value)) == 0:
         raise ScriptError("division by zero")
     return divisor
 
 
 def _bitwise_operator(operation: Callable[[int, int], int]) -> Callable[[Value, Value], Value]:
-    return lambda a, b: operation(integer(a), integer(b))
+    return lambda a, b: operation(to_integer(a), to_integer(b))
 
 
-def same(a: Value, b: Value) -> Value:
+def is_identical(a: Value, b: Value) -> Value:
     """Evaluate `a IS b`, where b is NULL, true or false."""
     return type(a) is type(b) and a == b
 
@@ -170,16 +170,16 @@ def _call_with_c_semantics(function: Callable[..., float], fallback: Callable[..
 
 
 def _double_function(function: Callable[..., float], fallback: Callable[..., Any]) -> Callable[..., Value]:
-    return lambda *values: _call_with_c_semantics(function, fallback, *map(double, values))
+    return lambda *values: _call_with_c_semantics(function, fallback, *map(to_double, values))
 
 
 def _absolute(value: Value) -> Value:
-    return abs(value) if isinstance(value, float) else in_range(abs(integer(value)), f"abs({value})")
+    return abs(value) if isinstance(value, float) else check_int64(abs(to_integer(value)), f"abs({value})")
 
 
 def _extremum_function(select: Callable[..., Any]) -> Callable[..., Value]:
     def extreme(*values: Value) -> Value:
-        convert = double if any(isinstance(value, float) for value in values) else integer
+        convert = to_double if any(isinstance(value, float) for value in values) else to_integer
         result: Value = select(map(convert, values))
         return result
 
@@ -189,17 +189,17 @@ def _extremum_function(select: Callable[..., Any]) -> Callable[..., Value]:
 def hash_murmur2(value: Value, seed: Value) -> Value:
     """Return MurmurHash64A of the integer's eight bytes (Austin Appleby's MurmurHash2)."""
     factor, rotation = 0xC6A4A7935BD1E995, 47
-    key = integer(value) * factor & _UINT64_MASK
+    key = to_integer(value) * factor & _UINT64_MASK
     key = (key ^ key >> rotation) * factor & _UINT64_MASK
-    mixed = ((integer(seed) & _UINT64_MASK) ^ 8 * factor & _UINT64_MASK ^ key) * factor & _UINT64_MASK
+    mixed = ((to_integer(seed) & _UINT64_MASK) ^ 8 * factor & _UINT64_MASK ^ key) * factor & _UINT64_MASK
     mixed = (mixed ^ mixed >> rotation) * factor & _UINT64_MASK
     return _wrap_to_int64(mixed ^ mixed >> rotation)
 
 
 def hash_fnv1a(value: Value, seed: Value) -> Value:
     """Return FNV-1a (Fowler, Noll, Vo) of the integer's eight bytes in little-endian order."""
-    mixed = 0xCBF29CE484222325 ^ integer(seed) & _UINT64_MASK
-    for byte in (integer(value) & _UINT64_MASK).to_bytes(8, "little"):
+    mixed = 0xCBF29CE484222325 ^ to_integer(seed) & _UINT64_MASK
+    for byte in (to_integer(value) & _UINT64_MASK).to_bytes(8, "little"):
         mixed = (mixed ^ byte) * 0x100000001B3 & _UINT64_MASK
     return _wrap_to_int64(mixed)
 
@@ -219,18 +219,18 @@ OPERATORS: Final[dict[str, Callable[..., Value]]] = {
     "#": _bitwise_operator(operator.xor),
     "<<": _bitwise_operator(lambda a, b: _wrap_to_int64(a << (b & 63))),
     ">>": _bitwise_operator(lambda a, b: a >> (b & 63)),
-    "not": lambda a: not boolean(a),
+    "not": lambda a: not to_boolean(a),
 }
 """The operators by symbol. All are strict: the evaluator returns NULL if an operand is NULL."""
 
 FUNCTIONS: Final[dict[str, Callable[..., Value]]] = {
     "abs": _absolute,
-    "double": double,
+    "double": to_double,
     "exp": _double_function(math.exp, np.exp),
     "greatest": _extremum_function(max),
     "hash_fnv1a": hash_fnv1a,
     "hash_murmur2": hash_murmur2,
-    "int": integer,
+    "int": to_integer,
     "least": _extremum_function(min),
     "ln": _double_function(math.log, np.log),
     "mod": _remainder,

@@ -8,13 +8,13 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from labkit.loadgen.workloads.base import CHUNK, Check
-from labkit.loadgen.workloads.script.commands import Script, Set, Statement, ValuesFrom
+from labkit.loadgen.workloads.base import BATCH_SIZE, ResultCheck
+from labkit.loadgen.workloads.script.steps import Script, SetVariable, Statement, ValuesFromQuery
 from labkit.loadgen.workloads.script.values import Value
 
 
 @dataclass(frozen=True)
-class Scripted:
+class ScriptWorkload:
     """A workload in which each request is one run of a script, chosen at random by weight.
 
     Attributes:
@@ -43,13 +43,13 @@ class Scripted:
         return any(self.writing)
 
     @property
-    def written(self) -> float:
+    def write_share(self) -> float:
         """The share of requests that write."""
         pairs = zip(self.weights, self.writing or [False] * len(self.weights), strict=True)
         return sum(weight for weight, writes in pairs if writes) / sum(self.weights)
 
     @property
-    def named_apart(self) -> str:
+    def read_write_label(self) -> str:
         """A label for loads that choose reads and writes separately; weights appear only among scripts of one kind."""
         kinds = self.writing or (False,) * len(self.scripts)
         return ",".join(
@@ -57,7 +57,7 @@ class Scripted:
             for script, weight, kind in zip(self.scripts, self.weights, kinds, strict=True)
         )
 
-    def shares(self, target: str) -> np.ndarray[Any, Any]:
+    def script_shares(self, target: str) -> np.ndarray[Any, Any]:
         """Return each script's share of the requests to `target`, or of all requests if `target` is empty."""
         shares = np.array(self.weights, dtype=float)
         if self.writer and target:
@@ -67,11 +67,11 @@ class Scripted:
         return shares
 
     @property
-    def unchanged(self) -> dict[str, Value]:
+    def constant_variables(self) -> dict[str, Value]:
         """The variables that no script assigns to."""
         steps = [step for script in self.scripts for step in script.steps]
-        changed = {step.name for step in steps if isinstance(step, Set)}
-        changed |= {name for step in steps if isinstance(step, ValuesFrom) for name in step.names}
+        changed = {step.name for step in steps if isinstance(step, SetVariable)}
+        changed |= {name for step in steps if isinstance(step, ValuesFromQuery) for name in step.names}
         gset_prefixes = tuple(step.into for step in steps if isinstance(step, Statement) and step.into is not None)
         return {
             name: value for name, value in self.variables if name not in changed and not name.startswith(gset_prefixes)
@@ -79,14 +79,14 @@ class Scripted:
 
     def requests(self, rng: np.random.Generator) -> Iterator[list[Any]]:
         """Yield `[script index]` forever, sampled by weight."""
-        return ([number] for number in self.chosen(rng, ""))
+        return ([number] for number in self.sample_scripts(rng, ""))
 
-    def chosen(self, rng: np.random.Generator, target: str) -> Iterator[int]:
+    def sample_scripts(self, rng: np.random.Generator, target: str) -> Iterator[int]:
         """Yield the index of the next script to run on `target`, forever."""
-        shares = self.shares(target)
+        shares = self.script_shares(target)
         while True:
-            yield from rng.choice(len(self.scripts), CHUNK, p=shares).tolist()
+            yield from rng.choice(len(self.scripts), BATCH_SIZE, p=shares).tolist()
 
-    def checker(self) -> Check:
+    def checker(self) -> ResultCheck:
         """Return a check that always passes: a script's statements are checked one by one as their results arrive."""
         return lambda _result, _parameters: True

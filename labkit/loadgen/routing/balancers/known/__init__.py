@@ -5,9 +5,9 @@ from __future__ import annotations
 import importlib
 import pkgutil
 
-from labkit.loadgen.routing.balancers.declared import DeclaredBalancer
+from labkit.loadgen.routing.balancers.spec import BalancerSpec
 
-_SPECS: list[DeclaredBalancer] = [
+_SPECS: list[BalancerSpec] = [
     importlib.import_module(f"{__name__}.{file.name}").BALANCER for file in pkgutil.iter_modules(__path__)
 ]
 BALANCERS = {spec.name: spec for spec in sorted(_SPECS, key=lambda spec: spec.position)}

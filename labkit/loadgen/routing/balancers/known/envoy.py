@@ -8,7 +8,14 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
-from labkit.loadgen.routing.balancers.declared import ADMIN, Backend, DeclaredBalancer, Frontend, Plan, Program
+from labkit.loadgen.routing.balancers.spec import (
+    ADMIN_SOCKET,
+    Backend,
+    BalancerConfig,
+    BalancerSpec,
+    Frontend,
+    ProcessSpec,
+)
 
 _CONFIG_FILE = "envoy.json"
 _POLICIES = {"roundrobin": "ROUND_ROBIN", "leastconn": "LEAST_REQUEST"}
@@ -16,18 +23,20 @@ _POLICIES = {"roundrobin": "ROUND_ROBIN", "leastconn": "LEAST_REQUEST"}
 _TCP_PROXY = "type.googleapis.com/envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy"
 
 
-def _build_processes(plan: Plan) -> Iterator[Program]:
+def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     configuration = {
-        "admin": {"address": {"pipe": {"path": ADMIN, "mode": 0o600}}},
+        "admin": {"address": {"pipe": {"path": ADMIN_SOCKET, "mode": 0o600}}},
         "static_resources": {
             "listeners": [_listener(endpoint, plan) for endpoint in plan.endpoints],
             "clusters": [_cluster(endpoint, plan) for endpoint in plan.endpoints],
         },
     }
-    yield Program(["-c", _CONFIG_FILE, "--disable-hot-restart"], {_CONFIG_FILE: json.dumps(configuration, indent=1)})
+    yield ProcessSpec(
+        ["-c", _CONFIG_FILE, "--disable-hot-restart"], {_CONFIG_FILE: json.dumps(configuration, indent=1)}
+    )
 
 
-def _list_backends(plan: Plan) -> Iterator[Backend]:
+def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
     """Read the backends from the admin API, "GET /clusters". Envoy listens only once it has checked all of them."""
     with closing(http.client.HTTPConnection("envoy")) as connection:
         connection.auto_open = False
@@ -45,7 +54,7 @@ def _list_backends(plan: Plan) -> Iterator[Backend]:
             yield Backend(cluster["name"], node, active, is_up=up, checked=checked)
 
 
-BALANCER = DeclaredBalancer(
+BALANCER = BalancerSpec(
     name="envoy",
     title="Envoy",
     position=2,
@@ -65,7 +74,7 @@ def _address(host: str, port: int) -> dict[str, Any]:
     return {"socket_address": {"address": host, "port_value": port}}
 
 
-def _listener(endpoint: Frontend, plan: Plan) -> dict[str, Any]:
+def _listener(endpoint: Frontend, plan: BalancerConfig) -> dict[str, Any]:
     # Disable the idle timeout, because pooled connections are often idle.
     settings = {"stat_prefix": endpoint.name, "cluster": endpoint.name, "idle_timeout": "0s", "max_connect_attempts": 3}
     tcp_proxy = {"name": "envoy.filters.network.tcp_proxy", "typed_config": {"@type": _TCP_PROXY, **settings}}
@@ -76,7 +85,7 @@ def _listener(endpoint: Frontend, plan: Plan) -> dict[str, Any]:
     }
 
 
-def _cluster(endpoint: Frontend, plan: Plan) -> dict[str, Any]:
+def _cluster(endpoint: Frontend, plan: BalancerConfig) -> dict[str, Any]:
     """Return the Envoy cluster for an endpoint.
 
     As with HAProxy, two consecutive health checks change a node's state, and connections to a node that fails its

@@ -5,20 +5,29 @@ from __future__ import annotations
 import csv
 from collections.abc import Iterator
 
-from labkit.loadgen.routing.balancers.declared import ADMIN, Backend, DeclaredBalancer, Frontend, Plan, Program
+from labkit.loadgen.routing.balancers.spec import (
+    ADMIN_SOCKET,
+    Backend,
+    BalancerConfig,
+    BalancerSpec,
+    Frontend,
+    ProcessSpec,
+)
 
 _CONFIG_FILE = "haproxy.cfg"
 
 
-def _build_processes(plan: Plan) -> Iterator[Program]:
-    head = _TEXT.format(admin=ADMIN, max_total=2 * plan.connections + 10, connections=plan.connections)
-    yield Program(
+def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
+    head = _CONFIG_TEMPLATE.format(
+        admin=ADMIN_SOCKET, max_total=2 * plan.connections + 10, connections=plan.connections
+    )
+    yield ProcessSpec(
         ["-db", "-f", _CONFIG_FILE],
         {_CONFIG_FILE: head + "".join(_listen_section(endpoint, plan) for endpoint in plan.endpoints)},
     )
 
 
-def _list_backends(plan: Plan) -> Iterator[Backend]:
+def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
     """Read the backends with "show stat" on the admin socket (see HAProxy's management.txt)."""
     with plan.connect_admin_socket() as connection:
         connection.sendall(b"show stat -1 4 -1\n")  # all proxies, server rows only
@@ -29,7 +38,7 @@ def _list_backends(plan: Plan) -> Iterator[Backend]:
         yield Backend(row["# pxname"], row["svname"], int(row["scur"]), row["status"].startswith("UP"), checked)
 
 
-BALANCER = DeclaredBalancer(
+BALANCER = BalancerSpec(
     name="haproxy",
     title="HAProxy",
     position=1,
@@ -45,7 +54,7 @@ BALANCER = DeclaredBalancer(
 )
 
 
-def _listen_section(endpoint: Frontend, plan: Plan) -> str:
+def _listen_section(endpoint: Frontend, plan: BalancerConfig) -> str:
     servers = [
         f"    server {node.name} {node.host}:{node.port} check port {plan.health[node.name]}" for node in plan.nodes
     ]
@@ -66,7 +75,7 @@ def _listen_section(endpoint: Frontend, plan: Plan) -> str:
 # A failed connection attempt is retried immediately on another server. An established connection stays open until
 # either end closes it or its server fails the endpoint's health check, so that clients leave an old primary. The idle
 # timeouts are long because pooled connections are often idle; TCP keepalives detect dead peers.
-_TEXT = """\
+_CONFIG_TEMPLATE = """\
 global
     maxconn {max_total}
     log stderr format iso daemon notice

@@ -13,7 +13,15 @@ from collections.abc import Iterator
 
 from labkit._internal.remedies import advice
 from labkit.errors import ProviderUnavailable
-from labkit.loadgen.routing.balancers.declared import READ, Backend, DeclaredBalancer, Plan, Program, Upstream, quoted
+from labkit.loadgen.routing.balancers.spec import (
+    READ,
+    Backend,
+    BalancerConfig,
+    BalancerSpec,
+    ProcessSpec,
+    Upstream,
+    quote_config_value,
+)
 
 _PREPARED_STATEMENTS_SINCE = (1, 21)
 _UNPREPARED_MODE = "transaction-unprepared"
@@ -35,14 +43,14 @@ def _check_supported(version: str, mode: str) -> None:
         )
 
 
-def _build_processes(plan: Plan) -> Iterator[Program]:
+def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     """Yield one PgBouncer per current replica. The set does not change when roles change later."""
     for node in plan.replicas:
         # Separate files per process: one that read a shared auth_file while it was rewritten would find no users.
         file, users = f"{node.name}.ini", f"{node.name}.users"
         text = _CONFIG_TEMPLATE.format(
             database=node.app["dbname"],
-            server=quoted(node.private_host),
+            server=quote_config_value(node.private_host),
             server_port=node.port,
             host=plan.host,
             port=plan.port,
@@ -56,21 +64,21 @@ def _build_processes(plan: Plan) -> Iterator[Program]:
             prepared=f"max_prepared_statements = {_MAX_PREPARED_STATEMENTS}" if plan.mode == "transaction" else "",
         )
         passwords = "\n".join(f'"{login["user"]}" "{login.get("password", "")}"' for login in (node.app, node.admin))
-        yield Program([file], {file: text, users: passwords}, part=node.name)
+        yield ProcessSpec([file], {file: text, users: passwords}, part=node.name)
 
 
-def _list_backends(plan: Plan) -> Iterator[Backend]:
+def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
     for node in plan.replicas:
         (servers,) = plan.ask("SHOW SERVERS", host=_console_socket(node, plan), dbname="pgbouncer")
         yield Backend(READ, node.name, len(servers))
 
 
-def _console_socket(node: Upstream, plan: Plan) -> str:
+def _console_socket(node: Upstream, plan: BalancerConfig) -> str:
     """Return the abstract Unix socket (see unix(7)) that reaches the admin console of this node's PgBouncer."""
     return f"@labkit-{plan.port}-{node.name}"
 
 
-BALANCER = DeclaredBalancer(
+BALANCER = BalancerSpec(
     name="pgbouncer",
     title="PgBouncer",
     position=3,

@@ -6,15 +6,15 @@ import signal
 from collections import Counter
 from collections.abc import Iterator
 
-from labkit.loadgen.routing.balancers.declared import (
+from labkit.loadgen.routing.balancers.spec import (
     READ,
     WRITE,
     Backend,
-    DeclaredBalancer,
-    Plan,
-    Program,
+    BalancerConfig,
+    BalancerSpec,
+    ProcessSpec,
     Upstream,
-    quoted,
+    quote_config_value,
 )
 
 _ADMIN_CONNECTIONS = 3
@@ -24,7 +24,7 @@ _WRITER_APP_NAME = "labkit-write"
 """The application_name whose statements, reads included, all go to the primary. Reads and writes share one port."""
 
 
-def _build_processes(plan: Plan) -> Iterator[Program]:
+def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     """Yield the Pgpool-II process. With `max_lag_bytes`, the primary serves the reads of a replica that lags more."""
     app, admin = plan.nodes[0].app, plan.nodes[0].admin
     text = _CONFIG_TEMPLATE.format(
@@ -46,10 +46,10 @@ def _build_processes(plan: Plan) -> Iterator[Program]:
         _HBA_FILE: f"host all all {plan.host}/32 scram-sha-256",
         _PCP_FILE: "",
     }
-    yield Program(["-n", "-D", "-f", _CONFIG_FILE, "-a", _HBA_FILE, "-F", _PCP_FILE], files)
+    yield ProcessSpec(["-n", "-D", "-f", _CONFIG_FILE, "-a", _HBA_FILE, "-F", _PCP_FILE], files)
 
 
-def _list_backends(plan: Plan) -> Iterator[Backend]:
+def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
     """Read the backends with SHOW POOL_NODES. They count as checked once Pgpool-II has found the primary."""
     nodes, pools = plan.ask("SHOW POOL_NODES", "SHOW POOL_POOLS", application_name=_WRITER_APP_NAME)
     connections = Counter(row["backend_id"] for row in pools if int(row["pool_backendpid"]))
@@ -59,7 +59,7 @@ def _list_backends(plan: Plan) -> Iterator[Backend]:
         yield Backend(endpoint, node.name, connections[row["node_id"]], row["status"] == "up", checked)
 
 
-BALANCER = DeclaredBalancer(
+BALANCER = BalancerSpec(
     name="pgpool",
     title="Pgpool-II",
     position=4,
@@ -78,7 +78,7 @@ BALANCER = DeclaredBalancer(
 
 def _backend_settings(number: int, node: Upstream) -> str:
     settings = {
-        "hostname": quoted(node.private_host),
+        "hostname": quote_config_value(node.private_host),
         "port": str(node.port),
         "weight": "1",
         "flag": "'ALLOW_TO_FAILOVER'",

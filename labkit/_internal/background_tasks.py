@@ -1,0 +1,18 @@
+"""A registry of demos and playgrounds running in this process. A measurement stops them first, to free the CPU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+_stop_callbacks: list[Callable[[str], object]] = []
+
+
+def register(end: Callable[[str], object]) -> None:
+    """Register a callback that `stop_all` calls once, with the reason as a sentence."""
+    _stop_callbacks.append(end)
+
+
+def stop_all(why: str = "Stopped, so that it does not disturb the measurement.") -> None:
+    """Stop all registered tasks, and return when they have ended."""
+    while _stop_callbacks:
+        _stop_callbacks.pop()(why)

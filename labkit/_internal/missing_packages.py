@@ -1,0 +1,69 @@
+"""A helpful error for a missing dependency, for example after a `git pull` that added one.
+
+Python consults the last finder in `sys.meta_path` only for modules that no other finder has, so successful imports are
+no slower.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import TracebackType
+
+_IMPORTLIB_FILE = "<frozen importlib._bootstrap>"
+
+
+class PackageMissing(ModuleNotFoundError):
+    """A dependency is not installed. It is reported in one line, because a traceback would not help."""
+
+    def _render_traceback_(self) -> list[str]:
+        """Return the lines that IPython shows instead of a traceback."""
+        return [str(self)]
+
+
+class _MissingPackageFinder:
+    """The last import finder. It finds nothing, and raises PackageMissing if labkit made the import."""
+
+    @staticmethod
+    def find_spec(name: str, path: object = None, target: object = None) -> None:
+        del path, target
+        frame = sys._getframe(1)
+        while frame.f_back and frame.f_code.co_filename == _IMPORTLIB_FILE:
+            frame = frame.f_back
+        if "." in name or str(frame.f_globals.get("__name__")).partition(".")[0] != "labkit":
+            return
+        if sys.excepthook is sys.__excepthook__:
+            sys.excepthook = _excepthook
+        raise PackageMissing(f"labkit needs {name}, which is not installed: {_install_hint(name)}", name=name)
+
+
+def _install_hint(package: str) -> str:
+    import shlex
+    from pathlib import Path
+
+    from labkit._internal import distribution, paths
+
+    if package in sys.stdlib_module_names or (package == "uvloop" and sys.platform == "win32"):
+        return "servers and load need Linux or macOS; on this system labkit reads and analyses runs"
+    if (installed := distribution.find_installed()) and installed.name == distribution.SLIM_NAME:
+        alternatives = (
+            f"its extra `cluster` adds servers for tests, and {distribution.FULL_NAME} instead runs experiments"
+        )
+        return f"{distribution.SLIM_NAME} only analyses runs; {alternatives}. See {paths.docs() / 'installing.md'}"
+    home = paths.home()
+    if not (home / "pyproject.toml").exists():
+        return "reinstall labkit's wheel to get all its dependencies"
+    venv_in_checkout = home in Path(sys.prefix).parents
+    command = (
+        "make install" if venv_in_checkout else shlex.join([sys.executable, "-m", "pip", "install", "-e", str(home)])
+    )
+    return f"its dependencies have changed, and `{command}` installs the new ones"
+
+
+def _excepthook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    if not isinstance(error, PackageMissing):
+        return sys.__excepthook__(kind, error, trace)
+    print(error, file=sys.stderr)
+    raise SystemExit(2)  # labkit's exit code for "cannot run"
+
+
+sys.meta_path.append(_MissingPackageFinder)

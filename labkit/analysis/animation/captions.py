@@ -1,0 +1,73 @@
+"""The texts on a server's card, shared by the playground and replays."""
+
+from __future__ import annotations
+
+from labkit.analysis.animation.frame import Frame, PotentialLoss, RichText, ServerView, TextSpan, bad, good
+
+
+def format_count(number: int, noun: str) -> str:
+    """Format a count with its noun: "1 order", "2,998 orders"."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def format_loss(price: PotentialLoss, noun: str) -> str:
+    """Format a potential loss, such as "26 orders lost"."""
+    if price.at_least and price.at_most is not None:
+        if price.at_most <= price.rows:
+            return format_loss(PotentialLoss(price.rows), noun)
+        return f"{f'{price.rows:,} to' if price.rows else 'up to'} {format_count(price.at_most, noun)} lost"
+    if not price.rows:
+        return "no loss known" if price.at_least else "nothing lost"
+    return f"{'at least ' * price.at_least}{format_count(price.rows, noun)} lost"
+
+
+def describe_promotion_loss(server: ServerView, noun: str) -> RichText:
+    """Describe the loss if the server were promoted now; empty if the loss is unknown or the server has buttons."""
+    if server.price is None or server.offers:
+        return ()
+    text = format_loss(server.price, noun)
+    return "If it took over now: ", bad(text) if server.price.rows else text if server.price.at_least else good(text)
+
+
+def server_caption(server: ServerView, frame: Frame) -> str:
+    """Describe the server's current role and state."""
+    role = "primary" if server.role == "primary" else "replica"
+    if server.state in ("dead", "starting"):
+        return server.state
+    faults = ["frozen"] * (server.state == "frozen") + ["partitioned"] * server.cut_off
+    if faults:
+        return ", ".join([role, *faults])
+    primaries = [node.name for node in frame.servers if node.role == "primary" and node.state == "up"]
+    if server.role == "replica":
+        if not server.follows:
+            return "no upstream"
+        if len(primaries) > 1:
+            return f"replica of {server.follows}"
+        return f"still follows {server.follows}" if primaries and server.follows not in primaries else role
+    return f"primary: takes every {frame.noun}" if len(primaries) == 1 else f"one of {len(primaries)} primaries"
+
+
+def describe_rows(server: ServerView, frame: Frame) -> RichText:
+    """Describe how many of the acknowledged rows the server has or is missing."""
+    noun = frame.noun
+    if server.alone:
+        return bad(format_count(server.alone, noun)), " only here"
+    if server.lacks:
+        at_least = "at least " if server.price and server.price.at_least else ""
+        if _is_catching_up(server, frame):
+            return at_least, TextSpan(format_count(server.lacks, noun), "late"), " on the way"
+        return at_least, bad(format_count(server.lacks, noun)), " missing"
+    if server.role == "primary" and server.has is not None:
+        return (f"{format_count(server.has, noun)} acknowledged",)
+    if server.lacks is None or (server.price and server.price.at_least):
+        return (f"missing {noun}s: not known",)
+    return (f"has every {noun}",)
+
+
+def _is_catching_up(server: ServerView, frame: Frame) -> bool:
+    """Return whether replication will deliver all the server's missing rows. Rows its primary lacks never arrive."""
+    ends = [node for node in frame.servers if node.name in (server.name, server.follows)]
+    others = [node for node in frame.servers if node.role == "primary" and node.state == "up" and node not in ends]
+    reached = len(ends) == 2 and all(node.state == "up" and not node.cut_off for node in ends)
+    is_lost = any(node.lacks for node in ends if node.name == server.follows and node.role == "primary")
+    return reached and server.wire == "whole" and not others and not is_lost

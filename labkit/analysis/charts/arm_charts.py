@@ -1,0 +1,49 @@
+"""Charts that compare the arms of a load: throughput next to the original report's, and relative changes."""
+
+from __future__ import annotations
+
+import pandas as pd
+
+from labkit.analysis import frames
+from labkit.analysis.answers import formatting
+from labkit.analysis.answers.paired_changes import MEASURES, arm_rows, rows_to_plot
+from labkit.analysis.charts.bars import Bar, BarChart
+from labkit.analysis.charts.change_chart import ChangeChart
+from labkit.analysis.charts.markup import Chart, SideBySide, Stacked, arm_tones
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.statistics import compare, intervals
+from labkit.results.store import Run
+
+
+def throughput_chart(run: Run) -> Chart:
+    """Chart the mean requests per second of each arm, for each workload.
+
+    With three or more rounds, the bars have 95 % confidence intervals. If the original report measured the workload,
+    its results appear alongside, on their own scale.
+    """
+    rounds, original = frames.rounds(run), frames.reference(run)
+    rows = []
+    for workload, measured in rounds.groupby("workload", sort=False):
+        sides = {"this run": measured, "original report": original[original["workload"] == workload]}
+        rows.append(
+            SideBySide([_throughput_bars(f"{workload}, {side}", frame) for side, frame in sides.items() if len(frame)])
+        )
+    return Stacked(rows)
+
+
+def _throughput_bars(title: str, rounds: pd.DataFrame) -> BarChart:
+    bars = []
+    for arm, tone in arm_tones(rounds["arm"]).items():
+        rates = rounds.loc[rounds["arm"] == arm, "requests_per_s"]
+        mean, low, high = (formatting.finite_or_none(float(limit)) for limit in intervals.mean(rates))
+        bars.append(Bar(arm_label(arm), mean, low=low, high=high, tone=tone))
+    return BarChart(title, bars, hint="requests/s")
+
+
+def changes_chart(run: Run) -> Chart:
+    """Chart the change in throughput, p50 and p99 for each pair of arms, with 95 % confidence intervals and rounds."""
+    charts = []
+    for pair in compare.comparisons(run):
+        if rows := [row for metric in MEASURES for row in arm_rows(run, pair.arm, pair.against, metric)]:
+            charts.append(ChangeChart(rows_to_plot(rows), (arm_label(pair.against), arm_label(pair.arm))))
+    return Stacked(charts)

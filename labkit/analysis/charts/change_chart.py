@@ -1,0 +1,108 @@
+"""A chart of an Answer's rows: each relative change with its 95 % confidence interval, and a dot for each round."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from markupsafe import Markup
+
+from labkit.analysis.answers import formatting
+from labkit.analysis.charts.markup import Chart, Tone, css_position, render_legend, tag
+from labkit.analysis.charts.scales import Scale
+from labkit.results.schema.answer import KeyFigure
+
+_TITLES = {
+    "requests/s": "Requests per second",
+    "mean, ms": "Mean latency, ms",
+    "p50, ms": "Median latency, ms",
+    "p99, ms": "Latency of the slowest 1 % (p99), ms",
+}
+_CHANGE_HEADER = Markup("change,<br>95 % CI")
+_DIRECTION_HINTS = {"more": "more is better →", "less": "← less is better", None: ""}
+_TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
+
+
+@dataclass(frozen=True)
+class ChangeChart(Chart):
+    """Relative changes on one scale. `sides` names the baseline and the candidate; `unit` is what a dot represents."""
+
+    rows: Sequence[KeyFigure]
+    sides: tuple[str, str]
+    unit: str = "round"
+
+    def html(self) -> Markup:
+        scale, in_turns = self.scale(), any(row.interleaved for row in self.rows)
+        # A tick label at the very edge would overlap the adjacent column header.
+        inner = [tick for tick in scale.ticks(5) if 0.04 < scale.fraction(tick) < 0.96]
+        ticks = [tag("span", format_change_tick(tick), style=css_position(left=scale.fraction(tick))) for tick in inner]
+        names = [tag("span.n", side) for side in self.sides]
+        parts = [
+            tag(
+                "div.head",
+                tag("span", "" if in_turns else f"in a typical {self.unit}"),
+                names,
+                tag("span.track", ticks),
+                tag("span.n", _CHANGE_HEADER),
+            )
+        ]
+        for (measure, better), rows in itertools.groupby(self.rows, lambda row: (row.measure, row.better)):
+            parts.append(tag("div.measure", measure_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
+            parts += [_render_row(row, scale) for row in rows]
+        keys = [("95 % confidence interval: grey if it includes “same”", "range")] * any(
+            row.low is not None for row in self.rows
+        )
+        units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
+        keys += [(f"one {' or '.join(units)}", "round")] * bool(units)
+        return tag(
+            "figure.changes",
+            parts,
+            render_legend(keys),
+            [tag("small", note) for note in formatting.drift_note(self.rows)],
+        )
+
+    def scale(self) -> Scale:
+        """Return a scale that covers all confidence intervals and all rounds except far outliers."""
+        limits = [limit for row in self.rows for limit in (row.low, row.high) if limit is not None]
+        rounds = [change for row in self.rows for change in row.rounds]
+        low, high = min([-0.05, *(limits or rounds)]), max([0.05, *(limits or rounds)])
+        width = high - low
+        near = [change for change in rounds if low - width / 2 <= change <= high + width / 2]
+        return Scale(min([low, *near]) - width / 12, max([high, *near]) + width / 12)
+
+
+def measure_title(measure: str) -> str:
+    return _TITLES.get(measure, measure)
+
+
+def row_tone(row: KeyFigure) -> Tone:
+    return _TONES[row.shows]
+
+
+def format_change_tick(share: float) -> str:
+    return formatting.change(share) if abs(share) > 1e-9 else "same"
+
+
+def _render_row(row: KeyFigure, scale: Scale) -> Markup:
+    shapes = [tag("i.zero", style=css_position(left=scale.fraction(0)))]
+    if row.low is not None and row.high is not None:
+        left = scale.fraction(row.low)
+        shapes.append(tag("i.range", style=css_position(left=left, width=scale.fraction(row.high) - left)))
+    for change in row.rounds:
+        beyond = "" if scale.low <= change <= scale.high else "beyond"
+        shapes.append(
+            tag(f"i.round.{beyond}", style=css_position(left=scale.fraction(change)), title=formatting.change(change))
+        )
+    if row.change is not None:
+        shapes.append(
+            tag("i.middle", style=css_position(left=scale.fraction(row.change)), title=formatting.change(row.change))
+        )
+    return tag(
+        f"div.row.{row_tone(row)}",
+        tag("span", row.label),
+        tag("span.n.before", formatting.number(row.before)),
+        tag("span.n", formatting.number(row.value)),
+        tag("span.track", shapes),
+        tag("span.n.change", formatting.change(row.change), tag("small", formatting.row_interval(row))),
+    )

@@ -1,0 +1,48 @@
+"""A chart in the form of a table with coloured cells."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from markupsafe import Markup
+
+from labkit.analysis.charts.markup import Chart, Tone, render_legend, tag, titled_figure
+
+
+@dataclass(frozen=True)
+class GridCell:
+    """One cell. `small` follows the text in a smaller font. A cell without a `tone` is not coloured."""
+
+    text: str
+    small: str = ""
+    tone: Tone | None = None
+
+
+@dataclass(frozen=True)
+class GridChart(Chart):
+    """A table with coloured cells. `rows` maps each row's name to its cells, in the order of `columns`."""
+
+    title: str
+    columns: Sequence[str]
+    rows: Mapping[str, Sequence[GridCell]]
+    hint: str = ""
+
+    def html(self) -> Markup:
+        head = tag("tr", tag("td"), [tag("th", name, scope="col") for name in self.columns])
+        body = [tag("tr", tag("th", name, scope="row"), map(_render_cell, cells)) for name, cells in self.rows.items()]
+        return titled_figure("grid", self.title, tag("table", tag("thead", head), tag("tbody", body)), hint=self.hint)
+
+
+@dataclass(frozen=True)
+class Legend(Chart):
+    """A colour legend for the grid charts above it."""
+
+    meanings: Mapping[str, Tone]
+
+    def html(self) -> Markup:
+        return tag("div.of-grids", render_legend(self.meanings.items()))
+
+
+def _render_cell(cell: GridCell) -> Markup:
+    return tag(f"td.{cell.tone or ''}", cell.text, " ", tag("small", cell.small) if cell.small else "")

@@ -1,0 +1,173 @@
+"""The metrics that `labkit.over_time` can chart, each with its source, its unit and a hint for reading it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from labkit._internal.units import MIB
+
+
+@dataclass(frozen=True)
+class Metric:
+    """The definition of one chartable metric.
+
+    `name` labels its tab. `columns` are columns of the `per_second` frame or metrics of the `resources` frame; the
+    latter are summed per node unless `lines` names a line for each. An `optional` metric is omitted if the run has no
+    data on it.
+    """
+
+    name: str
+    title: str
+    unit: str
+    columns: tuple[str, ...]
+    hint: str
+    frame: Literal["per_second", "resources", "ecdf"] = "resources"
+    nodes: Literal["servers", "host"] = "servers"
+    lines: tuple[str, ...] = ()
+    per: float = 1.0  # the divisor that converts the frame's values to `unit`
+    optional: bool = False
+    of_servers: str = ""  # appended to the hint if the requests are known to have gone to PostgreSQL
+
+
+def _latency_metric(name: str, title: str, prefix: str, hint: str) -> Metric:
+    lines = ("p50", "p90", "p99")
+    return Metric(name, title, "ms", tuple(f"{prefix}{line}_ms" for line in lines), hint, "per_second", lines=lines)
+
+
+def _byte_metric(name: str, title: str, column: str, hint: str) -> Metric:
+    unit = "MiB/s" if column.endswith("_per_s") else "MiB"
+    return Metric(name, title, unit, (column,), hint, nodes="host" if name.startswith("host") else "servers", per=MIB)
+
+
+_STEP_HINT = "A step between rounds: the load or the machine changed."
+_DIP_HINT = "A dip may be a checkpoint, vacuum or another program."
+_CONNECTION_STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
+_GROWTH_HINT = "It should not grow while the requests stay the same."
+_CACHE_HINT = "The kernel's page cache. If it stays level, the data fits in memory."
+_TRAFFIC_HINT = "The servers receive requests and send responses."
+_LOOPBACK_HINT = "This includes the loopback interface, if the system counts it."
+_LAG_HINT = "A read on a replica can be this stale. Without writes it should stay near zero."
+
+METRICS = (
+    Metric(
+        "throughput", "Throughput", "requests/s", ("requests_per_s",), _STEP_HINT, "per_second", of_servers=_DIP_HINT
+    ),
+    Metric(
+        "errors", "Errors", "per minute", ("errors_per_minute",), "Requests without a correct response.", "per_second"
+    ),
+    _latency_metric("latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
+    Metric(
+        "distribution",
+        "Distribution of latency",
+        "% of requests",
+        ("share",),
+        "The share of requests up to each latency. A steep curve means little variation; its flat end is the tail.",
+        "ecdf",
+    ),
+    _latency_metric(
+        "acquire time",
+        "Waiting for a connection",
+        "wait_",
+        "If this is most of the latency, users queue for connections.",
+    ),
+    _latency_metric("service time", "Latency without the wait for a connection", "service_", "Time on the connection."),
+    Metric("connections", "Open connections", "", _CONNECTION_STATES, "More users than connections means waiting."),
+    Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "The others wait for their client."),
+    Metric(
+        "pool in use",
+        "Connections in use in the service's pools",
+        "",
+        ("pool_in_use",),
+        "If requests wait while some are free, the service is too busy to hand them out.",
+        optional=True,
+    ),
+    Metric(
+        "pool size", "Open connections of the service's pools", "", ("pool_size",), "One pool per node.", optional=True
+    ),
+    Metric(
+        "pool acquire time",
+        "Waiting for a connection of the service's pools",
+        "ms",
+        ("acquire_ms",),
+        "The mean wait, as the service measured it.",
+        optional=True,
+    ),
+    Metric(
+        "CPU",
+        "CPU of servers, load generator and lab",
+        "% of one core",
+        ("cpu_percent",),
+        "See which servers are busy. On one machine, replicas use the same cores as the primary.",
+    ),
+    Metric(
+        "CPU of limit",
+        "CPU of the servers",
+        "% of their limit",
+        ("cpu_percent_of_limit",),
+        "Near 100 % a server has no CPU left.",
+        optional=True,
+    ),
+    Metric(
+        "throttled",
+        "Time throttled by a CPU limit",
+        "%",
+        ("throttled_percent",),
+        "Above zero, the limit slows the server.",
+        optional=True,
+    ),
+    Metric("host CPU", "CPU of the host", "% of all cores", ("cpu_percent",), "At 100 % no CPU is left.", nodes="host"),
+    Metric(
+        "load average",
+        "Load average of the host",
+        "tasks",
+        ("load1", "load5", "load15", "runnable"),
+        "Load average trails by a minute, and carries over from the previous arm. Runnable tasks do not.",
+        nodes="host",
+        lines=("1 min", "5 min", "15 min", "runnable now"),
+    ),
+    _byte_metric("memory", "Memory", "memory_bytes", f"{_GROWTH_HINT} Each server keeps its own copy of a page."),
+    _byte_metric("host memory", "Memory in use on the host", "memory_used_bytes", _GROWTH_HINT),
+    _byte_metric("cached", "Cached memory of the servers", "cached_bytes", _CACHE_HINT),
+    _byte_metric("host cached", "Cached memory of the host", "cached_bytes", _CACHE_HINT),
+    _byte_metric("data read", "Data read from storage", "read_bytes_per_s", "Reads of cached data need almost none."),
+    _byte_metric(
+        "data written",
+        "Data written to storage",
+        "written_bytes_per_s",
+        "Under a read load, writes come from hint bits, statistics and replication.",
+    ),
+    _byte_metric("received", "Network received by the servers", "received_bytes_per_s", _TRAFFIC_HINT),
+    _byte_metric("sent", "Network sent by the servers", "sent_bytes_per_s", _TRAFFIC_HINT),
+    _byte_metric("host received", "Network received by the host", "received_bytes_per_s", _LOOPBACK_HINT),
+    _byte_metric("host sent", "Network sent by the host", "sent_bytes_per_s", _LOOPBACK_HINT),
+    Metric("lag", "Replication lag", "KiB of WAL", ("lag_bytes",), _LAG_HINT, per=1024),
+    Metric("lag in time", "Replication lag in time", "s", ("lag_s",), _LAG_HINT),
+)
+
+_BY_NAME = {metric.name: metric for metric in METRICS}
+
+
+def _overview_metric(name: str, title: str, hint: str = "", **changes: Any) -> Metric:
+    return replace(_BY_NAME[name], title=title, hint=hint, of_servers="", **changes)
+
+
+OVERVIEW_METRICS = (
+    _overview_metric("throughput", "Throughput"),
+    _overview_metric("latency", "Latency", "Includes the wait for a connection."),
+    _overview_metric("CPU", "CPU"),
+    _overview_metric("memory", "Memory", "Private and shared, without the page cache."),
+    _overview_metric("cached", "Page cache", optional=True),
+    _overview_metric("data read", "Disk reads", "Zero while the data is cached."),
+    _overview_metric("data written", "Disk writes"),
+    _overview_metric("received", "Network received", optional=True),
+    _overview_metric("sent", "Network sent", optional=True),
+    _overview_metric(
+        "load average",
+        "Load average",
+        "Host-wide. It trails by a minute and carries over from the previous arm; runnable tasks do not.",
+        columns=("load1", "runnable"),
+        lines=("1 min", "runnable now"),
+    ),
+)
+"""The metrics that a report shows by default. The optional ones are measured only in containers."""

@@ -1,0 +1,78 @@
+"""Convert a chart to a notebook's outputs: images for figures, and plain HTML for tables and text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import cast
+
+from markupsafe import Markup
+
+from labkit.analysis.answers.formatting import drift_note
+from labkit.analysis.charts.bars import Bar, BarChart, PhaseChart
+from labkit.analysis.charts.change_chart import ChangeChart
+from labkit.analysis.charts.grid_chart import GridChart, Legend
+from labkit.analysis.charts.markup import COLOURS, Chart, SideBySide, Stacked, Tone, tag
+from labkit.analysis.charts.notebook_output import CellOutput, html_output
+from labkit.analysis.charts.panels import ChartTabs, Overview, Panels, share_axes
+from labkit.analysis.plots.chart_images import Drawable, render_image
+
+_MAX_PER_ROW = 3
+
+
+def convert_chart(chart: Chart) -> Iterator[CellOutput]:
+    """Yield the outputs of one of labkit's chart types. Any other chart keeps its own HTML."""
+    match chart:
+        case SideBySide() if all(isinstance(child, Drawable) for child in chart.charts):
+            yield from _image_outputs(cast("Sequence[Drawable]", chart.charts))
+        case SideBySide() | Stacked():
+            yield from (output for child in chart.charts for output in child.outputs())
+        case ChangeChart():
+            yield render_image([chart])
+            yield from map(html_output, drift_note(chart.rows))
+        case PhaseChart():
+            bars = [Bar(part.name, part.value, part.text, tone=part.tone) for part in chart.parts]
+            yield render_image([BarChart(chart.title, bars)])
+        case Panels() | Overview() | ChartTabs():
+            yield from _time_series_outputs(chart)
+        case GridChart() | Legend():
+            yield _table_output(chart)
+        case _:
+            yield (
+                render_image([chart]) if isinstance(chart, Drawable) else CellOutput({"text/html": chart._repr_html_()})
+            )
+
+
+def _image_outputs(charts: Sequence[Drawable], title: str = "") -> Iterator[CellOutput]:
+    per_row = len(charts) if len(charts) <= _MAX_PER_ROW else 2
+    for first in range(0, len(charts), max(1, per_row)):
+        yield render_image(charts[first : first + per_row], title)
+
+
+def _time_series_outputs(chart: Panels | Overview | ChartTabs) -> Iterator[CellOutput]:
+    if isinstance(chart, ChartTabs):
+        yield from (output for view in chart.views.values() for output in view.outputs())
+        yield from map(html_output, chart.lines)
+        return
+    for panels in chart.metrics if isinstance(chart, Overview) else [chart]:
+        for name, plots in panels.rows.items():
+            yield from _image_outputs(
+                [replace(plot, height=9) for plot in share_axes(plots)], f"{name}: {panels.title}"
+            )
+        if panels.hint or panels.note:
+            yield html_output(panels.hint, panels.note)
+
+
+def _table_output(chart: GridChart | Legend) -> CellOutput:
+    if isinstance(chart, Legend):
+        keys = (tag("span", words, style=_background(tone)) for words, tone in chart.meanings.items())
+        return html_output(Markup(" · ").join(keys))
+    rows = [tag("tr", tag("td"), [tag("td", tag("b", name), " ") for name in chart.columns])]
+    for name, cells in chart.rows.items():
+        values = [tag("td", cell.text, " ", tag("em", cell.small), style=_background(cell.tone)) for cell in cells]
+        rows.append(tag("tr", tag("td", tag("b", name), " "), values))
+    return html_output(tag("b", chart.title) + f" {chart.hint}", tag("table", rows))
+
+
+def _background(tone: Tone | None) -> str:
+    return f"background-color:{COLOURS[tone]}40" if tone else ""

@@ -1,0 +1,217 @@
+"""Plots of lines, dots and columns on x and y axes. Shapes are SVG and stretch; text is HTML and keeps its size."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from markupsafe import Markup
+
+from labkit.analysis.answers.formatting import number
+from labkit.analysis.charts.markup import Chart, Tone, css_position, render_legend, tag, titled_figure
+from labkit.analysis.charts.scales import Axis, Scale, format_tick
+
+Shape = Literal["line", "dashed", "dotted", "dots", "line and dots", "columns"]
+_VIEWBOX = 10_000  # width and height of the SVG viewBox
+_TALL_PLOT_LINES = 14  # a plot at least this many text lines high gets more y ticks
+_LINE_HEIGHT = 0.075  # of a label, as a fraction of the plot's height
+_CHAR_WIDTH = 0.02  # as a fraction of the plot's width on a narrow screen
+_LEADER_STYLE = "border:solid var(--grey);border-width:1px 0 0 1px;width:.3em;opacity:.5;pointer-events:none"
+
+
+@dataclass(frozen=True)
+class Series:
+    """One data series. NaN breaks a line.
+
+    Columns are as wide as the smallest step of x, and later series cover earlier ones. `low` and `high` give each point
+    an error bar, and `labels` a label.
+    """
+
+    name: str
+    x: Sequence[float]
+    y: Sequence[float]
+    tone: Tone = "blue"
+    shape: Shape = "line"
+    low: Sequence[float] = ()
+    high: Sequence[float] = ()
+    labels: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Annotation:
+    """A labelled vertical line at `x`, a horizontal line at `y`, or a shaded band from `x` to `until`."""
+
+    text: str
+    x: float | None = None
+    y: float | None = None
+    until: float | None = None
+    tone: Tone = "grey"
+
+
+@dataclass(frozen=True)
+class Plot(Chart):
+    """A plot whose title names the y axis. `height` is in text lines. `dividers` are x values of faint lines."""
+
+    title: str
+    series: Sequence[Series]
+    x: Axis
+    y: Axis = field(default_factory=Axis)
+    marks: Sequence[Annotation] = ()
+    hint: str = ""
+    height: float = 14
+    dividers: Sequence[float] = ()
+
+    def html(self) -> Markup:
+        below = tag(
+            "div.foot", series_legend(self.series) if len(self.series) > 1 else "", tag("span.axis", self.x.label)
+        )
+        return titled_figure("plot", self.title, self.render_area(), below, hint=self.hint)
+
+    def scales(self) -> tuple[Scale, Scale]:
+        """Return the x and y scales, which cover all series and annotations."""
+        xs = [*(x for series in self.series for x in series.x), *(x for m in self.marks for x in (m.x, m.until))]
+        ys = [*(y for series in self.series for y in (*series.y, *series.high)), *(mark.y for mark in self.marks)]
+        return self.x.scale(xs, room=0.04), self.y.scale(ys, room=0.14 if self.marks else 0.06)
+
+    def render_area(self, ticks: int = 6) -> Markup:
+        """Render the axes and shapes, with at most `ticks` x ticks. The report's script reads `data-x` and `data-y`."""
+        x, y = self.scales()
+        levels = 6 if self.height >= _TALL_PLOT_LINES else 4
+        dividers = "".join(f"M{_VIEWBOX * x.fraction(each):.0f} 0V{_VIEWBOX}" for each in self.dividers)
+        shapes = tag(
+            "svg",
+            tag("path.dividers", d=dividers) if dividers else "",
+            [_render_series(each, x, y) for each in self.series],
+            viewBox=f"0 0 {_VIEWBOX} {_VIEWBOX}",
+            preserveAspectRatio="none",
+            role="img",
+            aria_label=f"{self.title} by {self.x.label}",
+        )
+        return tag(
+            "div.area",
+            [
+                tag("span.y", tag("b", format_tick(each)), style=css_position(bottom=y.fraction(each)))
+                for each in y.ticks(levels)
+            ],
+            [tag("span.x", format_tick(each), style=css_position(left=x.fraction(each))) for each in x.ticks(ticks)],
+            shapes,
+            [
+                self._render_dot(each, *point, x, y)
+                for each in self.series
+                if "dots" in each.shape
+                for point in _finite_points(each)
+            ],
+            [_render_annotation(mark, x, y) for mark in self.marks],
+            _render_labels(
+                (x.fraction(px), y.fraction(py), label)
+                for each in self.series
+                for px, py, label in _finite_points(each)
+                if label
+            ),
+            style=f"--lines:{self.height:g}",
+            data_x=_scale_attribute(x, self.x.unit or self.x.name),
+            data_y=_scale_attribute(y, self.y.unit),
+        )
+
+    def _render_dot(self, series: Series, px: float, py: float, label: str, x: Scale, y: Scale) -> Markup:
+        unit = self.x.unit or (self.x.name.removesuffix("s") if px == 1 else self.x.name)
+        tooltip = f"{label or series.name}: {number(py)} {self.y.unit} at {number(px)} {unit}"
+        position = css_position(left=x.fraction(px), bottom=y.fraction(py))
+        return tag(f"i.dot.{series.tone}", style=position, title=" ".join(tooltip.split()), data_name=series.name)
+
+
+def series_legend(series: Iterable[Series]) -> Markup:
+    """Render the legend of these series."""
+    return render_legend((line.name, f"{line.tone}.{_css_class(line.shape)}") for line in series)
+
+
+def _scale_attribute(scale: Scale, unit: str) -> str:
+    return f"{scale.low:.7g} {scale.high:.7g} {'log' if scale.log else 'lin'} {unit}".strip()
+
+
+def _css_class(shape: Shape) -> str:
+    return shape.partition(" ")[0]
+
+
+def _finite_points(series: Series) -> Iterator[tuple[float, float, str]]:
+    for px, py, label in zip(series.x, series.y, series.labels or itertools.repeat(""), strict=False):
+        if math.isfinite(px) and math.isfinite(py):
+            yield float(px), float(py), label
+
+
+def _render_series(series: Series, x: Scale, y: Scale) -> Markup:
+    def place(px: float, py: float) -> str:
+        return f"{_VIEWBOX * x.fraction(px):.0f} {_VIEWBOX * (1 - y.fraction(py)):.0f}"
+
+    path = ""
+    if series.shape == "columns":
+        half = min((b - a for a, b in itertools.pairwise(series.x)), default=1.0) / 2
+        path = "".join(
+            f"M{place(px - half, y.low)} {place(px - half, py)} {place(px + half, py)} {place(px + half, y.low)}z"
+            for px, py, _ in _finite_points(series)
+            if py
+        )
+    elif series.shape != "dots":
+        pieces = itertools.groupby(zip(series.x, series.y, strict=True), lambda point: math.isfinite(sum(point)))
+        # "h0" makes an isolated point visible as a dot.
+        path = "".join(f"M{' '.join(place(*point) for point in piece)}h0" for is_finite, piece in pieces if is_finite)
+    error_bars = "".join(
+        f"M{place(px, low)} {place(px, high)}"
+        for px, low, high in zip(series.x, series.low, series.high, strict=False)
+        if math.isfinite(px + low + high)
+    )
+    paths = [tag(f"path.{kind}", d=d) for kind, d in ((_css_class(series.shape), path), ("range", error_bars)) if d]
+    return tag(f"g.{series.tone}", paths, data_name=series.name)
+
+
+def _render_annotation(mark: Annotation, x: Scale, y: Scale) -> Markup:
+    words = tag("b", mark.text)
+    if mark.x is None:
+        return tag(f"span.mark.level.{mark.tone}", words, style=css_position(bottom=y.fraction(mark.y or 0.0)))
+    left = x.fraction(mark.x)
+    if mark.until is None:
+        return tag(f"span.mark.moment.{mark.tone}.{'late' * (left > 0.7)}", words, style=css_position(left=left))
+    return tag(f"span.mark.span.{mark.tone}", words, style=css_position(left=left, width=x.fraction(mark.until) - left))
+
+
+class PlacedLabel(NamedTuple):
+    """The label of the point (x, y), drawn at `height`. Positions are fractions of the plot's width and height."""
+
+    text: str
+    x: float
+    y: float
+    height: float
+    extends_left: bool
+    needs_leader: bool
+    """The label is so far above its point that a line must connect the two."""
+
+
+def stack_labels(
+    labels: Iterable[tuple[float, float, str]], char_width: float = _CHAR_WIDTH, line_height: float = _LINE_HEIGHT
+) -> Iterator[PlacedLabel]:
+    """Place (x, y, text) labels from the lowest up, each above the labels and labelled points that it would cover."""
+    occupied: list[tuple[float, float, float]] = []
+    points, near = sorted(labels, key=lambda label: label[1]), line_height / 2
+    for x, y, text in points:
+        extends_left, width = x > 0.6, char_width * len(text)
+        left, right = (x - width, x) if extends_left else (x, x + width)
+        covered = [other for begin, end, other in occupied if begin < right and left < end]
+        covered += [other for dot, other, _ in points if left < dot < right and dot != x and abs(other - y) < near]
+        height = max([y, *(other + line_height for other in covered)])
+        occupied.append((left, right, height))
+        yield PlacedLabel(text, x, y, height, extends_left, height - y > near)
+
+
+def _render_labels(labels: Iterable[tuple[float, float, str]]) -> Iterator[Markup]:
+    for label in stack_labels(labels):
+        height = min(label.height, 1.0)
+        if label.needs_leader:
+            yield tag(
+                "span", style=f"{css_position(left=label.x, bottom=label.y, height=height - label.y)};{_LEADER_STYLE}"
+            )
+        yield tag(
+            f"span.label.{'late' * label.extends_left}", label.text, style=css_position(left=label.x, bottom=height)
+        )

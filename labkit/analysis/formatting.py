@@ -1,0 +1,159 @@
+"""Formatting of numbers, arm names, tables and sentences, shared by summaries, reports and plots."""
+
+from __future__ import annotations
+
+import html
+import math
+import textwrap
+from collections.abc import Iterable
+from typing import Any
+
+import pandas as pd
+
+from labkit._internal import names
+from labkit._internal.units import UNKNOWN as UNKNOWN
+from labkit._internal.units import amount as amount
+from labkit._internal.units import count as count
+from labkit._internal.units import number as number
+
+NOT_VALID_PREFIX = "Not valid: "
+OMITTED_CSS_CLASS = "omitted"
+_MAX_CELL_LENGTH = 100  # characters
+SMALL_FONT_PT, MIN_FONT_PX = 9.5, 9
+"""The smallest font size in a plot, and the size to which a report may shrink it on a narrow screen."""
+
+
+class Table(pd.DataFrame):
+    """A DataFrame whose HTML shows every cell in full; by default pandas truncates text after 50 characters."""
+
+    @property
+    def _constructor(self) -> type[pd.DataFrame]:
+        return type(self)
+
+    def _repr_html_(self) -> str:
+        return str(self.to_html())
+
+
+class TextTable(Table):
+    """A table of text rather than numbers, which reports align to the left."""
+
+    _classes = "words"
+
+    def _repr_html_(self) -> str:
+        """Render the table. A column that holds paragraphs becomes a list below it."""
+        long = [name for name, cells in self.items() if any(len(str(cell)) > _MAX_CELL_LENGTH for cell in cells)]
+        if not long or not self.columns.is_unique or len(long) == len(self.columns):
+            return str(self.to_html(classes=self._classes))
+        items = (
+            f"<li><b>{html.escape(_row_name(row))}</b>: {html.escape(str(cell))}</li>"
+            for name in long
+            for row, cell in self[name].items()
+        )
+        return f"{self.drop(columns=long).to_html(classes=self._classes)}<ul>{''.join(items)}</ul>"
+
+
+class OmittedTable(TextTable):
+    """A placeholder table. A notebook displays it; a report omits it, together with the text that introduces it."""
+
+    _classes = f"words {OMITTED_CSS_CLASS}"
+
+
+def _row_name(row: object) -> str:
+    return ", ".join(map(str, row)) if isinstance(row, tuple) else str(row)
+
+
+def placeholder_table(what: str, why: str) -> TextTable:
+    """Return a placeholder for an empty table: `what` names the missing content, and `why` gives the reason."""
+    return TextTable({"": [why]}, index=[what])
+
+
+def format_integer(value: float | None) -> str:
+    """Format a number with thousands separators and no decimals; a dash if it is unknown."""
+    return UNKNOWN if value is None or math.isnan(value) else f"{value:,.0f}"
+
+
+def cores(value: float | None) -> str:
+    """Format CPU usage in cores with two decimals; a dash if it is unknown."""
+    return UNKNOWN if value is None or math.isnan(value) else f"{value:.2f}"
+
+
+def percent(share: float, *, signed: bool = True) -> str:
+    """Format a fraction as a percentage with one decimal and thousands separators: 0.031 becomes `+3.1 %`."""
+    if math.isnan(share):
+        return UNKNOWN
+    shown = round(100 * share, 1) + 0.0  # adding 0.0 turns -0.0 into 0.0
+    return f"{shown:{'+' if signed else ''},.1f} %".replace("-", "−")
+
+
+def format_small_percent(share: float) -> str:
+    """Format a fraction as a percentage with two significant digits, however small: `2.3 %`, `0.00037 %`."""
+    if math.isnan(share):
+        return UNKNOWN
+    size = 100 * share
+    digits = 1 - math.floor(math.log10(size)) if size > 0 else 0
+    return f"{size:.{max(0, digits)}f} %"
+
+
+def format_interval(low: float, high: float) -> str:
+    """Format a confidence interval of absolute values as `1.20 … 1.35`; a dash if there is none."""
+    return UNKNOWN if math.isnan(low) else f"{number(low)} … {number(high)}"
+
+
+def percent_interval(low: float, high: float) -> str:
+    """Format a confidence interval of a relative change as `−5.0 … −1.2 %`; a dash if there is none."""
+    return UNKNOWN if math.isnan(low) else f"{percent(low).removesuffix(' %')} … {percent(high)}"
+
+
+def capitalize_first(sentence: str) -> str:
+    """Capitalize the first letter of a sentence and leave the rest unchanged."""
+    return sentence[0].upper() + sentence[1:]
+
+
+def not_valid_sentences(problems: Iterable[str]) -> list[str]:
+    """Return a sentence `Not valid: …` for each problem that invalidates a run."""
+    return [f"{NOT_VALID_PREFIX}{problem}." for problem in problems]
+
+
+class Sentences(list[str]):
+    """A list of sentences that is displayed as a bulleted list, both in a notebook and in a terminal."""
+
+    def __str__(self) -> str:
+        return "\n".join(f"- {sentence}" for sentence in self)
+
+    def _repr_html_(self) -> str:
+        return "<ul>" + "".join(f"<li>{html.escape(sentence)}</li>" for sentence in self) + "</ul>"
+
+    def _repr_pretty_(self, printer: Any, _: bool) -> None:
+        printer.text(str(self))
+
+
+_ARM_LABELS = {
+    names.PRIMARY_ONLY: "primary alone",
+    names.REPLICAS: "replicas",
+    names.ALL_NODES: "all nodes",
+    names.PRIMARY_ONLY_MORE: "primary alone with more connections",
+    names.REPLICAS_MORE: "replicas with more connections",
+    names.replica_count_arm(1): "one replica",
+    names.direct_arm(names.PRIMARY_ONLY): "primary alone, direct",
+    names.direct_arm(names.REPLICAS): "replicas, direct",
+    names.multiprocess_arm(names.PRIMARY_ONLY): "primary alone, several processes",
+    names.multiprocess_arm(names.REPLICAS): "replicas, several processes",
+}
+"""Arm name -> its label in tables, plots and sentences."""
+
+
+def arm_label(arm: str) -> str:
+    """Return the label of an arm for tables and plots, such as `primary alone`."""
+    replica_count = arm.removeprefix(names.replica_count_arm(0).removesuffix("0"))
+    return _ARM_LABELS.get(arm) or (f"{replica_count} replicas" if replica_count.isdecimal() else arm)
+
+
+def wrap_arm_label(arm: str, width: int) -> str:
+    """Return the label of an arm, wrapped at `width` characters. A longer word gets a line of its own."""
+    return textwrap.fill(arm_label(arm), width, break_long_words=False, break_on_hyphens=False)
+
+
+def arm_with_article(arm: str) -> str:
+    """Return the label of an arm for use in a sentence, such as `the primary alone`."""
+    label = _ARM_LABELS.get(arm, "")
+    return f"the {label}" if label.startswith(("primary", "replicas")) else arm_label(arm)

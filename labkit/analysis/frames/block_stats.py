@@ -1,0 +1,52 @@
+"""Per-block statistics, for experiments that vary the load from block to block."""
+
+from __future__ import annotations
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal.units import count
+from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
+from labkit.analysis.frames.measured_blocks import read_measured_blocks
+from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.results.schema import IMPORTED
+from labkit.results.store import Run
+
+
+@once_a_run
+def blocks(run: Run) -> pd.DataFrame:
+    """Return the columns of `headline` for each block, in the order the blocks ran, with these additional columns.
+
+    - block, round (int); workload, arm (str).
+    - vus (float): the number of users; NaN for an open workload.
+    - nodes (int): the number of nodes that served the load.
+    - generator_cpu_percent (float): relative to one core.
+    - phase (str), holds (bool), reasons (str): the step of a max-throughput search, whether it passed, and why not.
+    """
+    rows = []
+    for block in read_measured_blocks(run):
+        facts = block.facts
+        nodes = np.nan if run.experiment == IMPORTED else len(facts.nodes)
+        rows.append(
+            block.named("block", "workload", "arm", "round")
+            | figures([block])
+            | {"vus": np.nan if facts.vus is None else facts.vus, "nodes": nodes}
+            | {"generator_cpu_percent": facts.generator_cpu_percent}
+            | {"phase": facts.phase, "holds": facts.holds and not facts.interrupted}
+            | {"reasons": "interrupted" if facts.interrupted else ", ".join(facts.reasons)}
+        )
+    return pd.DataFrame(rows)
+
+
+def generator_busy(run: Run) -> list[str]:
+    """List the loads, such as `replicas at 64 users`, at which a load generator used more than 90 % of its core."""
+    loads = [
+        f"{row.arm} at {count(round(row.vus), 'user')}"
+        if not np.isnan(row.vus)
+        else f"{row.arm} at {row.offered_per_s:,.0f}/s"
+        for row in iter_rows(blocks(run))
+        if row.generator_cpu_percent > MAX_GENERATOR_CPU_PERCENT
+    ]
+    return list(dict.fromkeys(loads))

@@ -1,0 +1,101 @@
+"""The measured blocks and the faults of a run on a common time axis, with the same columns for every experiment."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pandas as pd
+
+from labkit._internal.names import APPEND_ROWS
+from labkit.analysis.frames import managed_trials
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.results.schema import Block, ConsistencyBlock, CostBlock, LessonBlock, LoadBlock, ManagedBlock, TrialBlock
+from labkit.results.schema.events import Stall, UserOperation
+from labkit.results.store import Run
+
+_COLUMNS = ["block", "workload", "arm", "round", "phase", "from_ns", "to_ns", "fault_ns"]
+_LOAD_COLUMNS = ["vus", "offered_per_s"]
+METRIC_COLUMNS = ["requests_per_s", "p50_ms", "p99_ms", "rto_ms"]
+
+
+def timed_blocks(run: Run) -> pd.DataFrame:
+    """Return one row per measured block, in the order they ran, indexed by block number.
+
+    - workload, arm (str): as in the experiment's headline. phase (str).
+    - round (int): for trials, the number of the trial within its arm.
+    - from_ns, to_ns: the measured part, without the warm-up. fault_ns: NaN without a fault.
+    - begins_s: the start of the measured part when the arm's blocks are joined end to end.
+    - `METRIC_COLUMNS` (float): NaN if run.json does not store them, as for a read load.
+    - vus (float): the users of a read load; in a sweep those of the step, otherwise the mean of the arm.
+    - offered_per_s (float): the offered request rate.
+    """
+    rows = [
+        row | {"block": block.block} for block in run.blocks if block.has_figures and (row := _block_row(run, block))
+    ]
+    frame = pd.DataFrame(rows, columns=[*_COLUMNS, *_LOAD_COLUMNS, *METRIC_COLUMNS]).set_index("block")
+    frame = frame.astype(dict.fromkeys(["fault_ns", *_LOAD_COLUMNS, *METRIC_COLUMNS], float))
+    if not is_sweep(run):
+        frame["vus"] = frame.groupby(["workload", "arm"])["vus"].transform("mean")
+    if rows and isinstance(run.blocks[0], ManagedBlock):
+        arms = {
+            row.block: f"{row.arm} {row.fault} {row.mode}/{row.level}" for row in iter_rows(managed_trials.trials(run))
+        }
+        frame["arm"] = frame.index.map(arms)
+    seconds = (frame["to_ns"] - frame["from_ns"]).astype(float) / 1e9
+    seconds_by_arm = seconds.groupby([frame["workload"], frame["arm"]])
+    return frame.assign(
+        round=frame["round"]
+        .astype(float)
+        .where(frame["round"].notna(), seconds_by_arm.cumcount().astype(float))
+        .astype(int),
+        phase=frame["phase"].astype(object).where(frame["phase"].notna(), ""),
+        begins_s=seconds_by_arm.cumsum() - seconds,
+    )
+
+
+def faults(run: Run) -> pd.DataFrame:
+    """List the faults and other operations on the cluster during the measured load.
+
+    workload, arm: str. second: float, when it began, on the time axis of `per_second`. what: str, such as `kill pg1`.
+    """
+    timed = timed_blocks(run).reset_index()
+    # An operation during the warm-up, or in the very first moment, is placed at the start.
+    moments = [(max(event.at_ns, timed["from_ns"].min()), event.what, None) for event in run.events_of(UserOperation)]
+    moments += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(Stall)]
+    # Trials may run side by side, so their faults belong to one block each.
+    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
+    moments_of_trials = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
+    rows = [
+        (block.workload, block.arm, block.begins_s + (at_ns - block.from_ns) / 1e9, what)
+        for block in iter_rows(timed)
+        for at_ns, what, number in (*moments, *moments_of_trials)
+        if number in (None, block.block) and block.from_ns <= at_ns <= block.to_ns
+    ]
+    return pd.DataFrame(rows, columns=["workload", "arm", "second", "what"]).astype({"second": float})
+
+
+def is_sweep(run: Run) -> bool:
+    """Return whether each arm is measured at several numbers of users, whose results must not be pooled."""
+    return run.experiment == "concurrency-sweep"
+
+
+def _block_row(run: Run, block: Block) -> dict[str, Any]:
+    """Return the columns of one block, or an empty dict if the block has no measured time."""
+    if block.measured_ns is None:
+        return {}
+    row: dict[str, Any] = dict(zip(("from_ns", "to_ns"), block.measured_ns, strict=True))
+    if isinstance(block, LoadBlock | LessonBlock):
+        if isinstance(block, LoadBlock):
+            row |= {"phase": block.phase, "vus": block.vus, "offered_per_s": block.offered_per_s}
+        return row | {"workload": block.workload, "arm": block.arm, "round": block.round}
+    if isinstance(block, ConsistencyBlock):
+        row |= {"workload": block.workload, "arm": block.policy, "round": block.round, "phase": block.scenario}
+        return row | {"requests_per_s": block.reads_per_s, "p50_ms": block.read_p50_ms, "p99_ms": block.read_p99_ms}
+    assert isinstance(block, CostBlock | TrialBlock | ManagedBlock)
+    row |= {"workload": APPEND_ROWS, "arm": block.cell, "requests_per_s": block.rate_per_s}
+    row |= {"p50_ms": block.commit_p50_ms, "p99_ms": block.commit_p99_ms}
+    if not isinstance(block, CostBlock):
+        return row | {"to_ns": block.to_ns, "fault_ns": block.fault_ns, "rto_ms": block.rto_ms}
+    if block.warm_until_ns is None:
+        row["from_ns"] += int(run.parameter("warmup_s", float) * 1e9)
+    return row | {"round": block.round}

@@ -1,0 +1,243 @@
+"""Diagnostics of a load run: resource utilisation, Little's law, backlogs and validity checks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal.units import count
+from labkit.analysis.formatting import percent
+from labkit.analysis.frames import interleaved_turns, node_outages
+from labkit.analysis.frames.host_cpu import cores_by_consumer, pooled_cpu_usage
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, counted_blocks, groups
+from labkit.analysis.frames.request_stats import errors, headline
+from labkit.analysis.frames.resource_samples import resources
+from labkit.analysis.frames.row_helpers import group_by, iter_rows
+from labkit.results.checkers import completeness, offered_load
+from labkit.results.checkers.offered_load import ERROR_LIMIT as ERROR_LIMIT
+from labkit.results.schema import WRONG_ANSWER, LoadBlock
+from labkit.results.store import Run
+
+MAX_GENERATOR_CPU_PERCENT = 90.0  # percent of the one core that the load generator's event loop can use
+MAX_DEVIATION_PERCENT = 5.0  # percent
+_SLOWDOWN_FACTOR = 1.25  # latency that grows by this factor within a block indicates a growing queue
+
+
+def utilisation(run: Run) -> pd.DataFrame:
+    """Return the resource utilisation of each workload and arm. To find what limited throughput, use `bottleneck`.
+
+    - workload, arm (str).
+    - generator_cores (float): CPU used by all load generators, in cores of the machine that ran labkit.
+    - <node>_cores (float): CPU used by each server.
+    - lab_cores, kernel_cores, others_cores, idle_cores, stolen_cores (float): see `host_cpu`. If the servers ran on
+      this machine, all `_cores` columns add up to its number of cores.
+    - throttled_percent (float): the share of time that a CPU limit throttled the most throttled server.
+    - pool_busy (float): the fraction of time that connections were in use, 0 to 1.
+    - wait_share (float): the fraction of latency spent waiting for a connection, 0 to 1.
+
+    Values that were not measured are NaN.
+    """
+    usage = resources(run)
+    rows = []
+    for workload, arm, blocks in groups(run):
+        arm_usage = usage[(usage["workload"] == workload) & (usage["arm"] == arm)]
+        mean = arm_usage.groupby(["metric", "node"])["value"].mean()
+        cpu = pooled_cpu_usage(run, [block.facts for block in blocks])
+        row: dict[str, Any] = {"workload": workload, "arm": arm}
+        if cpu is None:
+            node_cores = {
+                node: value / 100 for node, value in _means_by_node(mean, "cpu_percent").items() if node != "host"
+            }
+            row |= {f"{node}_cores": value for node, value in sorted(node_cores.items())}
+        else:
+            row |= {f"{name}_cores": value for name, value in cores_by_consumer(cpu).items() if name != "cores"}
+        row |= {
+            "throttled_percent": max(_means_by_node(mean, "throttled_percent").values(), default=np.nan),
+            "pool_busy": _weighted_mean(blocks, lambda facts: facts.pool_busy_fraction),
+            "wait_share": _wait_share(blocks),
+        }
+        rows.append(row)
+    frame = pd.DataFrame(rows)
+    return frame.reindex(columns=[*frame.columns, *(name for name in _CORE_COLUMNS if name not in frame)])
+
+
+_CORE_COLUMNS = ("generator_cores", "lab_cores", "kernel_cores", "others_cores", "idle_cores", "stolen_cores")
+
+
+def utilisation_percent(run: Run) -> pd.DataFrame:
+    """Return the CPU utilisation of each workload and arm in percent, for the result of `bottleneck`.
+
+    - workload, arm (str).
+    - client_cpu_percent (float): the busiest load generator, in percent of one core.
+    - <node>_cpu_percent, servers_cpu_percent (float): each server and their sum, in percent of one core.
+    - host_cpu_percent (float): the whole machine, in percent of all cores.
+    - throttled_percent, pool_busy, wait_share: as in `utilisation`.
+    """
+    usage, servers = resources(run), [node.name for node in run.record.nodes]
+    cpu = usage[usage["metric"] == "cpu_percent"].groupby(["workload", "arm", "node"])["value"].mean()
+    rows = []
+    for workload, arm, blocks in groups(run):
+        used = {node: float(cpu.get((workload, arm, node), np.nan)) for node in ("host", *servers)}
+        known = {f"{node}_cpu_percent": value for node, value in used.items() if not np.isnan(value)}
+        total = sum(value for node, value in used.items() if node != "host" and not np.isnan(value))
+        row: dict[str, Any] = {"workload": workload, "arm": arm}
+        row["client_cpu_percent"] = _weighted_mean(blocks, lambda facts: facts.generator_cpu_percent)
+        rows.append(row | {"servers_cpu_percent": total or np.nan, "host_cpu_percent": np.nan} | known)
+    shares = utilisation(run)[["workload", "arm", "throttled_percent", "pool_busy", "wait_share"]]
+    return pd.DataFrame(rows, columns=None if rows else ["workload", "arm"]).merge(shares, on=["workload", "arm"])
+
+
+def _means_by_node(mean: Any, metric: str) -> dict[str, float]:
+    return dict(mean[metric]) if metric in mean.index.get_level_values("metric") else {}
+
+
+def _weighted_mean(blocks: list[MeasuredBlock], attribute: Callable[[LoadBlock], float | None]) -> float:
+    """Return the duration-weighted mean of a block attribute, skipping blocks in which it is None."""
+    known = [(value, block.measured_s) for block in blocks if (value := attribute(block.facts)) is not None]
+    return float(np.average([v for v, _ in known], weights=[s for _, s in known])) if known else float("nan")
+
+
+def _wait_share(blocks: list[MeasuredBlock]) -> float:
+    latency = sum(block.right_latency_ms for block in blocks)
+    return sum(block.right_wait_ms for block in blocks) / latency if latency else float("nan")
+
+
+def littles_law(run: Run) -> pd.DataFrame:
+    """Check Little's law for each closed workload and arm: throughput × mean time per request = users.
+
+    - workload, arm (str). An open workload has no users, and so no row.
+    - vus (float): virtual users.
+    - answers_per_s (float): responses per second, including errors.
+    - mean_s (float): their mean latency plus the think time.
+    - in_flight (float): answers_per_s × mean_s.
+    - deviation_percent (float): how far in_flight is from vus.
+    - ok (bool): whether the deviation is within 5 %, or within two standard errors if there are few responses.
+
+    The two sides of the equation come from independent sources, so lost or mistimed requests show up: users from the
+    load's configuration, and time from the full latency of the requests that were due in the measured part. See J. D.
+    C. Little, "A Proof for the Queuing Formula L = λW", Operations Research 9 (1961).
+    """
+    rows = []
+    for workload, arm, all_blocks in groups(run):
+        blocks = [block for block in all_blocks if block.facts.vus is not None]
+        if not blocks:
+            continue
+        seconds = sum(block.measured_s for block in blocks)
+        responses = sum(block.ended for block in blocks)
+        # In a sweep, each number of users has its own mean time per request.
+        total_s = sum(
+            map(_total_user_time_s, group_by(blocks, lambda block: (block.facts.vus, block.facts.think_s)).values())
+        )
+        vus = _weighted_mean(blocks, lambda facts: facts.vus)
+        deviation = (total_s / seconds / vus - 1) * 100
+        # Two standard errors in percent, assuming that the standard deviation of the times equals their mean.
+        limit = max(MAX_DEVIATION_PERCENT, 200 / np.sqrt(max(responses, 1)))
+        rows.append(
+            {"workload": workload, "arm": arm, "vus": vus, "answers_per_s": responses / seconds}
+            | {"mean_s": total_s / responses if responses else np.nan, "in_flight": total_s / seconds}
+            | {"deviation_percent": deviation, "ok": abs(deviation) <= limit}
+        )
+    return pd.DataFrame(rows, columns=_LITTLES_LAW_COLUMNS)
+
+
+def _total_user_time_s(blocks: list[MeasuredBlock]) -> float:
+    """Return the number of responses × (mean latency + think time), in seconds."""
+    requests = sum(block.requests for block in blocks)
+    mean_s = sum(block.latency_ms for block in blocks) / 1e3 / requests if requests else np.nan
+    return sum(block.ended for block in blocks) * (mean_s + blocks[0].facts.think_s)
+
+
+_LITTLES_LAW_COLUMNS = ["workload", "arm", "vus", "answers_per_s", "mean_s", "in_flight", "deviation_percent", "ok"]
+
+
+def piled_up(run: Run) -> pd.DataFrame:
+    """Return one row per workload and arm whose requests piled up in a growing queue.
+
+    That is the case if throughput stayed below the offered rate, and late requests in a block took clearly longer than
+    early ones. Columns: workload, arm (str); offered_per_s, ended_per_s (float), in requests per second.
+    """
+    rows = []
+    for workload, arm, blocks in groups(run):
+        rates = [block.facts.offered_per_s for block in blocks if block.facts.offered_per_s is not None]
+        if len(rates) < len(blocks) or any(block.facts.reported is not None for block in blocks):
+            continue
+        offered_per_s, seconds = sum(rates) / len(rates), sum(block.measured_s for block in blocks)
+        ended = sum(block.ended for block in blocks)
+        # Check the rate first, because the latency check reads all requests again.
+        if (
+            not offered_load.kept_up_with_rate(ended, offered_per_s, seconds)
+            and np.mean([_has_growing_latency(block) for block in blocks]) > 0.5
+        ):
+            rows.append((workload, arm, offered_per_s, ended / seconds))
+    return pd.DataFrame(rows, columns=["workload", "arm", "offered_per_s", "ended_per_s"])
+
+
+def _has_growing_latency(block: MeasuredBlock) -> bool:
+    """Return whether successful requests took clearly longer in the last third of a block than in the first.
+
+    A request is assigned by its due time or, if the block was interrupted, by the time of its response.
+    """
+    spans = block.spans(block.measured_s / 3, 3, asked=not block.facts.interrupted)
+    mean_ms = {third: float(rows.latency_ms[rows.ok].mean()) for third, rows in spans if rows.ok.any()}
+    return {0, 2} <= mean_ms.keys() and mean_ms[2] > _SLOWDOWN_FACTOR * mean_ms[0]
+
+
+def validity(run: Run) -> list[str]:
+    """List the problems that invalidate the measurement, one sentence each; empty if it is valid.
+
+    These are the `validity_problems`, an error rate above 1 %, and a workload without a successful response on some
+    arm.
+    """
+    problems, failing = validity_problems(run), error_rate_problems(run)
+    for row in iter_rows(headline(run)):
+        where = f"{row.workload}, {row.arm}"
+        blocks = [block for block in counted_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
+        # If a server hangs, all users send their request during the warm-up, so none of their errors is counted.
+        if (
+            not row.requests_per_s
+            and row.requests == row.errors
+            and (row.errors or offered_load.has_too_many_errors(blocks))
+        ):
+            problems.append(f"{where}: no successful response was measured{describe_first_error(blocks)}")
+        elif not row.requests_per_s or not row.requests:
+            problems.append(
+                f"{where}: requests take longer than the blocks in which they are measured; make the blocks longer"
+            )
+        elif (row.workload, row.arm) in failing:
+            problems.append(failing[row.workload, row.arm])
+    return problems + interleaved_turns.describe_failures(run)
+
+
+def error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
+    """Map each (workload, arm) with an error rate above 1 % to the sentence that `validity` reports for it."""
+    problems = {}
+    for row in iter_rows(headline(run)):
+        if row.requests and (share := row.errors / row.requests) > ERROR_LIMIT:
+            blocks = [block for block in counted_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
+            problem = f"{percent(share, signed=False)} of the requests were errors, more than {100 * ERROR_LIMIT:g} %"
+            problems[row.workload, row.arm] = f"{row.workload}, {row.arm}: {problem}{describe_first_error(blocks)}"
+    return problems
+
+
+def describe_first_error(blocks: Sequence[LoadBlock]) -> str:
+    """Return the first message of the most common error as a suffix, `; on pg2: …`; empty if none was recorded."""
+    states = sum((Counter(block.sqlstates) for block in blocks), Counter[str]())
+    messages = (
+        block.problems[state] for state, _ in states.most_common(1) for block in blocks if state in block.problems
+    )
+    return next((f"; on {' '.join(message.split()).rstrip('.')}" for message in messages), "")
+
+
+def validity_problems(run: Run) -> list[str]:
+    """List the problems that invalidate a run of any kind: an outage, missing or damaged files, a wrong response."""
+    problems = [*node_outages.describe_unplanned_outages(run), *completeness.find_problems(run)]
+    failures = errors(run)
+    for row in iter_rows(failures[failures["sqlstate"] == WRONG_ANSWER]):
+        first = f", the first one {row.message}" if row.message else ""
+        wrong = count(row.requests, "response was wrong", "responses were wrong")
+        problems.append(f"{row.workload}, {row.arm}: {wrong}{first}")
+    return problems

@@ -1,0 +1,112 @@
+"""Failover trials as DataFrames: one row per trial, or per cell. A cell is all trials with the same settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+
+from labkit._internal.names import APPEND_ROWS
+from labkit._internal.replication import Replication
+from labkit._internal.units import count
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.errors import RunUnreadable
+from labkit.results.schema import TrialBlock
+from labkit.results.store import Run
+
+_MAX_REASONS_SHOWN = 3
+
+
+def trials(run: Run) -> pd.DataFrame:
+    """Return one row per trial of a durability-matrix run.
+
+    - block, mode, level, fault, seed, verdict, rto_ms, rate_per_s, commit_p50_ms, commit_p99_ms: as in run.json.
+    - kept, lost, recovered, gone, wrong: the number of rows in each class of the audit.
+    - lost_late: lost rows that were acknowledged after the fault's first signal; None if not recorded.
+    - signalled_ms: the time from the first signal to the last; None if not recorded.
+    - other_lost: the rows that would have been lost if the other replica had been promoted.
+    - took_s: the duration of the trial, from creating its cluster to its verdict; NaN if not recorded.
+
+    Raises RunUnreadable if the run has no finished trial.
+    """
+    if not run.blocks:
+        raise RunUnreadable(f"{run.id} has no finished trial: it was interrupted before anything was measured")
+    rows = [
+        {name: getattr(trial, name) for name in ("block", "mode", "level", "fault", "seed", "verdict")}
+        | {name: getattr(trial.counts, name) for name in ("kept", "lost", "recovered", "gone")}
+        | {"lost_late": trial.lost_late, "signalled_ms": trial.signalled_ms}
+        | {"other_lost": trial.other_lost, "wrong": trial.counts.wrong}
+        | {name: getattr(trial, name) for name in ("rto_ms", "rate_per_s", "commit_p50_ms", "commit_p99_ms")}
+        | {"took_s": np.nan if trial.took_s is None else trial.took_s}
+        for trial in run.blocks_of(TrialBlock)
+    ]
+    return pd.DataFrame(rows)
+
+
+def summarize_by_cell(
+    trials: pd.DataFrame, key: list[str], more: Callable[[pd.DataFrame], dict[str, Any]]
+) -> pd.DataFrame:
+    """Group trials by `key`, keeping their order; each row has `loss_statistics` and the columns from `more`."""
+    groups = trials.groupby(key, sort=False)
+    return pd.DataFrame(
+        [dict(zip(key, names, strict=True)) | loss_statistics(group) | more(group) for names, group in groups]
+    )
+
+
+def loss_statistics(trials: pd.DataFrame) -> dict[str, Any]:
+    """Summarize the data loss of some trials.
+
+    - trials, judged, unknown: the number of all trials, of those with a verdict, and of those without.
+    - losing: the number of judged trials that lost acknowledged rows.
+    - bound: the exact 95 % upper bound on the fraction of losing trials; about 3/n if none lost rows.
+    - lost_p50, lost_min, lost_max: rows lost per losing trial.
+    - acknowledged: rows acknowledged in all judged trials.
+    - rate_per_s, commit_p99_ms: medians over all trials.
+    """
+    judged = trials[trials["verdict"] != "unknown"]
+    lost = judged.loc[judged["lost"] > 0, "lost"]
+    return {
+        "trials": len(trials),
+        "judged": len(judged),
+        "losing": len(lost),
+        "lost_p50": float(lost.median()) if len(lost) else 0.0,
+        "lost_min": int(min(lost, default=0)),
+        "lost_max": int(max(lost, default=0)),
+        "bound": proportion_upper_bound(len(lost), len(judged)),
+        "unknown": len(trials) - len(judged),
+        "acknowledged": int((judged["kept"] + judged["lost"]).sum()),
+        "rate_per_s": float(trials["rate_per_s"].median()),
+        "commit_p99_ms": float(trials["commit_p99_ms"].median()),
+    }
+
+
+def with_headline_columns(cells: pd.DataFrame, arm: pd.Series[str]) -> pd.DataFrame:
+    """Add the columns that every experiment's headline has: workload, arm, requests_per_s and p99_ms."""
+    frame = cells.drop(columns="arm", errors="ignore")
+    frame.insert(0, "workload", APPEND_ROWS)
+    frame.insert(1, "arm", arm)
+    return frame.assign(requests_per_s=frame["rate_per_s"], p99_ms=frame["commit_p99_ms"])
+
+
+def is_synchronous(rows: pd.DataFrame) -> npt.NDArray[np.bool_]:
+    """Return for each trial or cell whether its commits waited for a replica."""
+    return np.array(
+        [Replication.parse(row.mode, row.level).guaranteed_replicas > 0 for row in iter_rows(rows)], dtype=bool
+    )
+
+
+def trial_problems(trials: pd.DataFrame) -> list[str]:
+    """List the problems that invalidate these trials: unexpected rows, and missing verdicts with their reasons."""
+    messages = []
+    if wrong := int(trials["wrong"].sum()):
+        messages.append(f"{count(wrong, 'row is', 'rows are')} present but should not be")
+    if len(unjudged := trials[trials["verdict"] == "unknown"]):
+        distinct = list(dict.fromkeys(unjudged.get("reason", ())))
+        more = [f"{len(distinct) - _MAX_REASONS_SHOWN} more"] * (len(distinct) > _MAX_REASONS_SHOWN)
+        why = f": {'; '.join([*distinct[:_MAX_REASONS_SHOWN], *more])}" if distinct else ""
+        messages.append(f"{count(len(unjudged), 'trial has', 'trials have')} no verdict{why}")
+    return messages

@@ -1,0 +1,180 @@
+"""The trials of a managed-failover run as a DataFrame: outage, failover phases, data loss and split brain."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import Any, get_args
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal import names
+from labkit._internal.replication import Replication
+from labkit.analysis.frames.host_cpu import disturbed_blocks
+from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.errors import RunUnreadable
+from labkit.results.schema import ManagedBlock, ManagerPreset, PrimaryClaim
+from labkit.results.store import Run
+
+PHASES: tuple[names.FailoverPhase, ...] = get_args(names.FailoverPhase)
+BUILTIN_MANAGER = "labkit"
+"""The built-in failover. It needs no consensus and kills through the OS, so it is a lower bound, not a competitor."""
+
+
+@once_a_run
+def trials(run: Run) -> pd.DataFrame:
+    """Return one row per trial, in the order they ran.
+
+    Settings and result:
+    - block, seed (int); manager, preset, fault, mode, level, verdict, reason (str).
+    - arm (str): the display name of the manager and preset.
+    - kept, lost, wrong: the number of rows in each class of the audit.
+    - fatal (bool): the fault stopped the old primary from serving. able (bool): it could go on serving writers.
+    - disturbed (bool): other programs took CPU from the trial.
+    - timeout_s: the writers' transaction timeout. through (bool): they used the user's own pooler or proxy.
+
+    Durations in ms:
+    - rto_ms: the outage; inf if no row was acknowledged after it began, NaN if none ever was.
+    - watched_ms: from the start of the outage until the writers stopped.
+    - client_ms: from writable_ms until a writer found that primary; NaN if the outage ended in another way.
+    - signalled_ms: from the first signal sent to the server to the last.
+
+    Times in ms since the fault:
+    - silent_ms, written_ms: the start and the end of the outage.
+    - detected_ms, elected_ms, promoted_ms: the end of each phase; NaN if the manager's log does not show it.
+    - writable_ms: the new (or else the restarted) primary accepted writes; NaN if there was none, or if not probed.
+    - back_ms: the old primary was back as a replica.
+
+    Roles after the fault:
+    - failed_over (bool): another node became primary.
+    - restarted (bool): the old primary went down and was primary again before any other node. Both may be true.
+    - divided (bool): split brain, two nodes acknowledged rows at the same time.
+    - by_two, by_two_survived: rows acknowledged during the split brain, and those that survived (NaN: not read back).
+    - claimed_by_two: two nodes reported being primary at the same time. Like false_failover and by_itself, it is 1, 0,
+      or NaN for unknown.
+
+    Raises RunUnreadable if the run has no finished trial.
+    """
+    if not run.blocks:
+        raise RunUnreadable(f"{run.id} has no finished trial: it was interrupted before anything was measured")
+    disturbed, arm = disturbed_blocks(run), _arm_names(run)
+    serves = {kind.fault for kind in run.record.faults if kind.serves}
+    return pd.DataFrame(
+        [
+            {name: getattr(block, name) for name in _COPIED_FIELDS}
+            | {"arm": arm[block.manager, block.preset], "disturbed": block.block in disturbed}
+            | {name: getattr(block.counts, name, 0) for name in ("kept", "lost", "wrong")}
+            | _timing_columns(block)
+            | _split_brain_columns(block)
+            | {"fatal": block.fault not in serves}
+            | {name: _float_or_nan(getattr(block, name)) for name in ("by_itself", "signalled_ms")}
+            | _necessity_columns(block, fatal=block.fault not in serves)
+            | _successor_columns(block, fatal=block.fault not in serves)
+            | {"timeout_s": run.parameters.get("timeout_s", np.nan), "through": bool(run.parameters.get("through"))}
+            for block in run.blocks_of(ManagedBlock)
+        ]
+    )
+
+
+_COPIED_FIELDS = (
+    "block",
+    "manager",
+    "preset",
+    "fault",
+    "mode",
+    "level",
+    "seed",
+    "verdict",
+    "reason",
+    "rate_per_s",
+    "commit_p99_ms",
+)
+
+
+def manager_declarations(run: Run) -> dict[tuple[str, str], ManagerPreset]:
+    """Return each manager's declared timings and expected outages, keyed by (manager, preset)."""
+    return {(declared.manager, declared.preset): declared for declared in run.record.managers}
+
+
+def _arm_names(run: Run) -> dict[tuple[str, str], str]:
+    """Map (manager, preset) to a display name. The preset is omitted if the run tried only the default."""
+    titles = {name: declared.title for (name, _), declared in manager_declarations(run).items()}
+    presets: dict[str, dict[str, None]] = {}
+    for block in run.blocks_of(ManagedBlock):
+        presets.setdefault(block.manager, {})[block.preset] = None
+    return {
+        (name, preset): titles.get(name, name) + (f" {preset}" if list(tried) != ["default"] else "")
+        for name, tried in presets.items()
+        for preset in tried
+    }
+
+
+def _timing_columns(block: ManagedBlock) -> dict[str, float]:
+    begins, ends = block.last_before_ns, block.first_after_ns
+    never = begins is not None and ends is None
+    reached = {phase: [event.at_ns for event in block.phases if event.phase == phase] for phase in PHASES}
+    after = {phase: [at for at in times if at >= block.fault_ns] for phase, times in reached.items()}
+    return {
+        "rto_ms": np.inf if never else _float_or_nan(block.rto_ms),
+        "watched_ms": np.nan if begins is None else (block.to_ns - begins) / 1e6,
+        "silent_ms": np.nan if begins is None else (begins - block.fault_ns) / 1e6,
+        "written_ms": np.inf if never else np.nan if ends is None else (ends - block.fault_ns) / 1e6,
+        **{f"{phase}_ms": (min(at) - block.fault_ns) / 1e6 if at else np.nan for phase, at in after.items()},
+        "back_ms": np.nan if block.back_ns is None else (block.back_ns - block.fault_ns) / 1e6,
+    }
+
+
+def _necessity_columns(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
+    """Return whether the old primary could still serve, and whether the failover was therefore unnecessary.
+
+    A primary that is partitioned from its synchronous replicas is alive, but cannot acknowledge any commit.
+    """
+    stuck = block.fault == "primary-cut-off" and Replication.parse(block.mode, block.level).guaranteed_replicas > 0
+    return {"able": not fatal and not stuck, "false_failover": 0.0 if stuck else _float_or_nan(block.false_failover)}
+
+
+def _successor_columns(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
+    """Return which node was primary after the fault, when it became writable, and how long writers took to find it."""
+    later = [claim for claim in block.claims if claim.from_ns > block.fault_ns]
+    others = [claim for claim in later if claim.node != block.old]
+    failed_over = bool(others or block.false_failover) or block.new not in (None, block.old)
+    restarted = fatal and bool(later) and later[0].node == block.old
+    begins, ends = block.last_before_ns, block.first_after_ns
+    # A writer may commit on the new primary before the client that probes each node does.
+    if failed_over:
+        claims, rows = others, [span.from_ns for span in block.acknowledged if span.node != block.old]
+    else:
+        claims, rows = later if restarted else [], [] if ends is None else [ends]
+    commits = [claim.committed_ns for claim in claims if claim.committed_ns is not None]
+    writable = min(commits + rows) if commits else np.nan
+    return {
+        "failed_over": failed_over,
+        "restarted": restarted,
+        "writable_ms": (writable - block.fault_ns) / 1e6,
+        "client_ms": (_float_or_nan(ends) - writable) / 1e6
+        if _float_or_nan(begins) <= writable <= _float_or_nan(ends)
+        else np.nan,
+    }
+
+
+def _split_brain_columns(block: ManagedBlock) -> dict[str, Any]:
+    split_brain, claimed = block.split_brain, float(longest_overlap_ns(block.claims) > 0) if block.claims else np.nan
+    if split_brain is None:
+        return {"claimed_by_two": claimed, "divided": False, "by_two": 0, "by_two_survived": 0.0}
+    return {
+        "claimed_by_two": claimed,
+        "divided": True,
+        "by_two": sum(split_brain.acknowledged.values()),
+        "by_two_survived": np.nan if split_brain.survived is None else float(sum(split_brain.survived.values())),
+    }
+
+
+def longest_overlap_ns(claims: Sequence[PrimaryClaim]) -> int:
+    """Return the longest time for which two nodes both reported being primary; 0 or less if they never did."""
+    pairs = ((a, b) for a, b in itertools.combinations(claims, 2) if a.node != b.node)
+    return max((min(a.to_ns, b.to_ns) - max(a.from_ns, b.from_ns) for a, b in pairs), default=0)
+
+
+def _float_or_nan(value: float | None) -> float:
+    return np.nan if value is None else float(value)

@@ -1,0 +1,420 @@
+"""The measured requests of a run, block by block, read in bounded memory however long the run is.
+
+`read_measured_blocks` reads a run once and keeps counts, sums and a latency histogram for each block. Individual
+requests stay in memory only for small runs; for larger ones they are read again in chunks when needed.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal, get_args
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+
+from labkit._internal.percentiles import interpolate, neighbour_indices
+from labkit.analysis.frames import percentile_algorithms
+from labkit.analysis.frames.per_run_cache import cache_per_run
+from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelector
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, widening_factor
+from labkit.errors import RunUnreadable
+from labkit.results.parquet import RowGroupLocation, Tables
+from labkit.results.schema import DROPPED, UNEXPLAINED, GeneratorSummary, LoadBlock
+from labkit.results.store import Run
+
+Float32Array = npt.NDArray[np.float32]
+BoolArray = npt.NDArray[np.bool_]
+LatencyKind = Literal["latency", "wait", "service"]
+_LATENCY_KINDS: tuple[LatencyKind, ...] = get_args(LatencyKind)
+
+MAX_CACHED_ROWS = 4_000_000
+"""The requests of a run stay in memory, at 15 bytes each, if there are at most this many."""
+MAX_TIME_BINS = 600
+"""The maximum number of time bins per workload and arm: one per second for up to ten minutes."""
+ROWS_PER_PASS = 500_000
+"""The number of requests that are processed at a time in a large run."""
+_TIME_COLUMNS = ("block", "start_ns", "wait_ns", "latency_ns", "outcome")
+_COLUMNS = (*_TIME_COLUMNS, "sqlstate")
+
+
+@dataclass(frozen=True)
+class RequestArrays:
+    """Requests of one block as parallel arrays. Each was due in the measured part, completed in it, or both."""
+
+    done_s: Float32Array  # time of the response, since the end of the warm-up
+    latency_ms: Float32Array
+    wait_ms: Float32Array
+    ok: BoolArray
+    due: BoolArray  # due in the measured part
+    came: BoolArray  # completed in the measured part
+
+    def successful_ms(self, column: LatencyKind) -> Float32Array:
+        """Return a time in ms for each successful request: latency, connection wait, or latency minus that wait."""
+        if column == "latency":
+            return self.latency_ms[self.ok]
+        if column == "wait":
+            return self.wait_ms[self.ok]
+        return self.latency_ms[self.ok] - self.wait_ms[self.ok]
+
+    @property
+    def due_s(self) -> Float32Array:
+        """The time at which each request was due, in seconds since the end of the warm-up."""
+        return self.done_s - self.latency_ms / np.float32(1e3)
+
+    def select(self, chosen: npt.NDArray[Any]) -> RequestArrays:
+        """Return the requests selected by a mask or an index array."""
+        return RequestArrays(*(column[chosen] for column in vars(self).values()))
+
+    @classmethod
+    def concatenate(cls, rows: Iterable[RequestArrays]) -> RequestArrays:
+        """Concatenate several sets of requests."""
+        columns = (vars(part).values() for part in rows)
+        empty = (*(np.empty(0, np.float32) for _ in range(3)), *(np.empty(0, np.bool_) for _ in range(3)))
+        return cls(*map(np.concatenate, zip(empty, *columns, strict=True)))
+
+
+class OpsRowGroup:
+    """A Parquet row group of the `ops` table as NumPy arrays, converted once for all the blocks in it."""
+
+    def __init__(self, frame: pd.DataFrame) -> None:
+        self.block, self.start_ns, self.wait_ns, self.latency_ns = (
+            frame[name].to_numpy() for name in ("block", "start_ns", "wait_ns", "latency_ns")
+        )
+        outcomes, codes = _decode(frame["outcome"])
+        self.ok: BoolArray = (outcomes == "ok")[codes]
+        self.states, self.state_codes = _decode(frame["sqlstate"]) if "sqlstate" in frame else (outcomes[:0], codes[:0])
+
+
+def _decode(column: pd.Series[Any]) -> tuple[npt.NDArray[np.object_], npt.NDArray[Any]]:
+    """Return the distinct values of a text column and each row's index into them; a null (index -1) selects ""."""
+    values = pd.Categorical(column.array)
+    return np.array([*values.categories.tolist(), ""], object), values.codes
+
+
+@dataclass
+class _Chunk:
+    """The requests of one block within one row group: their location on disk, their number and their time span."""
+
+    place: RowGroupLocation
+    count: int
+    asked_s: float  # due time of the first request, since the end of the warm-up
+    first_s: float  # time of the first response
+    last_s: float  # time of the last response
+    rows: RequestArrays | None
+
+    def begins_s(self, *, asked: bool) -> float:
+        return self.asked_s if asked else self.first_s
+
+
+@dataclass
+class MeasuredBlock:
+    """Totals of the requests that were due in a block's measured part, with access to the individual requests."""
+
+    facts: LoadBlock
+    begins_s: float  # start of the measured part on the arm's time axis
+    answers: float = 0.0  # successful responses, each weighted by its overlap with the measured part; for throughput
+    ended: float = 0.0  # like `answers`, but including requests that were sent and failed
+    requests: int = 0
+    errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> number of failed requests
+    latency_ms: float = 0.0  # the sum over all requests
+    right_latency_ms: float = 0.0  # the sum over successful requests
+    right_wait_ms: float = 0.0
+    fastest_ms: float = np.inf  # among successful requests
+    slowest_ms: float = -np.inf
+    counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # histograms, for `order_statistics`
+    _pieces: list[_Chunk] = field(default_factory=list)
+
+    @property
+    def measured_s(self) -> float:
+        return self.facts.measured_s
+
+    @property
+    def right(self) -> int:
+        """The number of successful requests."""
+        return self.requests - self.errors.total()
+
+    def named(self, *names: str) -> dict[str, Any]:
+        """Return the named attributes of the underlying LoadBlock, for the first columns of a DataFrame row."""
+        return {name: getattr(self.facts, name) for name in names}
+
+    def report(self, said: GeneratorSummary) -> None:
+        """Take the totals from the summary of a load generator that does not record individual requests."""
+        self.requests, self.errors = said.requests, Counter({UNEXPLAINED: said.errors} if said.errors else {})
+        self.answers, self.ended = self.right, self.requests
+        self.latency_ms = _total_from_mean(self.requests, said.turn_ms)
+        self.right_latency_ms = _total_from_mean(self.right, said.mean_ms)
+        self.right_wait_ms = np.nan
+        self.fastest_ms = said.percentiles_ms.get("0", np.nan)
+        self.slowest_ms = said.percentiles_ms.get("100", np.nan)
+
+    def rows(self) -> Iterator[RequestArrays]:
+        """Yield the block's requests in chunks, in the order they were written. Raises RunUnreadable."""
+        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._pieces)
+
+    def spans(
+        self, width_s: float, count: int | None = None, *, asked: bool = False
+    ) -> Iterator[tuple[int, RequestArrays]]:
+        """Yield (bin number, requests) for time bins of `width_s` seconds, starting at the end of the warm-up.
+
+        A request is binned by the time of its response or, with `asked`, by its due time; requests that were due in the
+        warm-up are then omitted. Empty bins are skipped. If `count` is given, there are that many bins and the last one
+        also takes all later requests. Raises RunUnreadable.
+        """
+        last_span = np.inf if count is None else count - 1
+        edges, held = [0.0], 0
+        for chunk in sorted(self._pieces, key=lambda chunk: chunk.begins_s(asked=asked)):
+            span = min(chunk.begins_s(asked=asked) // width_s, last_span)
+            if held + chunk.count > ROWS_PER_PASS and span > edges[-1]:
+                edges, held = [*edges, span], 0
+            held += chunk.count
+        for first, end in itertools.pairwise([*edges, np.inf]):
+            # A chunk's time span is only float32-accurate, so look one bin further on each side and filter by row.
+            near = [
+                chunk
+                for chunk in self._pieces
+                if chunk.last_s >= (first - 1) * width_s and chunk.begins_s(asked=asked) <= (end + 1) * width_s
+            ]
+            parts = []
+            for rows in map(self._read_chunk, near):
+                when = rows.due_s if asked else rows.done_s
+                # In float32, a request that was due at the very start may get a slightly negative time.
+                number = np.clip(np.floor(when / np.float32(width_s)), 0, last_span)
+                inside = (number >= first) & (number < end) & (rows.due if asked else rows.came)
+                parts.append((number[inside], rows.select(inside)))
+            if not any(len(number) for number, _ in parts):
+                continue
+            number, rows = (
+                np.concatenate([part[0] for part in parts]),
+                RequestArrays.concatenate(part[1] for part in parts),
+            )
+            order = np.argsort(number, kind="stable")
+            spans, begins = np.unique(number[order], return_index=True)
+            for span, begin, stop in zip(spans, begins, [*begins[1:], len(order)], strict=True):
+                yield int(span), rows.select(order[begin:stop])
+
+    def _read_chunk(self, chunk: _Chunk) -> RequestArrays:
+        if chunk.rows is not None:
+            return chunk.rows
+        table = Tables(chunk.place.part.parents[1]).read_at(chunk.place, _TIME_COLUMNS)
+        return _select_requests(OpsRowGroup(table), self.facts)[0]
+
+    def _take(self, batch: OpsRowGroup, place: RowGroupLocation, *, keep: bool) -> None:
+        """Add this block's requests from one row group to the totals. With `keep`, also cache the requests."""
+        rows, in_block = _select_requests(batch, self.facts)
+        self._add_responses(batch)
+        if not len(rows.ok):
+            return
+        asked_s, first_s, last_s = float(rows.due_s.min()), float(rows.done_s.min()), float(rows.done_s.max())
+        self._pieces.append(_Chunk(place, len(rows.ok), asked_s, first_s, last_s, rows if keep else None))
+        rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
+        self.requests += len(rows.ok)
+        self.errors.update(batch.states[codes[~rows.ok]].tolist())
+        latency = rows.successful_ms("latency")
+        self.latency_ms += float(rows.latency_ms.sum(dtype=np.float64))
+        self.right_latency_ms += float(latency.sum(dtype=np.float64))
+        self.right_wait_ms += float(rows.successful_ms("wait").sum(dtype=np.float64))
+        if len(latency):
+            self.fastest_ms = min(self.fastest_ms, float(latency.min()))
+            self.slowest_ms = max(self.slowest_ms, float(latency.max()))
+        for column in _LATENCY_KINDS if self.facts.has_wait_times else _LATENCY_KINDS[:1]:
+            new_counts = BucketCounts.from_values(rows.successful_ms(column))
+            self.counts[column] = (
+                BucketCounts.merge([self.counts[column], new_counts]) if column in self.counts else new_counts
+            )
+
+    def _add_responses(self, batch: OpsRowGroup) -> None:
+        """Add a row group's responses to the throughput, including requests that span the whole measured part."""
+        in_block = batch.block == self.facts.block
+        shares = self.facts.throughput_weights(batch.start_ns[in_block], batch.latency_ns[in_block])
+        self.answers += float(shares[batch.ok[in_block]].sum())
+        self.ended += float(shares[(batch.states != DROPPED)[batch.state_codes[in_block]]].sum())
+
+    def _drop_cached_rows(self) -> None:
+        """Free the cached requests; they are read from disk again when needed."""
+        for chunk in self._pieces:
+            chunk.rows = None
+
+
+def _total_from_mean(count: int, mean: float | None) -> float:
+    return 0.0 if not count else np.nan if mean is None else count * mean
+
+
+def _select_requests(batch: OpsRowGroup, facts: LoadBlock) -> tuple[RequestArrays, BoolArray]:
+    """Return the measured requests of a block among those of a batch, and the mask that selects them."""
+    start_ns, latency_ns = batch.start_ns, batch.latency_ns
+    due, completed = facts.due_mask(start_ns, latency_ns), facts.completed_mask(start_ns, latency_ns)
+    selected = (batch.block == facts.block) & (due | completed)
+    rows = RequestArrays(
+        ((start_ns[selected] + latency_ns[selected] - facts.warm_until_ns) / 1e9).astype(np.float32),
+        (latency_ns[selected] / 1e6).astype(np.float32),
+        (batch.wait_ns[selected] / (1e6 if facts.has_wait_times else np.nan)).astype(np.float32),
+        batch.ok[selected],
+        due[selected],
+        completed[selected],
+    )
+    return rows, selected
+
+
+def block_offsets(blocks: Sequence[LoadBlock]) -> list[float]:
+    """Return the start of each block's measured part in seconds, with the rounds of a workload and arm joined."""
+    ends: dict[tuple[str, str], float] = {}
+    begins = []
+    for facts in blocks:
+        group = (facts.workload, facts.arm)
+        begins.append(ends.get(group, 0.0))
+        ends[group] = begins[-1] + facts.measured_s
+    return begins
+
+
+def bin_widths(blocks: Sequence[LoadBlock]) -> list[float]:
+    """Return each block's time bin width: 1 s, or more if its arm would otherwise exceed `MAX_TIME_BINS` bins."""
+    arms = group_by(blocks, lambda facts: (facts.workload, facts.arm))
+    seconds = {arm: sum(facts.measured_s for facts in arm_blocks) for arm, arm_blocks in arms.items()}
+    return [max(1.0, seconds[facts.workload, facts.arm] / MAX_TIME_BINS) for facts in blocks]
+
+
+@cache_per_run
+def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
+    """Read the requests of `counted_blocks`, in the order the blocks ran. Raises RunUnreadable if there are none."""
+    facts = counted_blocks(run)
+    if not facts:
+        raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
+    has_requests = any(block.reported is None for block in facts)
+    return _read_blocks(facts, run.tables.located_batches("ops", _COLUMNS) if has_requests else ())
+
+
+def counted_blocks(run: Run) -> list[LoadBlock]:
+    """Return the load blocks that count towards the run's results.
+
+    This excludes short intervention rounds, blocks that were replaced by a repetition, and blocks that were interrupted
+    during their warm-up.
+    """
+    return [block for block in run.blocks_of(LoadBlock) if block.has_figures]
+
+
+def intervention_blocks(run: Run) -> list[LoadBlock]:
+    """Return the blocks of the short rounds after the measurement, each of which changes at most one setting."""
+    return [block for block in run.blocks_of(LoadBlock) if block.intervention and block.measured_s > 0]
+
+
+def read_intervention_blocks(run: Run) -> list[MeasuredBlock]:
+    """Read the requests of `intervention_blocks`."""
+    facts = intervention_blocks(run)
+    numbers = [block.block for block in facts if block.reported is None]
+    return _read_blocks(
+        facts, (row_group for number in numbers for row_group in run.tables.located_batches("ops", _COLUMNS, number))
+    )
+
+
+def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
+    """Split one continuous block into segments that serve as rounds.
+
+    Each segment carries the factor that widens confidence intervals for autocorrelation; see `batch_means`.
+    """
+    slices, width_s = (
+        np.full((2, SEGMENTS * SLICES_PER_SEGMENT), np.nan),
+        block.measured_s / SEGMENTS / SLICES_PER_SEGMENT,
+    )
+    for number, rows in block.spans(width_s, SEGMENTS * SLICES_PER_SEGMENT):
+        latency_ms = rows.successful_ms("latency")
+        slices[:, number] = len(latency_ms), np.log(latency_ms + 1e-3).mean() if len(latency_ms) else np.nan
+    factor, facts = min(20.0, max(widening_factor(series, SEGMENTS) for series in slices)), block.facts
+    edges = np.linspace(facts.warm_until_ns, facts.to_ns, SEGMENTS + 1).astype(np.int64).tolist()
+    segments = [
+        facts.changed(
+            round=number,
+            warm_until_ns=start,
+            to_ns=end,
+            widened_by=factor,
+            interrupted=facts.interrupted and end == edges[-1],
+        )
+        for number, (start, end) in enumerate(itertools.pairwise(edges))
+    ]
+    return [
+        _read_blocks([segment], run.tables.located_batches("ops", _COLUMNS, facts.block))[0] for segment in segments
+    ]
+
+
+def _read_blocks(
+    facts: Sequence[LoadBlock], row_groups: Iterable[tuple[RowGroupLocation, pd.DataFrame]]
+) -> list[MeasuredBlock]:
+    blocks = {
+        load_block.block: MeasuredBlock(load_block, begins_s)
+        for load_block, begins_s in zip(facts, block_offsets(facts), strict=True)
+    }
+    for block in blocks.values():
+        if block.facts.reported is not None:
+            block.report(block.facts.reported)
+    keep = True
+    for place, frame in row_groups:
+        batch = OpsRowGroup(frame)
+        # Skip requests of blocks that are not listed, such as one that was interrupted before its measured part.
+        for number in blocks.keys() & set(pd.unique(batch.block).tolist()):
+            blocks[number]._take(batch, place, keep=keep)
+        if keep and sum(block.requests for block in blocks.values()) > MAX_CACHED_ROWS:
+            keep = False
+            for block in blocks.values():
+                block._drop_cached_rows()
+    return list(blocks.values())
+
+
+def groups(run: Run) -> Iterator[tuple[str, str, list[MeasuredBlock]]]:
+    """Yield (workload, arm, blocks), ordered by workload and then by arm, each in the order they first ran."""
+    blocks = group_by(read_measured_blocks(run), lambda block: (block.facts.workload, block.facts.arm))
+    workloads, arms = map(dict.fromkeys, zip(*blocks, strict=True))
+    return ((*key, blocks[key]) for key in itertools.product(workloads, arms) if key in blocks)
+
+
+def generator_summaries(blocks: Sequence[MeasuredBlock]) -> list[GeneratorSummary]:
+    """Return the summaries of those blocks whose load generator did not record individual requests."""
+    return [block.facts.reported for block in blocks if block.facts.reported is not None]
+
+
+def order_statistics(
+    blocks: Sequence[MeasuredBlock], wanted: dict[LatencyKind, npt.NDArray[np.int64]]
+) -> dict[LatencyKind, Float32Array]:
+    """Return the latencies at the `wanted` ranks (from 0, ascending) among the successful requests of some blocks."""
+    if sum(block.requests for block in blocks) <= ROWS_PER_PASS:
+        pooled = RequestArrays.concatenate(rows for block in blocks for rows in block.rows())
+        return {name: np.partition(pooled.successful_ms(name), ranks)[ranks] for name, ranks in wanted.items()}
+    selectors = {
+        name: RankSelector(BucketCounts.merge(block.counts[name] for block in blocks if block.requests), ranks)
+        for name, ranks in wanted.items()
+    }
+    for rows in (rows for block in blocks for rows in block.rows()):
+        for name, selector in selectors.items():
+            selector.add(rows.successful_ms(name))
+    return {name: selector.values() for name, selector in selectors.items()}
+
+
+def pooled_percentiles(
+    blocks: Sequence[MeasuredBlock], wanted: dict[LatencyKind, Sequence[float]]
+) -> dict[LatencyKind, list[float]]:
+    """Return percentiles of the pooled successful requests of some blocks; see `labkit._internal.percentiles`.
+
+    A value is NaN if no request succeeded, or if a load generator's summary does not provide it.
+    """
+    unknown = {name: [float("nan")] * len(percents) for name, percents in wanted.items()}
+    if summaries := generator_summaries(blocks):
+        only_summaries = len(summaries) == len(blocks)  # individual requests and summaries cannot be pooled
+        return unknown | (
+            {"latency": percentile_algorithms.percentiles_from_summaries(summaries, wanted["latency"])}
+            if only_summaries
+            else {}
+        )
+    count = sum(block.right for block in blocks)
+    if not count:
+        return unknown
+    waits = all(block.facts.has_wait_times for block in blocks)
+    neighbour_ranks = {
+        name: neighbour_indices(count, percents) for name, percents in wanted.items() if waits or name == "latency"
+    }
+    latencies = order_statistics(blocks, {name: ranks for name, (ranks, _) in neighbour_ranks.items()})
+    return unknown | {
+        name: interpolate(latencies[name], share).tolist() for name, (_, share) in neighbour_ranks.items()
+    }

@@ -1,0 +1,126 @@
+"""Sampled metrics in wide format: one row per node and second, on the time axis of `per_second`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+
+from labkit.analysis.frames import block_timeline, request_table
+from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.resource_samples import resources, resources_during
+from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.results.schema import LoadBlock, TrialBlock
+from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered
+from labkit.results.store import Run
+
+Float64Array = npt.NDArray[np.float64]
+
+_CONNECTION_METRICS = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
+_COPIED_METRICS = (
+    *("cpu_percent", "memory_bytes", "cached_bytes", "read_bytes_per_s", "written_bytes_per_s"),
+    *("received_bytes_per_s", "sent_bytes_per_s", "lag_bytes", "lag_s"),
+)
+NODE_METRICS = {name: (name,) for name in _COPIED_METRICS} | {
+    "connections": _CONNECTION_METRICS,
+    "active_connections": _CONNECTION_METRICS[:1],
+}
+"""Column name -> the metrics of `resources` that are summed for it."""
+HOST_METRICS = {"load1": ("load1",), "runnable": ("runnable",), "host_cpu_percent": ("cpu_percent",)}
+_COLUMNS = ["workload", "arm", "second", "node", "role", *NODE_METRICS, *HOST_METRICS]
+_BIN_HALF_WIDTH = 0.6
+"""How far a bin extends to each side of its middle, in bin widths. Above 0.5, so that samples on its edges count."""
+_MAX_SAMPLE_DISTANCE = 1.5
+"""A bin without a sample takes the nearest one, up to this many sampling intervals away."""
+
+
+@once_a_run
+def by_node(run: Run) -> pd.DataFrame:
+    """Return one row per node and second, with the node's role and metrics. `Run.resources` lists the columns."""
+    blocks = block_timeline.timed_blocks(run)
+    is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
+    samples = (
+        resources(run) if is_load else resources_during(run, [_to_load_block(block) for block in iter_rows(blocks)])
+    )
+    node_frames = []
+    for (workload, arm), rows in request_table.per_second(run).groupby(["workload", "arm"], sort=False):
+        arm_samples = filter_rows(samples, workload=str(workload), arm=str(arm))
+        if not arm_samples.empty:
+            times_ns = _to_run_clock(
+                rows["second"].to_numpy(), filter_rows(blocks, workload=str(workload), arm=str(arm))
+            )
+            node_frames += _frames_by_node(run, rows[["workload", "arm", "second"]], arm_samples, times_ns)
+    return (
+        pd.concat(node_frames).sort_index(kind="stable").reset_index(drop=True)
+        if node_frames
+        else pd.DataFrame(columns=_COLUMNS)
+    )
+
+
+def _to_load_block(block: Any) -> LoadBlock:
+    """Convert a row of `timed_blocks`, even a failover trial, to the minimal LoadBlock for `resources_during`."""
+    times = {"from_ns": block.from_ns, "warm_until_ns": block.from_ns, "to_ns": block.to_ns}
+    return LoadBlock.model_construct(workload=block.workload, arm=block.arm, round=block.round, **times)
+
+
+def _to_run_clock(seconds: Float64Array, blocks: pd.DataFrame) -> Float64Array:
+    """Convert seconds on an arm's time axis to ns since the run's epoch."""
+    block_index = np.searchsorted(blocks["begins_s"], seconds, side="right") - 1
+    return np.asarray(
+        blocks["from_ns"].to_numpy()[block_index] + 1e9 * (seconds - blocks["begins_s"].to_numpy()[block_index])
+    )
+
+
+def _frames_by_node(run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Float64Array) -> list[pd.DataFrame]:
+    """Return one frame per node, with one row per time bin of a workload and arm."""
+    middles = bins["second"].to_numpy()
+    width_s = 2 * middles[0]
+    interval_s = max(float(run.parameters.get("sample_interval_s") or 1), 1.0 if run.record.provider == "docker" else 0)
+    reach_s = np.full(len(middles), _MAX_SAMPLE_DISTANCE * max(interval_s, width_s))
+    series = dict(list(samples.sort_values("second").groupby(["node", "metric"])))
+    for key in (key for key in series if key[1] == "lag_s"):
+        # `replay_lag` keeps its last value while a replica sends no feedback, so drop repeated non-zero values.
+        series[key] = series[key][series[key]["value"].diff().ne(0) | series[key]["value"].eq(0)]
+
+    def sampled(node: str, metrics: Sequence[str], reach_s: Float64Array = reach_s) -> Float64Array:
+        return np.asarray(sum(_average_in_bins(middles, series.get((node, name)), reach_s) for name in metrics))
+
+    host, frames = {column: sampled("host", metrics) for column, metrics in HOST_METRICS.items()}, []
+    for node in run.record.nodes:
+        in_recovery = pd.Series(sampled(node.name, ["in_recovery"])).ffill().bfill()
+        role = np.where(in_recovery.isna(), node.role or "down", np.where(in_recovery >= 0.5, "replica", "primary"))
+        for trial in (block for block in run.blocks if isinstance(block, TrialBlock) and block.new == node.name):
+            role = np.where(times_ns >= trial.promoted_ns, "primary", role)  # earlier releases did not sample roles
+        # The sampler notices a change only at its next tick, so each bin is judged by its end.
+        down = _is_down(run, node.name, times_ns + 1e9 * _BIN_HALF_WIDTH * width_s)
+        values = {name: sampled(node.name, metrics, reach_s * ~down) for name, metrics in NODE_METRICS.items()}
+        values |= {name: np.where(role == "primary", np.nan, values[name]) for name in ("lag_bytes", "lag_s")}
+        frames.append(bins.assign(node=node.name, role=np.where(down, "down", role), **values, **host))
+    return frames
+
+
+def _average_in_bins(middles: Float64Array, samples: pd.DataFrame | None, reach_s: Float64Array) -> Float64Array:
+    """Average the samples in each bin. A bin without any takes the nearest sample within its reach, or else NaN."""
+    if samples is None:
+        return np.full(len(middles), np.nan)
+    times, values, width_s = samples["second"].to_numpy(), samples["value"].to_numpy(), 2 * middles[0]
+    first, end = (np.searchsorted(times, middles + side * _BIN_HALF_WIDTH * width_s) for side in (-1, 1))
+    sums = np.concatenate([[0.0], np.cumsum(values)])
+    before, after = np.clip(first - 1, 0, None), np.clip(end, None, len(times) - 1)
+    nearest = np.where(abs(times[before] - middles) <= abs(times[after] - middles), before, after)
+    fallback = np.where(abs(times[nearest] - middles) <= reach_s, values[nearest], np.nan)
+    return np.where(end > first, (sums[end] - sums[first]) / np.maximum(end - first, 1), fallback)
+
+
+def _is_down(run: Run, node: str, times_ns: Float64Array) -> npt.NDArray[np.bool_]:
+    """Return for each of `times_ns` whether the node was unresponsive to the sampler."""
+    changes = [
+        event
+        for event in run.events_of(Event)
+        if isinstance(event, ProbeFailed | ProbeRecovered) and (event.node, event.probe) == (node, "server")
+    ]
+    states = np.array([False, *(isinstance(event, ProbeFailed) for event in changes)])
+    return np.asarray(states[np.searchsorted([event.t_ns for event in changes], times_ns)])

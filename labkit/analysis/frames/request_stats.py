@@ -1,0 +1,287 @@
+"""Throughput, error and latency statistics of a run's requests, by arm, block, script and second."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal.percentiles import interpolate, neighbour_indices, percentiles
+from labkit.analysis.frames.measured_blocks import (
+    LatencyKind,
+    MeasuredBlock,
+    RequestArrays,
+    bin_widths,
+    counted_blocks,
+    groups,
+    pooled_percentiles,
+    read_measured_blocks,
+)
+from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.percentile_algorithms import BucketCounts, Float32Array, RankSelector
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.results.schema import DROPPED
+from labkit.results.store import Run
+
+_SCRIPT_COLUMNS = ("block", "script", "start_ns", "latency_ns", "outcome")
+_SCRIPT_PERCENTILES = (50, 95, 99)
+
+_ScriptKey = tuple[str, str, str]
+"""Workload, arm, script."""
+
+
+@once_a_run
+def headline(run: Run) -> pd.DataFrame:
+    """Return one row per workload and arm, with all rounds pooled.
+
+    - workload, arm (str). measured_s (float): the measured time.
+    - requests (int): requests that were due in the measured part, regardless of when they ended.
+    - requests_per_s (float): successful responses per second. In a closed workload, a request that only partly overlaps
+      the measured part counts in proportion.
+    - mean_ms, p50_ms, p90_ms, p95_ms, p99_ms, max_ms (float): latency of successful requests from the time they were
+      due, including the wait for a connection; NaN if none succeeded.
+    - errors (int): requests that were rejected or dropped, or had a wrong or unknown result.
+    - service_p50_ms, service_p99_ms (float): latency without the wait for a connection, which is all that a closed
+      workload with one connection per user would see.
+    - dropped (int): requests of an open workload that were never sent.
+    - offered_per_s (float): the request rate of an open workload; NaN for a closed one.
+    """
+    return pd.DataFrame([{"workload": w, "arm": a, **figures(blocks)} for w, a, blocks in groups(run)])
+
+
+@once_a_run
+def sweep_steps(run: Run) -> pd.DataFrame:
+    """Return the columns of `headline` plus vus (float), with one row per workload, arm and number of users."""
+    return pd.DataFrame(
+        {"workload": workload, "arm": arm, "vus": vus, **figures(step)}
+        for workload, arm, blocks in groups(run)
+        for vus, step in sorted(group_by(blocks, lambda block: block.facts.vus or 0.0).items())
+    )
+
+
+@once_a_run
+def rounds(run: Run) -> pd.DataFrame:
+    """Return the columns of `headline` for each block, in the order the blocks ran.
+
+    Additional columns: block, round (int); wait_p50_ms, wait_p99_ms (float), the wait for a connection.
+    """
+    rows = [
+        block.named("block", "workload", "arm", "round") | _stats_with_waits([block])
+        for block in read_measured_blocks(run)
+    ]
+    return pd.DataFrame(rows)
+
+
+def figures(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
+    """Return the statistics of `headline` for the pooled requests of some blocks."""
+    return {name: value for name, value in _stats_with_waits(blocks).items() if not name.startswith("wait_")}
+
+
+def _stats_with_waits(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
+    seconds = sum(block.measured_s for block in blocks)
+    requests, successes, responses = (
+        sum(getattr(block, name) for block in blocks) for name in ("requests", "right", "answers")
+    )
+    by_kind = pooled_percentiles(blocks, {"latency": [50, 90, 95, 99], "service": [50, 99], "wait": [50, 99]})
+    p50, p90, p95, p99 = by_kind["latency"]
+    service_p50, service_p99 = by_kind["service"]
+    wait_p50, wait_p99 = by_kind["wait"]
+    return {
+        "measured_s": seconds,
+        "requests": requests,
+        "requests_per_s": responses / seconds,
+        "mean_ms": sum(block.right_latency_ms for block in blocks) / successes if successes else np.nan,
+        "p50_ms": p50,
+        "p90_ms": p90,
+        "p95_ms": p95,
+        "p99_ms": p99,
+        "max_ms": max(block.slowest_ms for block in blocks) if successes else np.nan,
+        "errors": requests - successes if all(block.facts.has_error_data for block in blocks) else np.nan,
+        "service_p50_ms": service_p50,
+        "service_p99_ms": service_p99,
+        "dropped": sum(block.errors[DROPPED] for block in blocks),
+        "offered_per_s": _mean_offered_rate(blocks),
+        "wait_p50_ms": wait_p50,
+        "wait_p99_ms": wait_p99,
+    }
+
+
+def _mean_offered_rate(blocks: Sequence[MeasuredBlock]) -> float:
+    rates = [block.facts.offered_per_s for block in blocks]
+    return float(np.mean([np.nan if rate is None else rate for rate in rates]))
+
+
+def is_open(run: Run) -> bool:
+    """Return whether the workload is open: requests arrive at a set rate, so throughput is an input, not a result."""
+    return any(facts.offered_per_s is not None for facts in counted_blocks(run))
+
+
+def errors(run: Run) -> pd.DataFrame:
+    """Return one row per workload, arm and SQLSTATE of the failed requests; empty if none failed.
+
+    - workload, arm, sqlstate (str). Codes that begin with LK come from the load generator: LK003 is a wrong response,
+      and LK503 is an HTTP status from a service.
+    - requests (int).
+    - message (str): the first message with this SQLSTATE; "" if none was recorded.
+    """
+    rows = []
+    for workload, arm, blocks in groups(run):
+        by_sqlstate = sum((block.errors for block in blocks), Counter[str]())
+        first_messages: dict[str, str] = {}
+        for block in blocks:
+            first_messages = block.facts.problems | first_messages
+        rows += [
+            {
+                "workload": workload,
+                "arm": arm,
+                "sqlstate": state,
+                "requests": count,
+                "message": first_messages.get(state, ""),
+            }
+            for state, count in by_sqlstate.most_common()
+        ]
+    return pd.DataFrame(rows, columns=["workload", "arm", "sqlstate", "requests", "message"])
+
+
+def per_second(run: Run) -> pd.DataFrame:
+    """Return one row per second of measured time, with the rounds of an arm joined end to end.
+
+    Beyond ten minutes the bins get wider, so that each workload and arm has about 600. Each block is divided into equal
+    bins of about that width, so no bin is partial or spans two rounds. A block has no rows if its load generator
+    reported only a summary.
+
+    - workload, arm (str); round (int).
+    - second (float): the middle of the bin on the arm's time axis.
+    - requests_per_s (float): successful responses that arrived in the bin. The other columns cover the requests that
+      were due in it, and their times are NaN if none succeeded.
+    - errors_per_minute (float).
+    - p50_ms, p90_ms, p99_ms (float): latency.
+    - wait_p50_ms, wait_p99_ms (float): the wait for a connection.
+    - service_p50_ms, service_p99_ms (float): latency without that wait.
+    """
+    rows = []
+    for workload, arm, blocks in groups(run):
+        for block, target_width_s in zip(blocks, bin_widths([block.facts for block in blocks]), strict=True):
+            if block.facts.reported is not None:
+                continue
+            bins = max(1, round(block.measured_s / target_width_s))
+            width_s = block.measured_s / bins
+            stats_by_bin = {number: _bin_stats(RequestArrays.concatenate([]), width_s) for number in range(bins)}
+            stats_by_bin |= {
+                number: _bin_stats(in_bin, width_s) for number, in_bin in block.spans(width_s, bins, asked=True)
+            }
+            for number, in_bin in block.spans(width_s, bins):
+                stats_by_bin[number]["requests_per_s"] = int(in_bin.ok.sum()) * block.facts.sample_weight / width_s
+            for stats in stats_by_bin.values():
+                stats["errors_per_minute"] *= block.facts.sample_weight if block.facts.has_error_data else np.nan
+            rows += [
+                {"workload": workload, "arm": arm, "round": block.facts.round}
+                | {"second": block.begins_s + (number + 0.5) * width_s, **stats}
+                for number, stats in stats_by_bin.items()
+            ]
+    return pd.DataFrame(
+        rows,
+        columns=None
+        if rows
+        else ["workload", "arm", "round", "second", *_bin_stats(RequestArrays.concatenate([]), 1.0)],
+    )
+
+
+def _bin_stats(rows: RequestArrays, width_s: float) -> dict[str, float]:
+    successes = int(rows.ok.sum())
+    stats = {"requests_per_s": 0.0, "errors_per_minute": (len(rows.ok) - successes) / width_s * 60}
+    columns: dict[str, LatencyKind] = {"": "latency", "wait_": "wait", "service_": "service"}
+    for prefix, column in columns.items():
+        values = percentiles(rows.successful_ms(column), 50, 90, 99).tolist()
+        stats |= {f"{prefix}p{q}_ms": value for q, value in zip((50, 90, 99), values, strict=True)}
+    return stats
+
+
+def ecdf(run: Run, points: int = 300) -> pd.DataFrame:
+    """Return the cumulative distribution of latencies, with extra points in the tail.
+
+    Columns: workload, arm (str); latency_ms (float); share (float), the fraction of successful requests that took at
+    most latency_ms. Each workload and arm has at most `points` rows, from the fastest request to the slowest, including
+    the percentiles of `headline`.
+    """
+    curves = [
+        distribution(blocks, points).assign(workload=workload, arm=arm)
+        for workload, arm, blocks in groups(run)
+        if any(block.right for block in blocks)
+    ]
+    columns = ["workload", "arm", "latency_ms", "share"]
+    return pd.concat(curves, ignore_index=True)[columns] if curves else pd.DataFrame(columns=columns)
+
+
+_HEADLINE_QUANTILES = (0.5, 0.9, 0.95, 0.99)
+
+
+def distribution(blocks: Sequence[MeasuredBlock], points: int = 300) -> pd.DataFrame:
+    """Return the `ecdf` of the pooled successful requests of some blocks, with the columns latency_ms and share."""
+    count = sum(block.right for block in blocks)
+    tail = 1 - np.logspace(-1, -6, points // 2)
+    body = np.linspace(0, 0.9, points - len(tail) - len(_HEADLINE_QUANTILES) - 1, endpoint=False)
+    # Drop points between the two slowest requests: they would be pure interpolation.
+    tail = tail[(1 - tail) * (count - 1) >= 1]
+    share = np.unique(np.concatenate([body, tail, _HEADLINE_QUANTILES, [1.0]]))
+    latency = pooled_percentiles(blocks, {"latency": (100 * share).tolist()})["latency"]
+    return pd.DataFrame({"latency_ms": latency, "share": share}).dropna()
+
+
+@once_a_run
+def scripts(run: Run) -> pd.DataFrame:
+    """Return one row per workload, arm and script, with all rounds pooled; empty unless the load mixes scripts.
+
+    - workload, arm, script (str).
+    - requests (int); requests_per_s, p50_ms, p95_ms, p99_ms (float): as in `headline`.
+    - error_share (float): the fraction of the script's requests that failed.
+
+    A request that was never sent belongs to no script. All other frames treat the mix of scripts as one workload.
+    """
+    requests, responses, counts = (
+        Counter[_ScriptKey](),
+        defaultdict[_ScriptKey, float](float),
+        dict[_ScriptKey, BucketCounts](),
+    )
+    for key, due, responded, latency_ms in _script_chunks(run):
+        requests[key] += due
+        responses[key] += responded
+        new_counts = BucketCounts.from_values(latency_ms)
+        counts[key] = BucketCounts.merge([counts[key], new_counts]) if key in counts else new_counts
+    successes = {key: int(histogram.counts.sum()) for key, histogram in counts.items()}
+    ranks = {key: neighbour_indices(count, _SCRIPT_PERCENTILES) for key, count in successes.items() if count}
+    selectors = {key: RankSelector(counts[key], indexes) for key, (indexes, _) in ranks.items()}
+    for key, _, _, latency_ms in _script_chunks(run):
+        if key in selectors:
+            selectors[key].add(latency_ms)
+    names = [f"p{percent}_ms" for percent in _SCRIPT_PERCENTILES]
+    rows = []
+    for key, count in requests.items():
+        latencies = (
+            interpolate(selectors[key].values(), ranks[key][1]) if key in selectors else np.full(len(names), np.nan)
+        )
+        seconds = sum(block.measured_s for block in counted_blocks(run) if (block.workload, block.arm) == key[:2])
+        error_share = 1 - successes[key] / count if count else np.nan
+        rows.append((*key, count, responses[key] / seconds, error_share, *latencies.tolist()))
+    columns = ["workload", "arm", "script", "requests", "requests_per_s", "error_share", *names]
+    return pd.DataFrame(rows, columns=columns)
+
+
+def _script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Float32Array]]:
+    """Yield the requests of each script in chunks.
+
+    Each item holds the key, the number of requests that were due in the measured part, the successful responses that
+    count towards its throughput, and the latencies in ms of the successful requests among those due.
+    """
+    blocks = {block.block: block for block in counted_blocks(run)}
+    for batch in run.batches("scripts", _SCRIPT_COLUMNS) if run.has("scripts") else ():
+        for (number, script), rows in batch.groupby(["block", "script"], observed=True):
+            if script and number in blocks:
+                facts, ok = blocks[number], (rows["outcome"] == "ok").to_numpy()
+                start_ns, latency_ns = rows["start_ns"].to_numpy(), rows["latency_ns"].to_numpy()
+                due, shares = facts.due_mask(start_ns, latency_ns), facts.throughput_weights(start_ns, latency_ns)
+                latency_ms = (latency_ns[due & ok] / 1e6).astype(np.float32)
+                yield (facts.workload, facts.arm, str(script)), int(due.sum()), float(shares[ok].sum()), latency_ms

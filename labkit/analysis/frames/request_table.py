@@ -1,0 +1,186 @@
+"""A tidy table of every measured request of a run, and its per-second summary, for any experiment.
+
+Each kind of block has its own rule for which requests are measured. This module applies the same rules as the reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal.percentiles import percentiles
+from labkit.analysis.frames import block_timeline
+from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit.analysis.frames.request_stats import per_second as load_per_second
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.results import ledger
+from labkit.results.schema import ConsistencyBlock, LessonBlock, LoadBlock
+from labkit.results.schema.events import CommitLatencies
+from labkit.results.store import Run
+
+BEFORE_FAULT, AFTER_FAULT = "before the fault", "after the fault"
+_COMMIT = "commit"
+_TEXT = "category"
+_COLUMNS = {
+    "workload": _TEXT,
+    "arm": _TEXT,
+    "node": _TEXT,
+    "round": "int32",
+    "latency_ms": "float64",
+    "outcome": _TEXT,
+    "second": "float64",
+    "phase": _TEXT,
+    "block": "int32",
+    "vus": "float64",
+    "offered_per_s": "float64",
+    "in_table": "bool",
+}
+_PER_SECOND_COLUMNS = [
+    "workload",
+    "arm",
+    "round",
+    "second",
+    "requests_per_s",
+    "errors_per_minute",
+    "p50_ms",
+    "p90_ms",
+    "p99_ms",
+]
+
+
+def requests(run: Run) -> pd.DataFrame:
+    """Return one row per measured request. `Run.requests` lists the columns. Raises RunDamaged."""
+    blocks = block_timeline.timed_blocks(run)
+    rows = None if blocks.empty else _read_measured_requests(run, blocks)
+    if rows is None:
+        return pd.DataFrame(columns=list(_COLUMNS)).astype(_COLUMNS)
+    labels = blocks.astype({"workload": _TEXT, "arm": _TEXT, "phase": _TEXT})
+    copied = ["workload", "arm", "round", "phase", "vus", "offered_per_s"]
+    block_columns = labels[[*copied, "from_ns", "begins_s"]].loc[rows["block"]].set_axis(rows.index)
+    frame = rows.assign(
+        **{name: block_columns[name] for name in copied if name not in rows},
+        in_table=lambda labelled: _is_in_table(run, labelled, blocks),
+        latency_ms=rows["latency_ns"].where(rows["latency_ns"] >= 0) / 1e6,
+        second=block_columns["begins_s"] + (rows["start_ns"] - block_columns["from_ns"]) / 1e9,
+    )
+    frame = frame[list(_COLUMNS)].astype(_COLUMNS).reset_index(drop=True)
+    used = {name: frame[name].cat.remove_unused_categories() for name, kind in _COLUMNS.items() if kind == _TEXT}
+    return frame.assign(**used)
+
+
+def _is_in_table(run: Run, rows: pd.DataFrame, blocks: pd.DataFrame) -> Any:
+    """Return a mask of the requests that the statistics in `run.table()` are computed from."""
+    if run.experiment == "max-throughput":  # older runs stored the rate with a rounding error
+        return np.isclose(rows["offered_per_s"], run.record.found_per_s or np.nan, rtol=1e-9, atol=0.0)
+    if isinstance(run.blocks[0], ConsistencyBlock):
+        return (rows["phase"] == blocks["phase"].iloc[0]) & (rows["workload"] != _COMMIT)
+    return rows["phase"] != AFTER_FAULT
+
+
+def explain_missing_requests(run: Run) -> str:
+    """Explain why a run with finished blocks has no individual requests."""
+    if block_timeline.timed_blocks(run).empty:
+        return f"{run.experiment} generates no load"
+    if any(isinstance(block, LoadBlock) and block.reported is not None for block in run.blocks):
+        return "its load generator reports only a summary"
+    return "it does not keep them"
+
+
+def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | None:
+    """Read the measured requests; return None if the run does not store them.
+
+    Columns: block, node, start_ns, latency_ns, outcome, and any label that overrides that of the block.
+    """
+    first = run.blocks[0]
+    if isinstance(first, LoadBlock):
+        return _load_requests(run) if run.has("ops") else None
+    if isinstance(first, ConsistencyBlock):
+        return _session_requests(run, blocks) if run.has("sessions") else None
+    if isinstance(first, LessonBlock):
+        return _commit_requests(run)
+    return _ledger_requests(run, blocks) if ledger.has_writes(run) else None
+
+
+def _load_requests(run: Run) -> pd.DataFrame:
+    ops = run.table("ops", ["block", "node", "start_ns", "latency_ns", "outcome"])
+    start_ns, latency_ns, indexes_by_block = (
+        ops["start_ns"].to_numpy(),
+        ops["latency_ns"].to_numpy(),
+        ops.groupby("block").indices,
+    )
+    due = np.zeros(len(ops), bool)
+    for block in counted_blocks(run):
+        if (indexes := indexes_by_block.get(block.block)) is not None:
+            due[indexes] = block.due_mask(start_ns[indexes], latency_ns[indexes])
+    return ops[due]
+
+
+def _join_block_columns(rows: pd.DataFrame, blocks: pd.DataFrame, *columns: str) -> pd.DataFrame:
+    """Keep the rows that belong to `blocks`, and add the named columns of each row's block."""
+    return rows.join(blocks[list(columns)], on="block", how="inner")
+
+
+def _session_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
+    rows = _join_block_columns(run.table("sessions"), blocks, "workload", "from_ns", "to_ns")
+    rows = rows[(rows["end_ns"] >= rows["from_ns"]) & (rows["end_ns"] < rows["to_ns"])]
+    workload = rows["workload"].where(rows["op"] == "read", _COMMIT)
+    return rows.assign(workload=workload, latency_ns=rows["end_ns"] - rows["start_ns"])
+
+
+def _commit_requests(run: Run) -> pd.DataFrame | None:
+    """Return the commits of a streaming-replication run. start_ns is NaN, as only their order is recorded."""
+    latencies_by_level = {commits.level: commits.latency_ms for commits in run.events_of(CommitLatencies)}
+    rows = [
+        {"block": block.block, "node": block.nodes[0], "start_ns": np.nan, "latency_ns": ms * 1e6, "outcome": "ok"}
+        for block in run.blocks_of(LessonBlock)
+        for ms in latencies_by_level.get(block.arm, ())
+    ]
+    return pd.DataFrame(rows) if rows else None
+
+
+def _ledger_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
+    rows = _join_block_columns(ledger.read_writes(run), blocks, "from_ns", "to_ns", "fault_ns")
+    done_ns = rows["done_ns"].where(rows["done_ns"] >= 0)
+    rows = rows.assign(start_ns=rows["intent_ns"], latency_ns=done_ns - rows["intent_ns"])
+    if blocks["fault_ns"].isna().all():
+        return rows[(rows["intent_ns"] >= rows["from_ns"]) & ~(done_ns >= rows["to_ns"])]
+    after = ~(done_ns < rows["fault_ns"])
+    return rows.assign(phase=pd.Categorical.from_codes(after.astype(int), pd.Index([BEFORE_FAULT, AFTER_FAULT])))
+
+
+def per_second(run: Run) -> pd.DataFrame:
+    """Return one row per second of measured time. `Run.per_second` lists the columns. Raises RunDamaged."""
+    if run.has("ops") and any(isinstance(block, LoadBlock) and block.has_figures for block in run.blocks):
+        return load_per_second(run)
+    blocks = {block.block: block for block in iter_rows(block_timeline.timed_blocks(run).reset_index())}
+    bins: list[dict[str, Any]] = []
+    for (number, workload), rows in requests(run).groupby(["block", "workload"], observed=True):
+        block = blocks[number]
+        bins += [
+            {"workload": workload, "arm": block.arm, "round": block.round} | row for row in _bin_stats(rows, block)
+        ]
+    return pd.DataFrame(bins, columns=_PER_SECOND_COLUMNS)
+
+
+def _bin_stats(rows: pd.DataFrame, block: Any) -> Iterator[dict[str, float]]:
+    """Yield a block's statistics in equal bins of about one second, or in a single bin if start times are unknown."""
+    span_s = (block.to_ns - block.from_ns) / 1e9
+    bins = max(1, round(span_s)) if rows["second"].notna().all() else 1
+    width_s, ok, latency_ms = span_s / bins, (rows["outcome"] == "ok").to_numpy(), rows["latency_ms"].to_numpy()
+    start_s = rows["second"].to_numpy() - block.begins_s
+    start_bin, end_bin = (
+        np.clip(np.nan_to_num(s) // width_s, 0, bins - 1) for s in (start_s, start_s + latency_ms / 1e3)
+    )
+    for number in range(bins):
+        p50, p90, p99 = percentiles(latency_ms[ok & (start_bin == number)], 50, 90, 99).tolist()
+        yield {
+            "second": block.begins_s + (number + 0.5) * width_s,
+            "requests_per_s": int((ok & (end_bin == number)).sum()) / width_s,
+            "errors_per_minute": int((~ok & (start_bin == number)).sum()) / width_s * 60,
+            "p50_ms": p50,
+            "p90_ms": p90,
+            "p99_ms": p99,
+        }

@@ -1,0 +1,205 @@
+"""Sampled resource metrics as DataFrames. Gauges are unchanged; counters become rates within each block."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import pandas as pd
+
+from labkit.analysis.frames.measured_blocks import BoolArray, bin_widths, block_offsets, counted_blocks
+from labkit.analysis.frames.per_run_cache import cache_per_run, once_a_run
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run
+
+# Counter -> the name and scale factor of the rate derived from it.
+_RATES = {
+    "cpu_seconds_total": ("cpu_percent", 100.0),
+    "cpu_busy_seconds_total": ("cpu_busy_cores", 1.0),
+    "cpu_idle_seconds_total": ("cpu_idle_cores", 1.0),
+    "cpu_stolen_seconds_total": ("cpu_stolen_cores", 1.0),
+    "throttled_seconds_total": ("throttled_percent", 100.0),
+    "read_bytes_total": ("read_bytes_per_s", 1.0),
+    "written_bytes_total": ("written_bytes_per_s", 1.0),
+    "received_bytes_total": ("received_bytes_per_s", 1.0),
+    "sent_bytes_total": ("sent_bytes_per_s", 1.0),
+    "pool_opened_total": ("pool_opened_per_s", 1.0),
+    "pool_acquires_total": ("pool_acquires_per_s", 1.0),
+    "pool_acquire_seconds_total": ("pool_acquire_s_per_s", 1.0),
+    "queries_total": ("queries_per_s", 1.0),
+    "query_seconds_total": ("query_s_per_s", 1.0),
+}
+_CPU_LIMIT_METRICS = ("cpu_limit_cores", "throttled_percent")
+_SAMPLE_COLUMNS = ("t_ns", "node", "metric", "value")
+_MIN_SAMPLES_PER_BLOCK = 20  # downsampling keeps at least this many
+_MAX_LATENESS = 0.25  # how long after a block's end a sample may still be used, as a fraction of its duration
+_DOCKER_STATS_INTERVAL_S = 1.0
+_INTERVALS_FOR_A_RATE = 2.2  # a block of this many sampling intervals holds two samples, wherever they fall
+_DISK_SPACE_METRICS = ["data_directory_bytes", "pg_wal_bytes"]
+_MAX_BUFFERED_BATCHES = 32  # row groups that are held in memory before they are downsampled
+_COLUMNS = ["workload", "arm", "round", "second", "node", "metric", "value"]
+
+
+@once_a_run
+def resources(run: Run) -> pd.DataFrame:
+    """Return the sampled metrics on the time axis of their arm, with the rounds joined end to end.
+
+    - workload, arm (str); round (int).
+    - second (float): measured seconds of the arm. A rate is placed at the middle of its interval.
+    - node (str): a server, `host`, `generator` or `lab`.
+    - metric (str): includes the unit, as in lag_bytes, lag_s, memory_bytes or read_bytes_per_s. cpu_percent is relative
+      to one core, but for the host to all cores. cpu_percent_of_limit is relative to a server's CPU limit.
+    - value (float). A metric that was not measured has no rows.
+
+    A rate is computed from two consecutive samples of the same block. A counter that decreased (after a server restart)
+    gives no rate for that interval. An arm that ran for more than ten minutes is divided into 600 bins, and one sample
+    per bin is kept.
+    """
+    return resources_during(run, counted_blocks(run))
+
+
+def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
+    """Return `resources` for the measured parts of the given blocks, which must be in time order."""
+    if not run.has("samples") or not blocks:
+        return _empty_frame()
+    samples = _read_downsampled(run, blocks)
+    from_ns, warm_ns, to_ns = (
+        np.array([getattr(facts, name) for facts in blocks]) for name in ("from_ns", "warm_until_ns", "to_ns")
+    )
+    times = samples["t_ns"].to_numpy()
+    block_index = np.searchsorted(from_ns, times, side="right") - 1
+    samples = samples.assign(place=block_index)
+    inside = (block_index >= 0) & (times < to_ns[block_index])
+    # On a busy machine the sample at the end of a block may come just too late. Without it a short block has no rate.
+    late = (block_index >= 0) & ~inside & (times < (to_ns + (to_ns - warm_ns) * _MAX_LATENESS)[block_index])
+    inside |= _late_samples_to_keep(samples, inside & (times >= warm_ns[block_index]), late)
+    metrics = _counters_to_rates(samples[inside]).sort_values("place", kind="stable")
+    metrics = metrics[metrics["t_ns"] >= warm_ns[metrics["place"]]]
+    block_index = metrics["place"].to_numpy()
+    facts = pd.DataFrame([{"workload": b.workload, "arm": b.arm, "round": b.round} for b in blocks])
+    second = np.array(block_offsets(blocks))[block_index] + (metrics["t_ns"].to_numpy() - warm_ns[block_index]) / 1e9
+    joined = pd.concat([facts.iloc[block_index].reset_index(drop=True), metrics.reset_index(drop=True)], axis=1)
+    return joined.assign(second=second)[_COLUMNS]
+
+
+def _late_samples_to_keep(samples: pd.DataFrame, measured: BoolArray, late: BoolArray) -> BoolArray:
+    """Select the first late sample of each counter that has exactly one sample in the block's measured part."""
+    keys = ["place", "node", "metric"]
+    series = samples.groupby(keys, observed=True, sort=False).ngroup().to_numpy()
+    has_one = np.bincount(series, weights=measured)[series] == 1
+    chosen = np.flatnonzero(late & has_one & samples["metric"].isin(list(_RATES)).to_numpy())
+    selected = np.zeros(len(samples), np.bool_)
+    selected[chosen[np.unique(series[chosen], return_index=True)[1]]] = True
+    return selected
+
+
+def _read_downsampled(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
+    """Read the samples in time order. For a long run, read in chunks and keep only each series' last sample per bin."""
+    spans_s = [
+        min(width_s, facts.measured_s / _MIN_SAMPLES_PER_BLOCK)
+        for facts, width_s in zip(blocks, bin_widths(blocks), strict=True)
+    ]
+    if max(bin_widths(blocks)) == 1:
+        return run.table("samples", _SAMPLE_COLUMNS).sort_values("t_ns", kind="stable")
+    begins = np.array([facts.from_ns for facts in blocks])
+    spans_ns = np.array(spans_s) * 1e9
+    codes: dict[str, dict[str, int]] = {"node": {}, "metric": {}}  # name -> integer code, to save memory
+    kept: list[pd.DataFrame] = []
+    for batch in run.batches("samples", _SAMPLE_COLUMNS):
+        for column, numbers in codes.items():
+            names = [numbers.setdefault(name, len(numbers)) for name in batch[column].cat.categories]
+            batch[column] = np.array(names, np.int16)[batch[column].cat.codes]
+        block = np.searchsorted(begins, batch["t_ns"], side="right") - 1
+        span = (batch["t_ns"] - begins[block]) // spans_ns[block]
+        kept.append(batch.assign(block=block.astype(np.int32), span=span.astype(np.int32))[block >= 0])
+        if len(kept) == _MAX_BUFFERED_BATCHES:
+            kept = [_last_sample_per_bin(kept)]
+    samples = _last_sample_per_bin(kept)[list(_SAMPLE_COLUMNS)]
+    for column, numbers in codes.items():
+        samples[column] = pd.Categorical.from_codes(samples[column].to_numpy(), pd.Index(list(numbers)))
+    return samples
+
+
+def _last_sample_per_bin(samples: Sequence[pd.DataFrame]) -> pd.DataFrame:
+    combined = pd.concat(samples, ignore_index=True).sort_values("t_ns", kind="stable")
+    return combined.drop_duplicates(["block", "span", "node", "metric"], keep="last")
+
+
+def _counters_to_rates(samples: pd.DataFrame) -> pd.DataFrame:
+    """Convert counters to rates within each block. The column `place` holds the index of the block."""
+    samples = samples.astype({"node": str, "metric": str, "t_ns": float})
+    is_counter = samples["metric"].isin(list(_RATES))
+    counters = samples[is_counter]
+    before = counters.groupby(["place", "node", "metric"], sort=False)[["t_ns", "value"]].shift()
+    seconds = (counters["t_ns"] - before["t_ns"]) / 1e9
+    change = counters["value"] - before["value"]
+    # Cast to float: if no sample fell into a block, this is an empty text column, which cannot be multiplied.
+    factor = counters["metric"].map({name: factor for name, (_, factor) in _RATES.items()}).astype(float)
+    rates = counters.assign(
+        t_ns=(counters["t_ns"] + before["t_ns"]) / 2,
+        metric=counters["metric"].map({name: rate for name, (rate, _) in _RATES.items()}),
+        value=change / seconds * factor,
+    )[(change >= 0) & (seconds > 0)]
+    limits = samples[samples["metric"] == "cpu_limit_cores"].groupby(["place", "node"], sort=False)["value"].median()
+    of_limit = rates[rates["metric"] == "cpu_percent"].join(limits.rename("limit"), on=["place", "node"], how="inner")
+    of_limit = of_limit.assign(metric="cpu_percent_of_limit", value=of_limit["value"] / of_limit.pop("limit"))
+    return pd.concat([samples[~is_counter], rates, of_limit])
+
+
+def _empty_frame() -> pd.DataFrame:
+    kinds = {"round": "int64", "second": "float64", "value": "float64"}
+    return pd.DataFrame({name: pd.Series(dtype=kinds.get(name, "str")) for name in _COLUMNS})
+
+
+def disk_space(run: Run) -> pd.DataFrame:
+    """Return each server's disk usage at the run's first and last sample; disk usage is sampled only rarely.
+
+    Columns: node (str); metric (str), data_directory_bytes or pg_wal_bytes, which is part of the former; first, last
+    (float), in bytes. The frame is empty if nothing was sampled.
+    """
+    columns = ["node", "metric", "first", "last"]
+    if not run.has("samples"):
+        return pd.DataFrame(columns=columns)
+    pieces = (batch[batch["metric"].isin(_DISK_SPACE_METRICS)] for batch in run.batches("samples", _SAMPLE_COLUMNS))
+    chosen = pd.concat([piece.astype({"node": str, "metric": str}) for piece in pieces]).sort_values("t_ns")
+    return chosen.groupby(["node", "metric"])["value"].agg(["first", "last"]).reset_index()[columns]
+
+
+def not_measured(run: Run) -> pd.DataFrame:
+    """List the metrics that could not be measured. Columns (str): node, metric (named as in `resources`), reason."""
+    rows = [
+        {"node": node, "metric": _RATES.get(metric, (metric, 1.0))[0], "reason": reason}
+        for node, reasons in run.record.not_measured.items()
+        for metric, reason in reasons.items()
+    ]
+    return pd.DataFrame([*rows, *_missing_in_short_blocks(run)], columns=["node", "metric", "reason"])
+
+
+@cache_per_run
+def _missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
+    """List the metrics that were sampled but have no value for some arm, because its blocks were too short."""
+    if run.record.sampler is None or not run.has("samples") or not any(isinstance(b, LoadBlock) for b in run.blocks):
+        return []
+    in_docker = run.record.provider == "docker"
+    interval_s = max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S * in_docker)
+    enough_s = _INTERVALS_FOR_A_RATE * interval_s
+    short = {(b.workload, b.arm): b.measured_s for b in counted_blocks(run) if b.measured_s < enough_s}
+    if not short:
+        return []
+    source = "samples were taken every"
+    if in_docker and interval_s == _DOCKER_STATS_INTERVAL_S:
+        source = "docker stats of this engine has new values only every"
+    reason = f"{source} {interval_s:g} s, but blocks lasted {max(short.values()):.2g} s"
+    reason += f"; a rate needs blocks of at least {enough_s:.2g} s"
+    sampled = dict.fromkeys(
+        (node, _RATES.get(metric, (metric, 1.0))[0])
+        for batch in run.batches("samples", ["node", "metric"])
+        for node, metric in batch.drop_duplicates().itertuples(index=False)
+        if metric not in _DISK_SPACE_METRICS
+    )
+    shown = set(resources(run)[["workload", "arm", "node", "metric"]].drop_duplicates().itertuples(index=False))
+    return [
+        {"node": node, "metric": metric, "reason": reason}
+        for node, metric in sampled
+        if metric not in _CPU_LIMIT_METRICS and any((*cell, node, metric) not in shown for cell in short)
+    ]

@@ -1,0 +1,40 @@
+"""The trials of a `routing` run as a DataFrame: the effect of each fault on the requests of each route."""
+
+from __future__ import annotations
+
+import numpy as np
+import pandas as pd
+
+from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.results.schema import RouteBlock
+from labkit.results.store import Run
+
+_MIN_OBSERVATION_NS = 1_500_000_000
+"""A node must be back for this long before one can judge whether it gets its share of the load again."""
+
+
+@once_a_run
+def trials(run: Run) -> pd.DataFrame:
+    """Return one row per trial and route, in the order they ran.
+
+    - trouble (str): the fault, with the suffix `-writes` if the requests were writes.
+    - route (str); trial, block (int).
+    - disturbed (bool): other programs left no CPU.
+    - requests, errors, hanging (int); bad_s, longest_s (float): see `labkit.results.schema.FaultImpact`.
+    - misled (float): the fraction of requests that reached the wrong node; NaN if no node was wrong.
+    - even_s (float): the time until the load was balanced again; inf if it never was, NaN if no node was back for long
+      enough to judge.
+    """
+    rows = []
+    for block in run.blocks_of(RouteBlock):
+        if block.trouble is None or block.through is None:
+            continue
+        impact = block.through.model_dump()
+        watched_ns = 0 if block.back_ns is None else block.to_ns - block.back_ns
+        impact |= {"misled": np.nan if impact["misled"] is None else impact["misled"]}
+        even_s = np.inf if impact["even_s"] is None else impact["even_s"]
+        impact |= {"even_s": even_s if watched_ns > _MIN_OBSERVATION_NS else np.nan}
+        names = {"trouble": block.kind, "route": block.arm, "trial": block.round, "block": block.block}
+        rows.append(names | {"disturbed": bool(block.disturbed)} | impact)
+    columns = ["trouble", "route", "trial", "block", "disturbed", "requests", "errors", "hanging", "bad_s"]
+    return pd.DataFrame(rows, columns=[*columns, "longest_s", "misled", "even_s"])

@@ -1,0 +1,41 @@
+"""Helpers to iterate over and filter DataFrame rows, and to group items by a key."""
+
+from __future__ import annotations
+
+import functools
+from collections import namedtuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
+
+import numpy as np
+import pandas as pd
+
+T = TypeVar("T")
+K = TypeVar("K")
+
+
+def iter_rows(frame: pd.DataFrame) -> Iterator[Any]:
+    """Iterate over the rows of a frame as named tuples, typed as Any. Faster than `DataFrame.itertuples`."""
+    # `itertuples` compiles a class and builds a Series per column on every call: 5 ms for a frame of 50 columns.
+    return map(_row_type(tuple(frame.columns.tolist()))._make, frame.to_numpy(object).tolist())
+
+
+@functools.lru_cache(maxsize=256)
+def _row_type(columns: tuple[str, ...]) -> Any:
+    return namedtuple("Pandas", columns, rename=True)
+
+
+def filter_rows(frame: pd.DataFrame, **values: str | float) -> pd.DataFrame:
+    """Return the rows whose columns have the given values."""
+    selected = np.ones(len(frame), np.bool_)
+    for column, value in values.items():
+        selected &= (frame[column] == value).to_numpy()
+    return frame[selected]
+
+
+def group_by(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
+    """Group items by key, preserving the order of both keys and items."""
+    groups: dict[K, list[T]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return groups

@@ -1,0 +1,40 @@
+"""Labels and notes that state the hit ratio of a run's searches.
+
+A search without a hit reads only the index and no table row, so its results must be marked as such.
+"""
+
+from __future__ import annotations
+
+import pandas as pd
+
+from labkit._internal.names import SEARCH_USERS
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run
+
+
+def hit_ratio(run: Run) -> float:
+    """Return the fraction of searches for names that exist; 0 for experiments without the `hit_ratio` parameter."""
+    return float(run.parameters.get("hit_ratio") or 0)
+
+
+def workload_label(run: Run, workload: str) -> str:
+    """Return the name of a workload, with the hit ratio appended if it is a search."""
+    if not workload.startswith(SEARCH_USERS):
+        return workload
+    hits = hit_ratio(run)
+    return f"{workload}, {100 * hits:g} % hits" if hits else f"{workload}, no hits"
+
+
+def with_workload_labels(run: Run, frame: pd.DataFrame) -> pd.DataFrame:
+    """Return a copy of a frame for plotting, with each workload name replaced by its `workload_label`."""
+    return frame.assign(workload=[workload_label(run, name) for name in frame["workload"]])
+
+
+def describe_hit_ratio(run: Run) -> list[str]:
+    """Return a sentence about the hit ratio of the run's searches; an empty list if it has no searches."""
+    if not any(isinstance(block, LoadBlock) and block.workload.startswith(SEARCH_USERS) for block in run.blocks):
+        return []
+    if hits := hit_ratio(run):
+        return [f"{100 * hits:g} % of the {SEARCH_USERS} requests find a user; in the original report none did."]
+    hint = "; `hit_ratio=1` measures those" if "hit_ratio" in run.parameters else ""
+    return [f"The searches match no rows, as in the original report. Searches with hits cost more{hint}."]

@@ -1,0 +1,171 @@
+"""A grid of matplotlib panels: a column per arm or run, with a shared y axis, and a row per workload."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.lines import Line2D
+from matplotlib.transforms import Bbox, BboxBase
+
+from labkit.analysis.formatting import SMALL_FONT_PT, arm_label, wrap_arm_label
+from labkit.analysis.plots.style import (
+    GREY,
+    Sheet,
+    arm_colour,
+    darken_for_text,
+    draw_message,
+    new_sheet,
+    sort_arms,
+    wrap_text,
+)
+
+DrawFunction = Callable[[pd.DataFrame, Axes], Axes]
+
+_ROW_IN, _LINE_IN, _EMPTY_ROW_IN, _TOP_IN = 1.8, 0.16, 0.8, 0.5
+_TICK_OVERHANG_IN = 0.14  # how far the first and last tick labels overhang a panel
+_MAX_PER_LINE = 3  # four panels are split into two lines of two, to stay readable
+_TITLE_CHARS = 62  # shared by the titles of one line of panels
+
+
+@dataclass(frozen=True)
+class Panel:
+    """One kind of panel. `draw(frame, ax)` receives the rows of one workload and arm, and draws them into `ax`.
+
+    `metrics` and `nodes` select its rows from the `resources` frame, and are empty for other frames. A panel without
+    rows shows the reason from the `not_measured` frame.
+    """
+
+    title: str
+    draw: DrawFunction
+    metrics: tuple[str, ...] = ()
+    nodes: str = ""  # "servers", "host" or "" for any
+
+    def rows(self, frame: pd.DataFrame) -> pd.DataFrame:
+        """Select the rows of a frame that this panel draws."""
+        if not self.metrics:
+            return frame
+        selected = frame["metric"].isin(self.metrics)
+        if self.nodes:
+            selected &= (frame["node"] == "host") == (self.nodes == "host")
+        return frame[selected]
+
+    def absence(self, missing: pd.DataFrame | None) -> str:
+        """Explain why the panel has no data."""
+        reasons = [] if missing is None or not self.metrics else list(dict.fromkeys(self.rows(missing)["reason"]))
+        return "not measured: " + ("; ".join(reasons) or "the run has no samples of it")
+
+    def gap(self, frame: pd.DataFrame, missing: pd.DataFrame | None) -> str:
+        """Explain which nodes are missing from the panel, and why; empty if none is."""
+        if missing is None or not self.metrics:
+            return ""
+        absent = self.rows(missing)
+        absent = absent[~absent["node"].isin(self.rows(frame)["node"])]
+        by_reason = absent.groupby("reason", sort=False)["node"].unique()
+        return "; ".join(f"{', '.join(nodes)} not measured: {reason}" for reason, nodes in by_reason.items())
+
+
+def beside(
+    frame: pd.DataFrame,
+    panels: Panel | Sequence[Panel],
+    missing: pd.DataFrame | None = None,
+    *,
+    columns: str = "arm",
+) -> Sheet:
+    """Draw panels for every workload in rows, with the values of `columns` next to each other on one y axis.
+
+    `frame` has the columns workload and arm, and run where `columns` is "run". `missing` is the frame
+    `not_measured`.
+    """
+    panels = [panels] if isinstance(panels, Panel) else list(panels)
+    names = sort_arms(frame[columns]) or ["nothing was measured"]
+    keys = [key for key in ("workload", "arm") if key != columns]
+    groups = list(dict.fromkeys(frame[keys].itertuples(index=False, name=None))) or [("",) * len(keys)]
+    rows = [(group, panel) for group in groups for panel in panels]
+    # A panel without data takes one line of text for all workloads.
+    rows = [r for i, r in enumerate(rows) if len(r[1].rows(frame)) or r[1] not in [panel for _, panel in rows[:i]]]
+    titles = [wrap_arm_label(name, _TITLE_CHARS // _column_count(names)) for name in names]
+    row_in = _line_count(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
+    heights = [row_in if len(panel.rows(frame)) else _EMPTY_ROW_IN for _, panel in rows]
+    with new_sheet(sum(heights) + _TOP_IN) as sheet:
+        bands = sheet.subfigures(len(rows), 1, squeeze=False, height_ratios=heights)[:, 0]
+        for (group, panel), band in zip(rows, bands, strict=True):
+            drawn = panel.rows(frame)
+            title = " · ".join([*(arm_label(word) for word in group), panel.title]) if len(drawn) else panel.title
+            band.suptitle(title, x=0.01, ha="left", fontsize=11, fontweight="bold")
+            if not len(drawn):
+                draw_message(band.subplots(), panel.absence(missing))
+                continue
+            part = drawn[(drawn[keys] == list(group)).all(axis="columns")]
+            _draw_row(band, part, panel, dict(zip(names, titles, strict=True)), columns)
+        notes = list(
+            dict.fromkeys(filter(None, (panel.gap(frame, missing) for panel in panels if _has_data(panel, frame))))
+        )
+        if notes:
+            sheet.supxlabel(wrap_text("; ".join(notes), 76), fontsize=SMALL_FONT_PT, color=GREY)
+        _add_legend(sheet)
+    sheet.alt = (
+        f"{'; '.join(panel.title for panel in panels)}: {' beside '.join(map(arm_label, names))}, "
+        f"for {', '.join(' '.join(map(arm_label, group)) for group in groups)}"
+    )
+    return sheet
+
+
+def _has_data(panel: Panel, frame: pd.DataFrame) -> bool:
+    return bool(len(panel.rows(frame)))
+
+
+def _line_count(names: Sequence[str]) -> int:
+    """Return the number of lines needed for these panels."""
+    return math.ceil(len(names) / _MAX_PER_LINE)
+
+
+def _column_count(names: Sequence[str]) -> int:
+    return math.ceil(len(names) / _line_count(names))
+
+
+def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, str], columns: str) -> None:
+    columns_beside = _column_count(list(titles))
+    axes = band.subplots(_line_count(list(titles)), columns_beside, sharey=True, sharex=True, squeeze=False).flatten()
+    for ax in axes[len(titles) :]:
+        ax.set_axis_off()
+    for (name, title), ax in zip(titles.items(), axes, strict=False):
+        selected = part[part[columns] == name]
+        colour = arm_colour(name) if columns == "arm" else "black"
+        ax.set_title(title, color=darken_for_text(colour))
+        if len(selected):
+            panel.draw(selected, ax)
+        else:
+            draw_message(ax, "no sample in these rounds")
+    for place, ax in enumerate(axes):
+        if place % columns_beside:
+            ax.set_ylabel("")
+            ax.get_tightbbox = functools.partial(_bbox_without_ticks, ax)
+
+
+def _bbox_without_ticks(ax: Axes, renderer: Any = None, **_: Any) -> BboxBase:
+    """Return a panel's bounding box without measuring its tick labels.
+
+    Measuring them is the slowest part of the layout, and they need no more room than those of the panel to the left.
+    """
+    panel, beside = ax.get_window_extent(renderer), _TICK_OVERHANG_IN * ax.figure.dpi
+    left_and_right = Bbox.from_extents(panel.x0 - beside, panel.y0, panel.x1 + beside, panel.y1)
+    return Bbox.union([left_and_right, ax.title.get_window_extent(renderer)])
+
+
+def _add_legend(sheet: Sheet) -> None:
+    """Add one legend for all panels, outside them, unless there is only one kind of line."""
+    handles: dict[str, Any] = {}
+    for ax in (ax for band in sheet.subfigs for ax in band.axes):
+        for handle, label in zip(*ax.get_legend_handles_labels(), strict=True):
+            first = handles.setdefault(label, handle)
+            if isinstance(handle, Line2D) and first.get_color() != handle.get_color():
+                # The line style identifies the metric and the colour only the arm, so the legend uses black.
+                handles[label] = Line2D([], [], color="black", linestyle=handle.get_linestyle())
+    if len(handles) > 1:
+        sheet.legend(list(handles.values()), list(handles), loc="outside upper right", ncols=min(len(handles), 6))

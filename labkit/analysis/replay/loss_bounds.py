@@ -1,0 +1,200 @@
+"""Bounds on the rows that promoting a replica at a given moment would lose.
+
+These are the rows acknowledged by that moment that the replica was missing at its next sample. A real failover has the
+same order: the primary stops, and then the replicas are queried. Three sources narrow the bounds:
+
+- The samples of WAL positions bound the LSN of each row.
+- The audit of a node shows exactly which rows are missing at that node's last LSN.
+- Commits that wait for k synchronous replicas are on the k most advanced replicas.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from labkit.analysis.replay.failover_record import MS, NEVER, SECOND, FailoverRecord, NodeSample
+from labkit.analysis.replay.primary_history import PrimaryTenure, find_tenures
+
+UNRESPONSIVE_NS = SECOND
+"""A node without a response for this long counts as unresponsive."""
+_FRESH_NS = 100 * MS
+
+
+@dataclass(frozen=True, slots=True)
+class RowBounds:
+    """The lower and upper bound of a row count. `most` is None if only a lower bound is known."""
+
+    least: int
+    most: int | None
+
+    @property
+    def is_exact(self) -> bool:
+        return self.least == self.most
+
+
+@dataclass(frozen=True, slots=True)
+class NodeObservation:
+    """A node's state at one moment. Its WAL ended between the LSN `surely` and the position in `sample`."""
+
+    sample: NodeSample
+    surely: int
+
+
+class LossEstimator:
+    """An estimator of the acknowledged rows that each node was missing at any moment of one failover."""
+
+    def __init__(self, record: FailoverRecord) -> None:
+        self.record, self.tenures = record, find_tenures(record)
+        # Synchronous replication proves nothing if the audit found lost rows despite it.
+        self.trusts_sync = (
+            record.replication is not None and record.replication.guaranteed_replicas > 0 and not record.lost
+        )
+
+    def tenure_at(self, at_ns: int) -> PrimaryTenure:
+        """Return the tenure of the most recently promoted primary at `at_ns`."""
+        return next((tenure for tenure in reversed(self.tenures) if tenure.from_ns <= at_ns), self.tenures[0])
+
+    def previous_tenure(self, tenure: PrimaryTenure) -> PrimaryTenure | None:
+        place = self.tenures.index(tenure)
+        return self.tenures[place - 1] if place else None
+
+    def acknowledged_count(self, at_ns: int) -> int:
+        return sum(rows.count_until(at_ns) for rows in self.record.confirmed.values())
+
+    def last_sample(self, node: str, at_ns: int) -> NodeSample | None:
+        """Return the node's last sample that was requested at or before `at_ns`."""
+        samples = self.record.samples.get(node, ())
+        place = bisect.bisect_right(samples, at_ns, key=lambda sample: sample.asked_ns)
+        return samples[place - 1] if place else None
+
+    def observe(self, node: str, at_ns: int) -> NodeObservation | None:
+        """Return the node's state at `at_ns`, or None if it did not respond around that time."""
+        samples, last = self.record.samples.get(node, ()), self.last_sample(node, at_ns)
+        place = bisect.bisect_left(samples, at_ns, key=lambda sample: sample.asked_ns)
+        following = samples[place] if place < len(samples) and samples[place].t_ns - at_ns < UNRESPONSIVE_NS else None
+        fresh = last if last and at_ns - last.asked_ns < (UNRESPONSIVE_NS if following else _FRESH_NS) else None
+        if fresh and (following is None or self.acknowledged_count(fresh.asked_ns) == self.acknowledged_count(at_ns)):
+            late = fresh.t_ns - at_ns >= UNRESPONSIVE_NS
+            return None if late else NodeObservation(fresh, fresh.wal_end)
+        if following is None:
+            return None
+        prompt = following.t_ns - at_ns <= _FRESH_NS
+        if not prompt and last and at_ns - last.asked_ns >= UNRESPONSIVE_NS:
+            return None
+        earlier = samples[place - 1].wal_end if place and samples[place - 1].role == "replica" else 0
+        return NodeObservation(following, following.wal_end if prompt else min(earlier, following.wal_end))
+
+    def potential_losses(self, at_ns: int) -> dict[str, RowBounds]:
+        """Bound the number of the newest primary's rows that each other node is missing. Omit nodes without data."""
+        tenure = self.tenure_at(at_ns)
+        others = [node for node in self.record.nodes if node != tenure.node]
+        states = {node: sighting for node in others if (sighting := self.observe(node, at_ns))}
+        safe = self._synchronous_replicas(tenure, states, at_ns)
+        by_node = {
+            node: self._bounds_from_audit(tenure, node, at_ns) for node in others if node not in self.record.samples
+        }
+        by_node |= {
+            node: self._bounds_from_sample(tenure, state, at_ns, safe=node in safe) for node, state in states.items()
+        }
+        return {node: bounds for node, bounds in by_node.items() if bounds}
+
+    def lost_rows(self, tenure: PrimaryTenure, at_ns: int) -> RowBounds | None:
+        """Bound the number of rows that other primaries acknowledged by `at_ns` and that this primary is missing."""
+        before = self.previous_tenure(tenure)
+        if before is None:
+            return RowBounds(0, 0)
+        if tenure.node == self.record.new and (missed := self.record.missed.get(tenure.node)):
+            rows = sum(missed.count_until(at_ns, node) for node in missed.rows if node != tenure.node)
+            return RowBounds(rows, rows)
+        return (
+            self._missing_between(before, tenure.fork_lsns[1], tenure.fork_lsns[0], at_ns) if tenure.fork_lsns else None
+        )
+
+    def _bounds_from_sample(
+        self, tenure: PrimaryTenure, state: NodeObservation, at_ns: int, *, safe: bool
+    ) -> RowBounds | None:
+        sample, before = state.sample, self.previous_tenure(tenure)
+        if sample.role == "primary" and before is not None and not tenure.is_followed_by(sample):
+            return RowBounds(rows := tenure.confirmed.count_until(at_ns), rows)
+        if sample.wal_end < 0:
+            return None
+        if sample.role == "primary" or tenure.is_followed_by(sample):
+            if before and sample.timeline is None and sample.streams and self._is_primary(before.node, at_ns):
+                return None  # there are two primaries, and the sample does not show which one the replica follows
+            own = self._missing_between(tenure, sample.wal_end, state.surely, at_ns)
+            own = RowBounds(0, 0) if safe and not own.least else own
+        elif before is not None and any(
+            earlier.is_followed_by(sample) for earlier in self.tenures[: self.tenures.index(tenure)]
+        ):
+            own = RowBounds(rows := tenure.confirmed.count_until(at_ns), rows)
+        else:
+            return None
+        lost = self.lost_rows(tenure, at_ns)
+        if before is None or tenure.fork_lsns is None or lost is None or sample.wal_end >= tenure.fork_lsns[0]:
+            return own
+        older = self._missing_between(before, sample.wal_end, state.surely, at_ns)
+        assert own.most is not None
+        assert older.most is not None
+        assert lost.most is not None
+        return RowBounds(own.least + max(0, older.least - lost.most), own.most + max(0, older.most - lost.least))
+
+    def _is_primary(self, node: str, at_ns: int) -> bool:
+        state = self.observe(node, at_ns)
+        return state is not None and state.sample.role == "primary"
+
+    def _missing_between(self, tenure: PrimaryTenure, at_most: int, at_least: int, at_ns: int) -> RowBounds:
+        """Bound the number of a primary's rows missing on a node whose WAL ends between `at_least` and `at_most`."""
+        least, most = tenure.min_rows_after(at_most, at_ns), tenure.max_rows_after(at_least, at_ns)
+        if tenure is self.tenures[0] and len(self.tenures) == 2:
+            successor = self.tenures[1]
+            for node, missed in self.record.missed.items():
+                ends = [] if missed.lsn is None else [missed.lsn]
+                ends += successor.fork_lsns if node == successor.node and successor.fork_lsns else ()
+                rows = missed.count_until(at_ns, tenure.node)
+                if ends and at_most <= max(ends):
+                    least = max(least, rows)
+                if ends and at_least >= min(ends):
+                    most = min(most, rows)
+        return RowBounds(least, max(least, most))
+
+    def _synchronous_replicas(
+        self, tenure: PrimaryTenure, states: Mapping[str, NodeObservation], at_ns: int
+    ) -> set[str]:
+        """Return the replicas that must have every row because of synchronous replication.
+
+        An unresponsive replica may be the one that acknowledged the commits, so each reduces the guarantee by one.
+        """
+        following = {
+            node: state.sample.wal_end
+            for node, state in states.items()
+            if state.sample.role == "replica" and tenure.is_followed_by(state.sample)
+        }
+        unresponsive = [
+            self.last_sample(node, at_ns) for node in self.record.nodes if node != tenure.node and node not in states
+        ]
+        unknown = sum(last is None or (last.role == "replica" and tenure.is_followed_by(last)) for last in unresponsive)
+        top_lsns = sorted(following.values(), reverse=True)[
+            : max(0, tenure.sync_replica_count(at_ns) - unknown) * self.trusts_sync
+        ]
+        return {node for node, lsn in following.items() if top_lsns and lsn >= top_lsns[-1]}
+
+    def _bounds_from_audit(self, tenure: PrimaryTenure, node: str, at_ns: int) -> RowBounds | None:
+        """Bound a node's missing rows from the audit alone, without WAL positions.
+
+        A row that was missing at the end had been missing ever since it was acknowledged.
+        """
+        if tenure is not self.tenures[0]:
+            return None
+        if (
+            self.trusts_sync
+            and self.record.replication
+            and self.record.replication.guaranteed_replicas >= len(self.record.nodes) - 1
+        ):
+            return RowBounds(0, 0)
+        if (missed := self.record.missed.get(node)) is None:
+            return None
+        rows = missed.count_until(at_ns, tenure.node)
+        promoted_ns = next((later.from_ns for later in self.tenures[1:2] if later.node == node), NEVER)
+        return RowBounds(rows, rows if at_ns >= min(missed.since_ns, promoted_ns - MS) else None)

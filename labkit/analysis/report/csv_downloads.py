@@ -1,0 +1,58 @@
+"""A run's tables as CSV files, embedded in the report as data: URLs."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Sequence
+from dataclasses import dataclass
+from urllib.parse import quote
+
+import pandas as pd
+
+from labkit.analysis import export, frames
+from labkit.analysis.charts.over_time import has_time_series, per_second
+from labkit.analysis.statistics import compare
+from labkit.results.schema import Summary
+from labkit.results.store import Run
+
+_ROW_DESCRIPTIONS = {"blocks": "one row for each block of the load", "trials": "one row for each trial"}
+
+
+@dataclass(frozen=True)
+class Download:
+    """A downloadable CSV file. `rows` describes its rows to the reader, and `text` is its content."""
+
+    name: str
+    rows: str
+    text: str
+
+    @property
+    def data_url(self) -> str:
+        """The file as a data: URL."""
+        return f"data:text/csv;charset=utf-8,{quote(self.text, safe=',:/')}"
+
+
+def run_downloads(run: Run, summary: Summary) -> list[Download]:
+    """Return CSV files of a run's results, and of the blocks, trials or seconds that they are computed from."""
+    csv_files = _frame_download("headline", "the results", pd.DataFrame(summary.headline))
+    csv_files += _frame_download(
+        "differences", "the differences with their confidence intervals", pd.DataFrame(summary.differences)
+    )
+    for name in export.table_formats(run) if run.blocks else ():
+        file = io.StringIO()
+        export.FORMATS[name][1](run, file)
+        csv_files.append(Download(f"{name}.csv", _ROW_DESCRIPTIONS[name], file.getvalue()))
+    csv_files += _frame_download("turns", "one row for each batch of interleaved turns", frames.interleaved(run))
+    return csv_files + (
+        _frame_download("seconds", "throughput and latency over time", per_second(run)) if has_time_series(run) else []
+    )
+
+
+def comparison_downloads(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
+    """Return CSV files of the results of baseline and candidate, and of their differences."""
+    sides = _frame_download("headline", "the results of each side", compare.pooled(a, b))
+    return sides + _frame_download("differences", "the differences with their confidence intervals", compare.runs(a, b))
+
+
+def _frame_download(name: str, rows: str, frame: pd.DataFrame) -> list[Download]:
+    return [Download(f"{name}.csv", rows, export.to_safe_csv(frame, "%.7g"))] if len(frame) else []

@@ -1,0 +1,97 @@
+"""A table that compares k6 summaries with labkit's runs and with the figures of the original report."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import pandas as pd
+
+from labkit._internal import paths
+from labkit.analysis import frames
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.frames import request_stats
+from labkit.analysis.frames.measured_blocks import MeasuredBlock
+from labkit.analysis.report import tables
+from labkit.analysis.statistics import compare
+from labkit.errors import RunUnreadable
+from labkit.results.k6_summary import IterationSummary
+from labkit.results.schema import GeneratorSummary, LoadBlock
+from labkit.results.store import Run, RunStore, read_run
+
+_COMPARABLE_EXPERIMENTS = ("service", "read-scaling")
+
+
+def collect_results(tests: Mapping[str, GeneratorSummary], workload: str, runs: Sequence[Run]) -> pd.DataFrame:
+    """Return one workload's results: a row per k6 test, per arm of each run, and per arm of the original report.
+
+    A `service` run contributes only its two main arms; its others vary the pool size or policy, or bypass the service.
+
+    Columns: `source` is the test's name, the run's id or `original`. `arm` is "" for a test. `counted` is `requests`,
+    or `iterations` for a test without HTTP. The others are those of `frames.headline`, NaN where unknown.
+    """
+    rows: list[Any] = [
+        {"source": name, "arm": "", "counted": "iterations" if isinstance(test, IterationSummary) else "requests"}
+        | _test_metrics(test)
+        for name, test in tests.items()
+    ]
+    sources = [(run.id, _main_arms_headline(run)) for run in runs] + [("original", frames.reference())]
+    for source, headline in sources:
+        of_workload = headline[headline["workload"] == workload]
+        rows += of_workload.assign(source=source, counted="requests").to_dict("records")
+    return pd.DataFrame(rows, columns=["source", "arm", *tables.FIGURES, "counted"])
+
+
+def _main_arms_headline(run: Run) -> pd.DataFrame:
+    headline = frames.headline(run)
+    return headline[headline["arm"].isin(compare.ARMS)] if run.experiment == "service" else headline
+
+
+def format_table(results: pd.DataFrame) -> pd.DataFrame:
+    """Format the result of `collect_results` for display, with one column for each of its rows."""
+    formatted = pd.DataFrame(tables.figures(results, *tables.FIGURES))
+    arms = [arm_label(arm) if arm else "" for arm in results["arm"]]
+    arms = ["(iterations)" if unit == "iterations" else arm for arm, unit in zip(arms, results["counted"], strict=True)]
+    return (
+        formatted.set_axis(pd.MultiIndex.from_arrays([results["source"], arms])).rename_axis([None, None]).transpose()
+    )
+
+
+def newest_comparable_run(workload: str) -> Run | None:
+    """Return the newest complete `service` or `read-scaling` run of a workload, or None.
+
+    The user's own runs take precedence over the samples.
+    """
+    for root in (paths.runs(), paths.sample_runs()):
+        for path in reversed(list(RunStore(root).paths())):
+            if path.parent.name in _COMPARABLE_EXPERIMENTS:
+                with contextlib.suppress(RunUnreadable):  # `labkit runs` reports unreadable runs
+                    run = read_run(path)
+                    if run.status == "complete" and any(b.workload == workload for b in run.blocks_of(LoadBlock)):
+                        return run
+    return None
+
+
+def _test_metrics(test: GeneratorSummary) -> dict[str, Any]:
+    """Compute a k6 test's metrics by wrapping it in a LoadBlock whose other fields are placeholders."""
+    load_block = LoadBlock(
+        block=0,
+        workload="",
+        arm="",
+        round=0,
+        from_ns=0,
+        warm_until_ns=0,
+        to_ns=round(1e9 * test.measured_s),
+        requests=test.requests,
+        generator_cpu_percent=math.nan,
+        pool_busy_fraction=math.nan,
+        nodes=[],
+        connections={},
+        reported=test,
+    )
+    block = MeasuredBlock(load_block, begins_s=0.0)
+    block.report(test)
+    metrics = request_stats.figures([block])
+    return {name: metrics[name] for name in tables.FIGURES}

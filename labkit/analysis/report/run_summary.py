@@ -1,0 +1,124 @@
+"""The protocols for an experiment's `findings` and `answer` modules, and the run summary that is built from them."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol, runtime_checkable
+
+import pandas as pd
+
+from labkit.analysis.answers import caveats, paired_changes, plain_text
+from labkit.analysis.charts import Chart
+from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, unaccounted
+from labkit.results.checkers import completeness
+from labkit.results.schema import IMPORTED, Summary
+from labkit.results.schema.answer import Answer
+from labkit.results.store import Run
+
+
+class Findings(Protocol):
+    """The results of one experiment. Each is a pure function of the run; a module with these functions qualifies."""
+
+    def headline(self, run: Run, /) -> pd.DataFrame:
+        """Return the main results as numbers."""
+        ...
+
+    def table(self, run: Run, /) -> pd.DataFrame:
+        """Return the results formatted for display."""
+        ...
+
+    def validity(self, run: Run, /) -> list[str]:
+        """Return the reasons why the run is not valid, one sentence each; empty for a valid run."""
+        ...
+
+
+@runtime_checkable
+class FindingsWithDifferences(Protocol):
+    """Findings of experiments that compare arms."""
+
+    def differences(self, run: Run, /) -> pd.DataFrame:
+        """Return each arm's change from the first arm, with confidence intervals."""
+        ...
+
+
+class AnswerModule(Protocol):
+    """The summary text and main chart of one experiment."""
+
+    def answer(self, run: Run, /) -> Answer:
+        """Return the run's summary. `complete_answer` adds the problems and warnings common to all experiments."""
+        ...
+
+    def picture(self, run: Run, /) -> Chart | None:
+        """Return the main chart, or None if there is nothing to plot."""
+        ...
+
+
+def validity_problems(run: Run, findings: Findings) -> list[str]:
+    """Return the distinct reasons why a run is not valid: outages first, then missing or damaged data."""
+    return list(
+        dict.fromkeys(
+            [*node_outages.describe_unplanned_outages(run), *completeness.find_problems(run), *findings.validity(run)]
+        )
+    )
+
+
+def was_disturbed(run: Run) -> bool | None:
+    """Return whether other programs used CPU during the measurement, or None if that is unknown."""
+    unknown = unaccounted(run) or not run.blocks or run.experiment == IMPORTED
+    return True if disturbed_blocks(run) else None if unknown else False
+
+
+def complete_answer(run: Run, findings: Findings, answer: Answer) -> Answer:
+    """Add the run's outages, validity problems and warnings about the machine to an experiment's Answer."""
+    if down := node_outages.describe_down_nodes(run):
+        # Describe only injected outages here. The others are listed, with their duration, among the problems.
+        says = " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected) or f"{down}."
+        answer = answer.changed(says=says, adds=answer.heading, short=f"{down}; {answer.short}")
+    has_timings = any(isinstance(row.value, float) for row in answer.rows)  # CPU noise does not affect counts
+    updates = {
+        "short": paired_changes.truncate_short(answer.short),
+        "problems": validity_problems(run, findings),
+        "doubts": [
+            *caveats.add_cpu_warnings(run, answer.doubts),
+            *caveats.unknown_cpu_use(run),
+            *(caveats.noisy_machine(run) * has_timings),
+        ],
+        "notes": [*answer.notes, *search_hit_ratio.describe_hit_ratio(run)],
+    }
+    return Answer.model_validate(answer.model_dump() | updates)
+
+
+def build_summary(run: Run, findings: Findings, answer: Answer) -> Summary:
+    """Build the machine-readable summary of a run."""
+    return Summary(
+        id=run.id,
+        path=str(run.path),
+        status=run.status,
+        valid=not answer.problems,
+        problems=list(answer.problems),
+        disturbed=was_disturbed(run),
+        answer=Answer.model_validate(answer.model_dump()),  # include defaults, so that the JSON has every key
+        headline=to_json_records(findings.headline(run)),
+        differences=to_json_records(findings.differences(run)) if isinstance(findings, FindingsWithDifferences) else [],
+        verdicts=list(plain_text.all_sentences(answer)),
+    )
+
+
+def damaged_run_summary(run: Run, reason: str) -> Summary:
+    """Build the summary of a run whose results cannot be computed because data is damaged. It lists only problems."""
+    return Summary(
+        id=run.id,
+        path=str(run.path),
+        status=run.status,
+        valid=False,
+        problems=list(dict.fromkeys([reason, *completeness.find_problems(run)])),
+        answer=None,
+        headline=[],
+        differences=[],
+        verdicts=[f"What the run shows is unknown: {reason}."],
+    )
+
+
+def to_json_records(frame: pd.DataFrame) -> list[dict[str, Any]]:
+    """Return a DataFrame's rows as JSON-serializable dictionaries, with None for missing values."""
+    plain = frame.astype(object).where(frame.notna(), None)
+    return [{str(name): value for name, value in row.items()} for row in plain.to_dict("records")]

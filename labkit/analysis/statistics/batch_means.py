@@ -1,0 +1,59 @@
+"""The autocorrelation correction for batch means, where segments of one continuous recording serve as rounds.
+
+A slow minute tends to follow a slow minute, so segments vary less than independent rounds would, and a t interval over
+them is too narrow (A. M. Law, "Simulation Modeling and Analysis", chapter 9). To estimate the autocorrelation, each
+segment is cut further into slices. `python -m benchmarks.pieces` measures the resulting coverage.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+
+SEGMENTS = 6
+SLICES_PER_SEGMENT = 4
+_MAX_CORRELATION = 0.97  # at a correlation of 1, no interval would be wide enough
+_SAFETY_MARGIN = 0.5  # standard errors added to the correlation, because a few slices often underestimate it
+
+
+def widening_factor(slices: npt.ArrayLike, pieces: int) -> float:
+    """Return the factor (at least 1) by which to widen an interval over `pieces` segments, given a value per slice.
+
+    The factor is the true standard error divided by the one estimated from the segments, assuming that the slices
+    follow an AR(1) process. Slices without a finite value are skipped.
+    """
+    values = np.asarray(slices, dtype=np.float64)
+    values = values[np.isfinite(values)]
+    n = len(values)
+    if n < pieces or np.ptp(values) <= 1e-9 * np.abs(values).max():
+        return 1.0
+    indexes = np.arange(n)
+    correlations = _estimate_correlation(values) ** np.abs(indexes[:, None] - indexes)
+    member = (indexes * pieces // n == np.arange(pieces)[:, None]).astype(np.float64)
+    means = member / member.sum(axis=1, keepdims=True)
+    covariance = means @ correlations @ means.T
+    true_variance = covariance.mean()
+    estimated_variance = (np.trace(covariance) - pieces * true_variance) / (pieces - 1) / pieces
+    return max(1.0, float(np.sqrt(true_variance / estimated_variance)))
+
+
+def _estimate_correlation(values: npt.NDArray[np.float64]) -> float:
+    """Return a conservative estimate of the lag-1 autocorrelation of the slices.
+
+    Noise in single slices hides part of the correlation, so it is also estimated from the means of pairs of slices.
+    """
+    pairs = values[: len(values) // 2 * 2].reshape(-1, 2).mean(axis=1)
+    return min(
+        _MAX_CORRELATION,
+        max(_lag1_autocorrelation(values), _lag1_autocorrelation(pairs) ** 0.5 if len(pairs) >= SEGMENTS else 0.0),
+    )
+
+
+def _lag1_autocorrelation(values: npt.NDArray[np.float64]) -> float:
+    """Return the lag-1 autocorrelation plus a safety margin, corrected for the bias of short series.
+
+    See M. G. Kendall, Biometrika 41 (1954).
+    """
+    n, deviations = len(values), values - values.mean()
+    observed = float(deviations[1:] @ deviations[:-1] / (deviations @ deviations)) if deviations.any() else 0.0
+    return max(0.0, observed + (1 + 4 * observed) / n + _SAFETY_MARGIN * float(np.sqrt((1 - observed**2) / n)))

@@ -1,0 +1,110 @@
+"""Least-squares fitting of a model to measured throughput, with a goodness-of-fit test."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import scipy  # submodules load lazily, which matters because few reports fit a curve
+
+from labkit.analysis.statistics.intervals import CONFIDENCE, Vector
+
+MISFIT_TOLERANCE = 0.10
+"""The relative error that is always tolerated between a model and the measurements, as a model is an approximation."""
+MAX_MISFIT = 0.25
+"""The largest relative error that is tolerated for noisy rounds. More noise than this would hide a wrong model."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class FitQuality:
+    """The goodness of fit of a model.
+
+    - `intervals`: parameter -> its 95 % confidence interval (low, high).
+    - `missed`: measured point (a number of users) -> the model's error relative to the geometric mean of the rounds.
+    - `scatter`: the relative error of such a mean that noise between rounds can explain (95 %, simultaneous for all
+      points); 0 with only one round.
+    """
+
+    intervals: dict[str, tuple[float, float]]
+    missed: dict[float, float]
+    scatter: float
+
+    @property
+    def determined(self) -> bool:
+        """Whether the data determine all parameters, so that every confidence interval is finite."""
+        return all(math.isfinite(limit) for limits in self.intervals.values() for limit in limits)
+
+    @property
+    def allowed(self) -> float:
+        """The tolerated relative error: `scatter`, clamped between `MISFIT_TOLERANCE` and `MAX_MISFIT`."""
+        return max(MISFIT_TOLERANCE, min(self.scatter, MAX_MISFIT))
+
+    @property
+    def fits(self) -> bool:
+        """Whether the parameters are determined and the model is within tolerance at every measured point.
+
+        The test uses the predicted throughput, because that is what readers take from the model. R² would not do: it is
+        high for a wrong curve through a steep rise, and low for a correct curve through flat data.
+        """
+        return self.determined and abs(self.missed[self.worst_point]) <= self.allowed
+
+    @property
+    def worst_point(self) -> float:
+        """The measured point with the largest relative error."""
+        return max(self.missed, key=lambda at: abs(self.missed[at]))
+
+
+def fit_curve(
+    law: Callable[..., Vector], start: Mapping[str, tuple[float, float]], at: Sequence[float], measured: Sequence[float]
+) -> tuple[list[float], FitQuality]:
+    """Fit `law(at, *parameters)` to `measured`; return the non-negative parameters and the goodness of fit.
+
+    The fit minimizes relative errors. `start` maps each parameter to its initial value and its scale, because
+    parameters differ by orders of magnitude. Points without a positive measurement are dropped: their relative error is
+    infinite, and a block without responses says nothing about the model.
+
+    Confidence intervals are Wald intervals (estimate ± t · standard error) truncated at 0, and infinite for a parameter
+    that the data do not determine. Raises ValueError unless there are more distinct points than parameters.
+    """
+    n, x = np.asarray(at, dtype=np.float64), np.asarray(measured, dtype=np.float64)
+    n, x = n[x > 0], x[x > 0]
+    if (distinct_points := len(np.unique(n))) <= len(start):
+        raise ValueError(
+            f"{len(start)} parameters need at least {len(start) + 1} different points, not {distinct_points}"
+        )
+    initial, scale = np.array(list(start.values())).T
+    scaled_values, covariance = scipy.optimize.curve_fit(
+        lambda at, *theta: law(at, *(np.asarray(theta) * scale)),
+        n,
+        x,
+        p0=initial / scale,
+        sigma=x,
+        bounds=(0, np.inf),
+        max_nfev=20_000,
+        ftol=1e-5,  # near a flat minimum, a tighter tolerance takes minutes and does not visibly change the curve
+    )
+    values = scaled_values * scale
+    margin = scipy.special.stdtrit(len(x) - len(start), (1 + CONFIDENCE) / 2) * np.sqrt(np.diag(covariance)) * scale
+    limits = {
+        name: (max(float(value - m), 0.0), float(value + m))
+        for name, value, m in zip(start, values, margin, strict=True)
+    }
+    missed, scatter = _relative_errors(n, np.log(x), np.log(law(n, *values)))
+    return values.tolist(), FitQuality(intervals=limits, missed=missed, scatter=scatter)
+
+
+def _relative_errors(n: Vector, measured: Vector, predicted: Vector) -> tuple[dict[float, float], float]:
+    """Return `missed` and `scatter` of a fit, given the logarithms of the measured and the predicted values."""
+    levels = np.unique(n)
+    means = {float(level): float(measured[n == level].mean()) for level in levels}
+    missed = {level: float(np.expm1(predicted[n == level].mean() - mean)) for level, mean in means.items()}
+    freedom = len(n) - len(levels)
+    if not freedom:
+        return missed, 0.0
+    within = measured - np.array([means[float(level)] for level in n])
+    min_rounds = min(int((n == level).sum()) for level in levels)
+    error = math.sqrt(float(within @ within) / freedom / min_rounds)
+    quantile = 1 - (1 - CONFIDENCE) / (2 * len(levels))  # Bonferroni correction over all points
+    return missed, float(np.expm1(scipy.special.stdtrit(freedom, quantile) * error))

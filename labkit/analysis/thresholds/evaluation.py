@@ -1,0 +1,264 @@
+"""Evaluation of thresholds. The confidence interval decides the verdict: `held`, `broken` or `cannot tell`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+from labkit._internal.units import count
+from labkit.analysis import frames
+from labkit.analysis.answers import formatting
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.frames.diagnostics import ERROR_LIMIT, error_rate_problems
+from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.analysis.thresholds import estimates, measurements, subjects
+from labkit.analysis.thresholds.estimates import Estimate
+from labkit.analysis.thresholds.measurements import Blocks
+from labkit.analysis.thresholds.parser import Threshold
+from labkit.analysis.thresholds.results import ThresholdReport, ThresholdResult, ThresholdVerdict
+from labkit.analysis.thresholds.subjects import Subject
+from labkit.errors import BadInput
+from labkit.results.checkers import completeness
+from labkit.results.store import Run
+
+T = TypeVar("T")
+Side = Sequence[Run]
+Measurement = tuple[str, Estimate, str]
+"""(title of the subject, estimate, remark)."""
+
+
+def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict:
+    """Return `held` if the whole confidence interval meets the threshold, `broken` if none does, else `cannot tell`."""
+    inside = threshold.allows(estimate.low), threshold.allows(estimate.high)
+    if all(inside):
+        return "held"
+    return "cannot tell" if any(inside) or estimate.low < threshold.limit < estimate.high else "broken"
+
+
+def evaluate_thresholds(
+    thresholds: Sequence[Threshold], runs: Side, against: Side = (), *, strict: bool = False
+) -> ThresholdReport:
+    """Evaluate thresholds on `runs`.
+
+    A threshold on a change compares `runs` with the baseline runs `against` or, without those, the arms of a single
+    run. Raises BadInput for a threshold that applies to nothing, and RunUnreadable for a run that measured nothing.
+    """
+    all_runs = [*against, *runs]
+    for run in all_runs:
+        if error := completeness.no_results_error(run):
+            raise error
+    if problems := find_inapplicable(thresholds, runs, against):
+        raise BadInput(problems, subject="thresholds")
+    excused = {run: _waived_problems(thresholds, run) for run in all_runs}
+    invalid: list[str] = []
+    allowed: list[str] = []
+    for run in all_runs:
+        for why in run.answer.problems:
+            (allowed if why in excused[run] else invalid).append(f"{run.id}: {why}" if len(all_runs) > 1 else why)
+    measure = _measure_trials if subjects.has_trials(runs[0].experiment) else _measure_loads
+    rows = [
+        _build_result(threshold, measurement, runs, against, is_valid=not invalid)
+        for threshold in thresholds
+        for measurement in measure(threshold, runs, against)
+    ]
+    notes = []
+    if allowed:
+        notes.append(f"Your threshold on errors replaces labkit's limit of {100 * ERROR_LIMIT:g} %.")
+        notes.append("Latencies are those of the requests that succeeded.")
+    notes += _rare_event_notes(rows, runs)
+    if not subjects.has_trials(runs[0].experiment):
+        notes += _warnings(thresholds, runs, against)
+    name = compare.label_of(runs) or ",".join(run.id for run in runs)
+    return ThresholdReport(runs[0].experiment, name, tuple(rows), tuple(invalid), tuple(notes), strict, tuple(allowed))
+
+
+def find_inapplicable(thresholds: Sequence[Threshold], runs: Side, against: Side = ()) -> list[str]:
+    """Return an error message for each threshold that applies to nothing in these runs."""
+    experiment = runs[0].experiment
+    if not subjects.has_trials(experiment) and not subjects.has_loads(experiment):
+        return subjects.find_inapplicable(thresholds, experiment, None, None)
+    candidates, baselines = _subjects_of(runs), _subjects_of(against)
+    if against:
+        return subjects.find_inapplicable(
+            thresholds,
+            experiment,
+            candidates,
+            list(_match_subjects(candidates, baselines)),
+            subjects.ONE_SIDE_ONLY_MESSAGE,
+        )
+    return subjects.find_inapplicable(thresholds, experiment, candidates, list(_match_arms(runs, candidates)))
+
+
+def _subjects_of(side: Side) -> list[Subject]:
+    by_run = (
+        measurements.trials_by_subject(run)
+        if subjects.has_trials(run.experiment)
+        else measurements.blocks_by_subject(run)
+        for run in side
+    )
+    return list(dict.fromkeys(subject for of_run in by_run for subject in of_run))
+
+
+def _collect_by_subject(of_run: Callable[[Run], Mapping[Subject, T]], side: Side) -> dict[Subject, list[T]]:
+    by_subject: dict[Subject, list[T]] = {}
+    for run in side:
+        for subject, blocks in of_run(run).items():
+            by_subject.setdefault(subject, []).append(blocks)
+    return by_subject
+
+
+def _match_subjects(candidates: Sequence[Subject], baselines: Sequence[Subject]) -> dict[Subject, Subject]:
+    """Map each candidate subject to its baseline. If each side has only one, they are paired even if names differ."""
+    if len(candidates) == len(baselines) == 1:
+        return {candidates[0]: baselines[0]}
+    return {subject: subject for subject in candidates if subject in baselines}
+
+
+def _match_arms(runs: Side, candidates: Sequence[Subject]) -> dict[Subject, Subject]:
+    """Map each subject of a single run to the same load on its baseline arm."""
+    if len(runs) > 1 or subjects.has_trials(runs[0].experiment):
+        return {}
+    against = {pair.arm: pair.against for pair in reversed(compare.comparisons(runs[0]))}
+    pairs = (
+        (candidate, candidate.with_arm(against[candidate.names[1]]))
+        for candidate in candidates
+        if candidate.names[1] in against
+    )
+    return {subject: other for subject, other in pairs if other in candidates}
+
+
+def _measure_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[Measurement]:
+    candidates, baselines = (
+        _collect_by_subject(measurements.blocks_by_subject, runs),
+        _collect_by_subject(measurements.blocks_by_subject, against),
+    )
+    baseline_of = _match_subjects(list(candidates), list(baselines)) if against else _match_arms(runs, list(candidates))
+    for subject in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
+        title, blocks = subject.title(list(candidates)), candidates[subject]
+        if threshold.of != "change":
+            estimate = measurements.estimate_load_metric(threshold, _observation_units(blocks))
+            if threshold.metric != "errors" and estimate.is_too_wide and decide_verdict(threshold, estimate) != "held":
+                estimate = estimate._replace(high=math.inf, why="the rounds differ too much for an upper limit")
+            yield title, _widen_if_unproven(threshold, estimate, blocks), ""
+        elif against and subject in baseline_of:
+            estimate = measurements.estimate_run_change(threshold, baselines[baseline_of[subject]], blocks)
+            yield title, _widen_if_unproven(threshold, estimate, [*baselines[baseline_of[subject]], *blocks]), ""
+        elif against:
+            yield title, Estimate(math.nan, -1.0, math.inf, "the baseline did not measure it"), ""
+        elif subject in baseline_of:
+            estimate = measurements.estimate_arm_change(
+                threshold, candidates[baseline_of[subject]][0], blocks[0], runs[0]
+            )
+            estimate = _widen_if_unproven(threshold, estimate, [*candidates[baseline_of[subject]], *blocks])
+            yield title, estimate, f"against {arm_label(baseline_of[subject].names[1])}"
+
+
+def _widen_if_unproven(threshold: Threshold, estimate: Estimate, of_runs: Sequence[Blocks]) -> Estimate:
+    """Make the interval unbounded if an imported log cannot prove the metric. Logged errors still break a limit."""
+    metric = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
+    why = next(filter(None, (block.facts.why_undecided(metric) for run in of_runs for block in run)), "")
+    if not why:
+        return estimate
+    if metric == "errors":
+        return estimate._replace(high=math.inf if threshold.is_exact else 1.0, why=why)
+    return estimate._replace(low=-1.0 if threshold.of == "change" else 0.0, high=math.inf, why=why)
+
+
+def _observation_units(of_runs: Sequence[Blocks]) -> Sequence[Blocks]:
+    """Return the units of observation: whole runs if there are enough of them, otherwise their rounds."""
+    return (
+        of_runs
+        if len(of_runs) >= MIN_ROUNDS
+        else [blocks for run in of_runs for blocks in measurements.blocks_by_round(run).values()]
+    )
+
+
+def _measure_trials(threshold: Threshold, runs: Side, against: Side) -> Iterator[Measurement]:
+    candidates, baselines = (
+        _collect_by_subject(measurements.trials_by_subject, runs),
+        _collect_by_subject(measurements.trials_by_subject, against),
+    )
+    baseline_of = _match_subjects(list(candidates), list(baselines))
+    for subject in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
+        title, trials = subject.title(list(candidates)), [trial for run in candidates[subject] for trial in run]
+        if threshold.of != "change":
+            estimate = measurements.estimate_trial_metric(threshold, trials)
+            is_worst = threshold.is_exact and threshold.metric != "losing" and len(trials) > 1
+            yield title, estimate, "the worst of " * is_worst + count(len(trials), "trial")
+        elif subject in baseline_of:
+            before = measurements.outage_durations_ms(
+                [trial for run in baselines[baseline_of[subject]] for trial in run]
+            )
+            yield title, estimates.unpaired_change(before, measurements.outage_durations_ms(trials), "trials"), ""
+        else:
+            yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such trials"), ""
+
+
+def _build_result(
+    threshold: Threshold, measurement: Measurement, runs: Side, against: Side, *, is_valid: bool
+) -> ThresholdResult:
+    title, estimate, remark = measurement
+    verdict = decide_verdict(threshold, estimate)
+    why = estimate.why if verdict == "cannot tell" else ""
+    if verdict == "held" and not is_valid and threshold.metric not in ("lost", "losing"):
+        verdict, why = "cannot tell", "the run is not valid"
+    elif verdict != "cannot tell" and threshold.of == "change" and against:
+        # Other programs can only slow a run down, so they matter only if they disturbed the slower side.
+        is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
+        if any(map(frames.disturbed_blocks, runs if is_worse else against)):
+            verdict, why = "cannot tell", "other programs slowed one side down, and may be the cause"
+    return ThresholdResult(threshold, title, verdict, estimate.value, estimate.low, estimate.high, why or remark)
+
+
+def _waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]:
+    """Return the run's error-rate problems that are waived because the user's thresholds allow that many errors."""
+    limits = [limit for limit in thresholds if limit.metric == "errors" and limit.comparison.startswith("<")]
+    if not limits or not subjects.has_loads(run.experiment):
+        return set()
+    not_waived = set()
+    for subject, blocks in measurements.blocks_by_subject(run).items():
+        applicable = [limit for limit in limits if subject.is_selected_by(limit)]
+        if not applicable or not all(
+            limit.allows(measurements.estimate_load_metric(limit, [blocks]).value) for limit in applicable
+        ):
+            not_waived.add(subject.names[:2])
+    return {why for load, why in error_rate_problems(run).items() if load not in not_waived}
+
+
+def _rare_event_notes(rows: Sequence[ThresholdResult], runs: Side) -> list[str]:
+    """Return a note on how often an event that these rounds or trials never saw could still occur, if relevant."""
+    held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
+    if subjects.has_trials(runs[0].experiment):
+        tried = min(sum(map(len, item)) for item in _collect_by_subject(measurements.trials_by_subject, runs).values())
+        template = "What held in {n} may still break in up to {share} of failovers."
+        n, is_relevant = count(tried, "trial"), any(item.is_exact for item in held)
+    else:
+        loads = _collect_by_subject(measurements.blocks_by_subject, runs).values()
+        tried = min(sum(len(measurements.blocks_by_round(blocks)) for blocks in item) for item in loads)
+        template = "{n} can miss stalls or bursts of errors that strike up to {share} of rounds."
+        n, is_relevant = (
+            count(tried, "round"),
+            any(item.metric in ("errors", "max") or item.percent >= 90 for item in held),
+        )
+    return [
+        template.format(n=n, share=formatting.percent(intervals.proportion_upper_bound(0, tried), math.ceil))
+    ] * is_relevant
+
+
+def _warnings(thresholds: Sequence[Threshold], runs: Side, against: Side) -> list[str]:
+    notes = []
+    if against and (mixed := compare.mixed(against, runs)):
+        notes.append(f"Runs of one side differ in {', '.join(mixed)}: they do not repeat one measurement.")
+    candidates, baselines = _subjects_of(runs), _subjects_of(against)
+    if left_out := [
+        item.title(baselines) for item in baselines if item not in _match_subjects(candidates, baselines).values()
+    ]:
+        notes.append(f"Not judged, as only the baseline measured it: {'; '.join(left_out)}.")
+    if against and min(len(runs), len(against)) < MIN_ROUNDS and any(item.of == "change" for item in thresholds):
+        assumed = f"{100 * estimates.MIN_RUN_NOISE:g} % at least"
+        notes.append(f"With fewer than {MIN_ROUNDS} runs per side, the noise between runs is assumed: {assumed}.")
+    if any(map(frames.disturbed_blocks, runs)) and any(item.metric != "errors" for item in thresholds):
+        notes.append("Other programs took CPU meanwhile: times and rates may be better without them.")
+    return notes

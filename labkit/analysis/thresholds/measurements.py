@@ -1,0 +1,211 @@
+"""The value and confidence interval of a threshold's metric, computed from the blocks or trials of runs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from labkit._internal.names import LOAD_TEST
+from labkit._internal.units import count
+from labkit.analysis.frames import block_timeline, interleaved_turns, measured_blocks
+from labkit.analysis.frames.measured_blocks import MeasuredBlock
+from labkit.analysis.frames.per_run_cache import cache_per_run
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.analysis.thresholds import estimates
+from labkit.analysis.thresholds.estimates import Estimate
+from labkit.analysis.thresholds.parser import Threshold
+from labkit.analysis.thresholds.subjects import Subject
+from labkit.results.schema import AuditedBlock, ManagedBlock
+from labkit.results.store import Run
+
+Blocks = Sequence[MeasuredBlock]
+
+
+@cache_per_run
+def blocks_by_subject(run: Run) -> dict[Subject, list[MeasuredBlock]]:
+    """Group blocks by workload, arm and, in a sweep, user count. A load test's single block is split into segments."""
+    if run.experiment == LOAD_TEST and len(all_blocks := measured_blocks.read_measured_blocks(run)) == 1:
+        return {
+            Subject.for_load(
+                all_blocks[0].facts.workload, all_blocks[0].facts.arm
+            ): measured_blocks.split_into_segments(run, all_blocks[0])
+        }
+    in_steps = block_timeline.is_sweep(run)
+    return {
+        Subject.for_load(workload, arm, vus): step_blocks
+        for workload, arm, blocks in measured_blocks.groups(run)
+        for vus, step_blocks in group_by(blocks, lambda block: block.facts.vus if in_steps else None).items()
+    }
+
+
+def trials_by_subject(run: Run) -> dict[Subject, list[AuditedBlock]]:
+    """Group the run's trials by manager and preset (if any), mode, level and fault."""
+
+    def subject(trial: AuditedBlock) -> Subject:
+        manager = (trial.manager, trial.preset) if isinstance(trial, ManagedBlock) else ()
+        return Subject((*manager, trial.mode, trial.level, trial.fault))
+
+    return group_by(run.trials, subject)
+
+
+def blocks_by_round(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
+    return group_by(blocks, lambda block: block.facts.round)
+
+
+def pooled_value(threshold: Threshold, blocks: Blocks) -> float:
+    """Return the threshold's throughput or latency over the pooled blocks; latency is NaN if no request succeeded."""
+    if threshold.metric == "requests/s":
+        return sum(block.answers for block in blocks) / sum(block.measured_s for block in blocks)
+    if threshold.metric == "percentile":
+        return _percentiles(blocks, [threshold.percent])[0]
+    if not (successes := sum(block.right for block in blocks)):
+        return math.nan
+    if threshold.metric == "max":
+        return max(block.slowest_ms for block in blocks if block.right)
+    return sum(block.right_latency_ms for block in blocks) / successes
+
+
+def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estimate:
+    """Estimate the threshold's metric. Each of `units` holds the blocks of one observation: a round or a run."""
+    facts = [block.facts for unit in units for block in unit]
+    if threshold.metric == "errors" and not all(block_facts.has_error_data for block_facts in facts):
+        return Estimate(math.nan, 0.0, math.inf if threshold.is_exact else 1.0, "failed requests were not recorded")
+    estimate = _estimate_from_units(threshold, units)
+    if threshold.is_exact and any(block_facts.sample_weight > 1 for block_facts in facts):
+        return estimate._replace(high=math.inf, why="the log holds only a sample of the requests")
+    # Widen only if the units are single segments. A whole run is independent of others, even if it was segmented.
+    estimate = _widen_for_segments(
+        estimate, max((unit[0].facts.widening for unit in units if len(unit) == 1), default=1.0)
+    )
+    return (
+        estimate._replace(high=min(estimate.high, 1.0))
+        if threshold.metric == "errors" and not threshold.is_exact
+        else estimate
+    )
+
+
+def _widen_for_segments(estimate: Estimate, factor: float, zero: float = 0.0) -> Estimate:
+    """Widen the interval for rounds that are segments of one recording. `zero` is the metric's lower bound."""
+    if factor == 1 or not estimate.value > zero:
+        return estimate
+    value = estimate.value - zero
+    low, high = (zero + value * ((limit - zero) / value) ** factor for limit in (estimate.low, estimate.high))
+    return estimate._replace(low=low, high=high)
+
+
+def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estimate:
+    all_blocks = [block for unit in units for block in unit]
+    if threshold.metric == "errors":
+        failed = [sum(block.requests - block.right for block in unit) for unit in units]
+        if threshold.is_exact:
+            return estimates.exact(sum(failed))
+        estimate = estimates.proportion(failed, [sum(block.requests for block in unit) for unit in units])
+        if not estimate.value and threshold.limit < 1:
+            return estimate._replace(
+                why=f"it takes {intervals.trials_needed(threshold.limit):,} requests without an error"
+            )
+        return estimate
+    if threshold.metric == "requests/s":
+        responses = [sum(block.answers for block in unit) for unit in units]
+        return estimates.rate(responses, [sum(block.measured_s for block in unit) for unit in units])
+    if math.isnan(value := pooled_value(threshold, all_blocks)):
+        why = "it was not recorded" if any(block.right for block in all_blocks) else "no request succeeded"
+        return Estimate(value, 0.0, math.inf, why)
+    if threshold.is_exact:
+        return estimates.exact(value)
+    unit_values = [pooled_value(threshold, unit) for unit in units]
+    if threshold.metric == "mean":
+        return estimates.mean(value, unit_values)
+
+    def slower(ms: float) -> list[int]:
+        return [
+            sum(int((rows.successful_ms("latency") > ms).sum()) for b in unit for rows in b.rows()) for unit in units
+        ]
+
+    counts, has_rows = (
+        [sum(block.right for block in unit) for unit in units],
+        not measured_blocks.generator_summaries(all_blocks),
+    )
+    return estimates.percentile(
+        threshold.percent,
+        unit_values,
+        counts,
+        lambda wanted: _percentiles(all_blocks, wanted),
+        slower if has_rows else None,
+    )
+
+
+def _percentiles(blocks: Blocks, percents: Sequence[float]) -> list[float]:
+    return measured_blocks.pooled_percentiles(blocks, {"latency": percents})["latency"]
+
+
+def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run: Run | None = None) -> Estimate:
+    """Estimate the change between two arms from their common rounds. Throughput uses interleaved turns, if any."""
+    if run is not None and threshold.metric == "requests/s":
+        baseline, candidate = before[0].facts, after[0].facts
+        if rates := interleaved_turns.paired_rates(run, candidate.workload, candidate.arm, baseline.arm):
+            return estimates.paired_change(*rates)
+    sides = blocks_by_round(before), blocks_by_round(after)
+    both = [number for number in sides[0] if number in sides[1]]
+    estimate = estimates.paired_change(*([pooled_value(threshold, side[number]) for number in both] for side in sides))
+    return _widen_for_segments(estimate, max(block.facts.widening for block in (*before, *after)), zero=-1.0)
+
+
+def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Estimate:
+    """Estimate the change between two groups of runs. Each element holds the blocks of one run."""
+    if min(len(before), len(after)) >= MIN_ROUNDS:
+        a, b = ([pooled_value(threshold, run) for run in side] for side in (before, after))
+        return estimates.unpaired_change(a, b, "runs")
+    return estimates.change_with_few_runs(
+        *([_round_values(threshold, run) for run in side] for side in (before, after))
+    )
+
+
+def _round_values(threshold: Threshold, run: Blocks) -> list[float]:
+    """Return the metric of each round. Segments of one recording are spread out to vary like independent rounds."""
+    values, factor = [pooled_value(threshold, item) for item in blocks_by_round(run).values()], run[0].facts.widening
+    if factor == 1 or not all(item > 0 for item in values):
+        return values
+    middle = float(intervals.geometric_mean(values)[0])
+    return [middle * (item / middle) ** factor for item in values]
+
+
+def outage_durations_ms(audited: Sequence[AuditedBlock]) -> list[float]:
+    """Return each trial's outage in ms: inf if no row was acknowledged after the fault, NaN if none ever was."""
+    never = (math.nan if trial.last_before_ns is None else math.inf for trial in audited)
+    return [unknown if trial.rto_ms is None else trial.rto_ms for trial, unknown in zip(audited, never, strict=True)]
+
+
+def estimate_trial_metric(threshold: Threshold, audited: Sequence[AuditedBlock]) -> Estimate:
+    """Estimate the threshold's metric over trials. The interval allows any value for a trial with an unknown result."""
+    values = (
+        outage_durations_ms(audited)
+        if threshold.metric in ("outage", "mean outage")
+        else [_lost_rows(trial) for trial in audited]
+    )
+    known = [value for value in values if not math.isnan(value)]
+    unknown = len(values) - len(known)
+    why = f"it is unknown in {unknown} of {count(len(values), 'trial')}" if unknown else ""
+    if threshold.metric == "losing":
+        losing = sum(value > 0 for value in known)
+        if threshold.is_exact:
+            return Estimate(losing, losing, losing + unknown, why)
+        low, high = (
+            intervals.proportion_interval(losing, len(values))[0],
+            intervals.proportion_interval(losing + unknown, len(values))[1],
+        )
+        if not why and not losing and 0 < threshold.limit < high:
+            why = f"it takes {intervals.trials_needed(threshold.limit):,} trials without a loss"
+        return Estimate(losing / len(values), low, high, why)
+    worst = max(known, default=math.nan)
+    if threshold.is_exact or worst == math.inf:
+        return Estimate(worst, worst if known else 0.0, math.inf if unknown else worst, why)
+    value = sum(known) / len(known) if known else math.nan
+    return Estimate(value, 0.0, math.inf, why) if unknown else estimates.mean(value, known, "trials")
+
+
+def _lost_rows(trial: AuditedBlock) -> float:
+    lost = trial.counts.lost if trial.counts else 0
+    return math.nan if not lost and (trial.verdict == "unknown" or trial.counts is None) else lost

@@ -1,0 +1,166 @@
+"""The parser for thresholds of the form `[NAMES:] METRIC COMPARISON NUMBER [UNIT]`. It does not import pandas."""
+
+from __future__ import annotations
+
+import difflib
+import math
+import operator
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from labkit.errors import BadInput
+
+Metric = Literal["requests/s", "mean", "percentile", "max", "errors", "lost", "losing", "outage", "mean outage"]
+TRIAL_METRICS: tuple[Metric, ...] = ("lost", "losing", "outage", "mean outage")
+
+_METRICS: Mapping[str, Metric] = {
+    **dict.fromkeys(("requests/s", "requests_per_s", "req/s", "rps", "tps", "throughput"), "requests/s"),
+    **dict.fromkeys(("mean", "avg", "mean_ms"), "mean"),
+    **dict.fromkeys(("max", "max_ms"), "max"),
+    **dict.fromkeys(("errors", "error rate"), "errors"),
+    **dict.fromkeys(("lost", "lost rows"), "lost"),
+    **dict.fromkeys(("losing", "losing trials"), "losing"),
+    **dict.fromkeys(("outage", "rto", "rto_ms"), "outage"),
+    "mean outage": "mean outage",
+}
+_METRIC_NAMES_HINT = "requests/s, mean, p50, p99 or another percentile, max, errors; lost, losing, outage, mean outage"
+_COMPARISONS: Mapping[str, Callable[[float, float], bool]] = {
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+    "=": operator.eq,
+}
+_MS_PER_UNIT = {"us": 0.001, "μs": 0.001, "ms": 1.0, "s": 1000.0, "min": 60_000.0}
+_TO_ASCII = str.maketrans({"−": "-", "–": "-", "≤": "<=", "≥": ">="})
+_THRESHOLD_PATTERN = re.compile(r"([^<>=]+)(<=|>=|==?|<|>) ?([+-]?) ?([0-9.][0-9.,_]*(?:e[+-]?[0-9]+)?) ?(\D*)")
+_PERCENTILE = re.compile(r"p(?:([0-9]+(?:\.[0-9]+)?)|\(([0-9]+(?:\.[0-9]+)?)\))(?:_ms)?")
+_THOUSANDS = re.compile(r"[1-9][0-9]{0,2}(,[0-9]{3})+(\.[0-9]+)?")
+_MAX_LENGTH = 300
+
+
+@dataclass(frozen=True)
+class Threshold:
+    """A parsed threshold. `limit` is in ms, requests per second, rows or requests, or is a fraction from 0 to 1."""
+
+    text: str
+    names: tuple[str, ...]  # lower-case names that select the subjects; empty selects all
+    metric: Metric
+    percent: float  # which percentile, if the metric is one
+    comparison: str
+    limit: float
+    of: Literal["value", "share", "change"]
+
+    def allows(self, value: float) -> bool:
+        return _COMPARISONS[self.comparison](value, self.limit)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the metric is an exact count or maximum in this run, and so has no confidence interval."""
+        return self.of == "value" and self.metric in ("max", "errors", "lost", "losing", "outage")
+
+
+def parse_thresholds(texts: Iterable[object]) -> tuple[list[Threshold], list[str]]:
+    """Parse thresholds. Return the valid ones without duplicates, and an error message for each invalid one."""
+    thresholds, problems = {}, []
+    for text in texts:
+        try:
+            threshold = _parse_threshold(text)
+            thresholds[threshold.text] = threshold
+        except BadInput as error:
+            problems.append(format_problem(text, error.reason))
+    return list(thresholds.values()), problems
+
+
+def format_problem(text: object, problem: str) -> str:
+    """Prefix an error message with the threshold that it refers to."""
+    return f"expect {text!r:.80}: {problem}"
+
+
+def _parse_threshold(given: object) -> Threshold:
+    text = " ".join(given.split()) if isinstance(given, str) and len(given) <= _MAX_LENGTH else ""
+    names, _, rest = text.casefold().translate(_TO_ASCII).rpartition(":")
+    if not (match := _THRESHOLD_PATTERN.fullmatch(rest)):
+        raise BadInput("write a metric, < or >, and a limit, all in quotes: 'p99 < 50 ms'")
+    metric_name, comparison, sign, digits, unit = (part.strip() for part in match.groups())
+    metric, percent = _parse_metric(metric_name)
+    number, subject_names = _parse_number(digits), tuple(filter(None, map(str.strip, names.split(","))))
+    if sign:
+        if unit != "%":
+            raise BadInput("a limit with a sign is a change, in percent: +20 % or -5 %")
+        if metric in ("max", "errors", "lost", "losing", "outage"):
+            other = "use mean outage" if metric == "outage" else "give a limit without a sign"
+            raise BadInput(f"a change of {metric_name} has no confidence interval, so it cannot be judged; {other}")
+        if sign == "-" and number >= 100:
+            raise BadInput("nothing falls by 100 % or more")
+        threshold = Threshold(
+            text, subject_names, metric, percent, comparison, float(sign + "1") * number / 100, "change"
+        )
+    else:
+        limit, of = _parse_limit(metric, number, unit, in_ms=metric_name.endswith("_ms"))
+        threshold = Threshold(text, subject_names, metric, percent, comparison, limit, of)
+    return _check_comparison(threshold)
+
+
+def _parse_metric(name: str) -> tuple[Metric, float]:
+    if name in _METRICS:
+        return _METRICS[name], 0.0
+    if match := _PERCENTILE.fullmatch("p50" if name in ("med", "median") else name):
+        if not 0 < (percent := float(match[1] or match[2])) < 100:
+            raise BadInput("a percentile lies between p0 and p100: p99.9 is one, and max is the slowest request")
+        return "percentile", percent
+    suggestions = difflib.get_close_matches(name, _METRICS, n=1, cutoff=0.75)
+    raise BadInput(
+        f"there is no metric {name!r}; "
+        + (f"did you mean {suggestions[0]}?" if suggestions else f"there are {_METRIC_NAMES_HINT}")
+    )
+
+
+def _parse_number(digits: str) -> float:
+    try:
+        number = float(digits.replace(",", "") if _THOUSANDS.fullmatch(digits) else digits)
+    except ValueError:
+        number = math.nan
+    if not math.isfinite(number):
+        raise BadInput(f"{digits} is not a number; write decimals with a point")
+    return number
+
+
+def _parse_limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tuple[float, Literal["value", "share"]]:
+    if unit == "%":
+        if metric == "lost":
+            raise BadInput("lost counts rows; the share of trials that lose any is `losing`")
+        if metric not in ("errors", "losing"):
+            raise BadInput(f"a change needs its sign: +{number:g} % or -{number:g} %")
+        if number > 100:
+            raise BadInput("a share is 100 % at most")
+        return number / 100, "share" if number else "value"  # 0 % is treated as an exact count of 0
+    if metric in ("errors", "lost", "losing"):
+        if unit not in ("", {"errors": "requests", "lost": "rows", "losing": "trials"}[metric]) or number % 1:
+            raise BadInput("give a whole number" + (", or a share in %" * (metric != "lost")))
+        return number, "value"
+    if metric == "requests/s":
+        if unit not in ("", "/s", "k"):
+            raise BadInput(f"requests/s takes a plain number, not {unit!r}")
+        return number * (1000 if unit == "k" else 1), "value"
+    # As in k6, a latency without a unit is in ms. An outage needs a unit, because seconds are just as common.
+    if not unit and (in_ms or metric not in TRIAL_METRICS):
+        return number, "value"
+    if unit not in _MS_PER_UNIT:
+        raise BadInput("give the time in us, ms, s or min")
+    return number * _MS_PER_UNIT[unit], "value"
+
+
+def _check_comparison(threshold: Threshold) -> Threshold:
+    """Reject comparisons that make no sense for the metric, and normalize `==` to `=`."""
+    if threshold.comparison.startswith("="):
+        if not threshold.is_exact or threshold.metric in ("max", "outage"):
+            raise BadInput("only counts can be equal; use < or >")
+        return Threshold(**vars(threshold) | {"comparison": "="})
+    if threshold.comparison == "<" and threshold.of != "change" and not threshold.limit:
+        raise BadInput("nothing is below 0" + "; for none at all write = 0" * threshold.is_exact)
+    if threshold.comparison.startswith(">") and threshold.metric in ("lost", "outage") and threshold.of == "value":
+        raise BadInput(f"{threshold.metric} refers to the worst trial, so it needs an upper limit")
+    return threshold

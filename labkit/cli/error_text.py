@@ -1,0 +1,21 @@
+"""Formats errors and remedies for the terminal, with each remedy as a shell command."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from labkit._internal import error_text
+from labkit._internal.remedies import Remedy
+from labkit.errors import LabkitError
+
+
+def format_error(error: LabkitError) -> str:
+    """Format an error for the terminal: its reason, remedies and log excerpt, then any exception notes."""
+    return "\n".join(
+        [error_text.format_error(error, error_text.format_for_shell), *map(error_text.escape_controls, error.notes)]
+    )
+
+
+def format_remedies(remedies: Sequence[Remedy]) -> str:
+    """Format remedies for the terminal as one sentence."""
+    return error_text.format_remedies(remedies, error_text.format_for_shell)

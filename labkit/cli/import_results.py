@@ -1,0 +1,147 @@
+"""`labkit import`: turn the logs of pgbench, k6 or JMeter into a run."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+
+from labkit._internal import paths, text_files
+from labkit._internal.error_text import escape_controls
+from labkit._internal.names import GET_USER
+from labkit.analysis.report import k6_comparison
+from labkit.analysis.report.run_summary import to_json_records
+from labkit.cli import summary_output, threshold_options
+from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
+from labkit.errors import BadInput
+from labkit.experiments import catalogue
+from labkit.experiments.imported import findings, log_import, run_writer
+from labkit.experiments.imported.k6 import is_json_log
+from labkit.loadgen.workloads import SERVICE_ENDPOINTS
+from labkit.results import k6_summary, labels
+from labkit.results.checkers import completeness
+from labkit.results.store import open_run
+
+_SUMMARY_OPTIONS = ("workload", "run_names")
+
+
+@click.command("import")
+@click.argument("tool", type=click.Choice(list(log_import.READERS)))
+@click.argument("files", metavar="[SIDE=]FILES...", nargs=-1, required=True)
+@click.option("--by", default="", metavar="COLUMN", help="Group the requests by a column: script, name, label, …")
+@click.option("--warmup-s", type=float, default=0.0, metavar="SECONDS", help="Leave out the beginning of each round.")
+@click.option("--encoding", default="", metavar="NAME", help="Log encoding, such as cp1251.  [default: detected]")
+@click.option(
+    "--workload",
+    type=click.Choice(list(SERVICE_ENDPOINTS)),
+    default=GET_USER,
+    show_default=True,
+    help="For a summary: the load that k6 ran.",
+)
+@click.option(
+    "--run",
+    "run_names",
+    multiple=True,
+    metavar="RUN",
+    help="For a summary: show it beside this run; repeatable.  [default: the newest]",
+)
+@label_options
+@threshold_options.add_threshold_options
+@no_report_option
+@full_option
+@as_json_option
+def import_command(
+    tool: str,
+    files: tuple[str, ...],
+    by: str,
+    warmup_s: float,
+    encoding: str,
+    workload: str,
+    run_names: tuple[str, ...],
+    label: str,
+    note: str,
+    expectations: threshold_options.ThresholdOptions,
+    no_report: bool,
+    full: bool,
+    as_json: bool,
+) -> None:
+    """Create a run from another load generator's request logs, and compare its sides (such as before and after).
+
+    \b
+    labkit import pgbench before='a.*' after='b.*'    logs of pgbench -l
+    labkit import k6 old=1.csv new=2.csv              k6 run --out csv=FILE or json=FILE
+    labkit import jmeter results.jtl                  CSV or XML
+
+    Each file is a round, and files that overlap in time form one round. Each side is compared with the first. A side
+    with fewer than three rounds is split into pieces, and its confidence intervals are wider.
+
+    A k6 summary (--summary-export) has no individual requests, so no run is created. It is shown beside labkit's runs
+    and the original report.
+    """
+    if tool == "k6" and not any(map(_is_k6_log, files)):
+        _reject_options(
+            lambda name: name not in (*_SUMMARY_OPTIONS, "as_json"), "is for logs of requests, not for a summary"
+        )
+        _show_summaries(files, workload, run_names, as_json=as_json)
+        return
+    _reject_options(lambda name: name in _SUMMARY_OPTIONS, "is for a summary of k6, not for logs of requests")
+    if problems := [*expectations.problems, *labels.find_problems(label, note)]:
+        raise BadInput(problems, subject="command")
+    with labels.label_new_runs(label, note):
+        run = log_import.import_logs(tool, files, by=by, warmup_s=warmup_s, encoding=encoding)
+    try:
+        expectations.validate([run])
+    except BadInput:
+        run_writer.discard_run(run)  # otherwise a retry with the same label would count these requests twice
+        raise
+    for remark in dict.fromkeys(remark for block in findings.imported_blocks(run) for remark in block.remarks):
+        click.echo(remark, err=True)
+    verdicts = expectations.evaluate([run])
+    page = None if no_report else catalogue.report(run, verdicts)
+    summary_output.print_run_result(run, page, as_json=as_json, full=full, judged=verdicts)
+
+
+def _is_k6_log(argument: str) -> bool:
+    """Return whether a k6 argument names a request log rather than a summary.
+
+    A pipe can be read only once, so it is not inspected: it counts as a summary unless it is given as SIDE=FILE.
+    """
+    side, name = log_import.split_side_argument(argument)
+    file = paths.resolve_in_project(Path(name))
+    with contextlib.suppress(BadInput, OSError):
+        if side is None and file.is_file():
+            with text_files.open_text(file) as opened:
+                head = opened.stream.read(4096).lstrip()
+            if is_json_log(head):
+                return True
+            return not head.startswith("{") and ("metric_name" in head.lower() or ".csv" in file.suffixes)
+    return side is not None or ".csv" in file.suffixes or "*" in name or file.is_dir()
+
+
+def _reject_options(misplaced: Callable[[str], bool], why: str) -> None:
+    """Raise BadInput for each option on the command line for which `misplaced` is true."""
+    context = click.get_current_context()
+    options = [each for each in context.command.params if isinstance(each, click.Option) and misplaced(each.name or "")]
+    given = [each for each in options if context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE]
+    if given:
+        raise BadInput([f"{each.opts[0]} {why}" for each in given])
+
+
+def _show_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
+    tests = {escape_controls(str(Path(file))): k6_summary.read(paths.resolve_in_project(Path(file))) for file in files}
+    runs = [*map(open_run, run_names)] or list(filter(None, [k6_comparison.newest_comparable_run(workload)]))
+    if error := next(filter(None, map(completeness.no_results_error, runs)), None):
+        raise error
+    figures = k6_comparison.collect_results(tests, workload, runs)
+    click.echo(
+        json.dumps(to_json_records(figures), ensure_ascii=False, indent=1)
+        if as_json
+        else k6_comparison.format_table(figures).to_string()
+    )
+    for name in (name for name, test in tests.items() if isinstance(test, k6_summary.IterationSummary)):
+        remark = "its figures count iterations. It has no latency, because an iteration includes the script's sleep"
+        click.echo(f"{name} has no HTTP requests: {remark}.", err=True)

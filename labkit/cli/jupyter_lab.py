@@ -1,0 +1,93 @@
+"""`labkit lab`: start JupyterLab on the user's copies of the notebooks."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+import click
+
+from labkit._internal import files, paths
+from labkit.course import outline
+from labkit.errors import BadInput
+
+_FIRST_LAB = f"{paths.LABS}/{outline.LABS[0]}"
+
+
+@click.command("lab", context_settings={"ignore_unknown_options": True})
+@click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="[DIR] [JUPYTER OPTIONS]")
+@click.option("--copy-only", is_flag=True, help="Only copy the notebooks; for when Jupyter is running already.")
+def lab(words: tuple[str, ...], copy_only: bool) -> None:
+    """Start JupyterLab on lab 1, and print its address. It listens on this machine only.
+
+    DIR is the folder to work in: by default the checkout, or else the current folder. It is created if needed. In it,
+    my_notebooks/ holds your copies of the notebooks, docs/ the manual, and data/ your runs and the results that the
+    manual quotes. Missing files are copied; existing files are never overwritten. To start over with a notebook, delete
+    or rename your copy and run this again. Other users of the machine can read neither the copies nor the kernels.
+
+    `labkit run` and `labkit report` always use the original notebooks, which are read-only in JupyterLab.
+
+    Other options go to JupyterLab: `labkit lab --port=8890`.
+    """
+    chosen = Path(words[0]).expanduser().resolve() if words and not words[0].startswith("-") else None
+    if chosen is not None and chosen.exists() and not chosen.is_dir():
+        raise BadInput(f"{chosen} is a file; give a folder to work in")
+    work_folder = chosen or paths.working_folder()
+    data_before = paths.data()
+    copied = populate_work_folder(work_folder)
+    notebooks_folder = work_folder / paths.USER_NOTEBOOKS
+    click.echo(f"Your notebooks: {notebooks_folder} ({copied} copied now; what you changed stays as it is)")
+    click.echo(f"Begin with {_FIRST_LAB}. The lessons begin with {outline.LESSONS[0]}.")
+    if data_before != paths.data() and any((data_before / "runs").glob("*/*/run.json")):
+        click.echo(
+            f"New runs go to {paths.data()}. For your earlier ones, set LABKIT_DATA={shlex.quote(str(data_before))}"
+        )
+    if copy_only:
+        return
+    # A kernel runs in its notebook's folder. Without LABKIT_DATA, an installed labkit would write its data there.
+    os.environ["LABKIT_DATA"] = str(
+        work_folder / "data" if chosen and "LABKIT_DATA" not in os.environ else paths.data()
+    )
+    # So that `labkit` is a command in JupyterLab's terminals and cells.
+    os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
+    if chosen:
+        click.echo(f"In another terminal, first: export LABKIT_DATA={shlex.quote(os.environ['LABKIT_DATA'])}")
+    options = ["--ip=127.0.0.1", "--no-browser", f"--ServerApp.root_dir={work_folder}"]
+    options.append("--ServerApp.contents_manager_class=labkit.cli.readonly_notebooks.ReadOnlyOriginalsManager")
+    options.append("--MappingKernelManager.kernel_manager_class=labkit.cli.kernels.PrivateKernel")
+    options.append(f"--LabApp.default_url=/lab/tree/{paths.USER_NOTEBOOKS}/{_FIRST_LAB}")
+    options.append("--HTMLExporter.filters=clean_html=labkit.cli.html_sanitizer.clean_html")
+    # If its output is not a terminal, Jupyter would start login shells, whose PATH lacks `labkit`.
+    options.append(f"--ServerApp.terminado_settings={{'shell_command': [{os.environ.get('SHELL', 'sh')!r}]}}")
+    if os.geteuid() == 0:
+        options.append("--allow-root")  # Jupyter refuses otherwise; the servers run as an unprivileged user anyway
+    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *options, *words[1 if chosen else 0 :]])
+
+
+def populate_work_folder(work_folder: Path) -> int:
+    """Copy the missing notebooks, and the docs and reference results that they use, into a working folder.
+
+    Return the number of notebooks copied.
+    """
+    # Under root, the servers run as another user, who must be able to traverse this folder.
+    (work_folder / "data").mkdir(mode=0o700 if os.geteuid() else 0o711, parents=True, exist_ok=True)
+    _copy_missing_files(paths.docs().iterdir(), work_folder / "docs")
+    _copy_missing_files(paths.reference().iterdir(), work_folder / "data" / "reference")
+    notebooks_folder = work_folder / paths.USER_NOTEBOOKS
+    return _copy_missing_files(outline.notebooks(), notebooks_folder) + _copy_missing_files(
+        outline.labs(), notebooks_folder / paths.LABS
+    )
+
+
+def _copy_missing_files(originals: Iterable[Path], target: Path) -> int:
+    target.mkdir(mode=0o700, exist_ok=True)
+    missing = [path for path in originals if path.is_file() and not (target / path.name).exists()]
+    for original in missing:
+        content = original.read_bytes()
+        if original.suffix == ".md":  # point links at the user's copies; the originals are not in this folder
+            content = content.replace(b"](../notebooks/", f"](../{paths.USER_NOTEBOOKS}/".encode())
+        files.write_atomically(target / original.name, content, mode=0o600, durable=False)
+    return len(missing)

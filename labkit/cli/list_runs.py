@@ -1,0 +1,207 @@
+"""`labkit runs`, which lists the recorded runs with their results, and `labkit clean`, which deletes old runs."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import hashlib
+import json
+import os
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+
+import click
+
+import labkit
+from labkit._internal import files, paths
+from labkit._internal.error_text import escape_controls
+from labkit._internal.progress import Progress
+from labkit._internal.remedies import Remedy
+from labkit._internal.units import UNKNOWN, count
+from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH, truncate
+from labkit.cli import error_text, short_names
+from labkit.cli.options import as_json_option, older_than_option, print_result
+from labkit.clusters import private_folders
+from labkit.results import cleanup, layout, run_names
+
+_SHORT_EXPERIMENT_WIDTH = 17  # experiment names are truncated to this if the results need the space
+_MAX_NAME_WIDTH = 22  # a longer run name overflows its column, so that it can still be copied
+Row = dict[str, Any]
+"""A run's entry in the list, as JSON values. Always includes `state`."""
+
+
+class _RowCache:
+    """Cache of the rows of finished runs. Without it, listing the sample runs alone takes seconds.
+
+    A context manager that loads and saves cache/answers.json in the data folder; the file may be deleted at any time.
+    `read(form, path)` computes a row, and is called again when a file of the run or labkit's source has changed.
+    Nothing is written into a run's directory.
+    """
+
+    def __init__(self, read: Callable[[str, Path], Row]) -> None:
+        self._read = read
+        self._file = paths.data() / "cache" / "answers.json"
+        self._source_hash = _source_hash()
+        self._rows: dict[tuple[str, str], tuple[str, Row]] = {}
+        self._changed = False
+
+    def __enter__(self) -> Self:
+        with contextlib.suppress(OSError, ValueError, TypeError):
+            kept = json.loads(self._file.read_text(encoding="utf-8"))
+            self._rows = {(form, path): (stamp, row) for form, path, stamp, row in kept}
+        return self
+
+    def get(self, form: str, path: Path) -> Row:
+        """Return the row of the run at `path` in the given form, from the cache if it is up to date."""
+        key, stamp = (form, str(path)), f"{self._source_hash} {_folder_fingerprint(path)}"
+        if key in self._rows and self._rows[key][0] == stamp:
+            return self._rows[key][1]
+        row = self._read(form, path)
+        if row["state"] in ("complete", "failed"):  # other states can change without any file changing
+            self._rows[key], self._changed = (stamp, row), True
+        return row
+
+    def __exit__(self, *_: object) -> None:
+        if not self._changed:
+            return
+        kept = [(form, path, *known) for (form, path), known in self._rows.items() if Path(path).is_dir()]
+        with contextlib.suppress(OSError):  # a read-only data folder only makes the listing slower
+            private_folders.make_private(self._file.parent)
+            (self._file.parent / ".gitignore").write_text("*\n", encoding="utf-8")
+            files.write_atomically(self._file, json.dumps(kept), durable=False)
+
+
+def _source_hash() -> str:
+    """Hash labkit's source files. Their mtimes will not do: a checkout or reinstall changes those but no result."""
+    sources = sorted(Path(labkit.__file__).parent.rglob("*.py"))
+    return hashlib.sha256(b"\0".join(file.read_bytes() for file in sources)).hexdigest()
+
+
+def _folder_fingerprint(folder: Path) -> str:
+    """Return a fingerprint that changes when anything below `folder` is changed, added or removed."""
+    times = []
+    for parent, subfolders, names in os.walk(folder):
+        for name in (*subfolders, *names):
+            with contextlib.suppress(OSError):  # a running experiment may delete its own files
+                times.append(os.lstat(f"{parent}/{name}").st_ctime_ns)
+    return f"{len(times)}:{sum(times)}"
+
+
+class _TableLine(NamedTuple):
+    name: str
+    experiment: str
+    when: dt.datetime | None
+    result: str
+    note: str
+    label: str
+
+
+@click.command("runs")
+@click.option(
+    "-n", "--last", default=20, show_default=True, type=click.IntRange(min=0), help="How many to list; 0 lists all."
+)
+@as_json_option
+def runs_command(last: int, as_json: bool) -> None:
+    """List recorded runs, newest first, each with its result.
+
+    Your own runs come first, then the samples that come with labkit. The first column is a name that `labkit report`
+    accepts; a label works too. --json lists only your own runs, oldest first.
+    """
+    own = layout.list_runs(paths.runs())
+    if as_json:
+        with _RowCache(_read_row) as cache:
+            rows = [cache.get("json", path) for path in own[-last:]]
+        click.echo(json.dumps(rows, ensure_ascii=False, indent=1))
+        return
+    all_runs = [*reversed(own), *reversed(layout.list_runs(paths.sample_runs()))]
+    name = short_names.make_run_namer()
+    chosen, listed = all_runs[: last or None], []
+    with _RowCache(_read_row) as cache, Progress("reading", len(chosen), "runs") as bar:
+        for path in chosen:
+            listed.append(_table_line(path, name(path), cache.get("words", path)))
+            bar.update(len(listed))
+    if listed:
+        lines = _format_table(listed, max(TERMINAL_WIDTH, shutil.get_terminal_size().columns))
+        if len(listed) > len(own):
+            lines[1 + len(own) : 1 + len(own)] = [""] * bool(own) + ["Samples that come with labkit:"]
+        rest = f"   All: labkit runs -n {len(all_runs)}" * (len(listed) < len(all_runs))
+        total = f"{len(listed)} of {count(len(all_runs), 'run')}, newest first.{rest}"
+        click.echo("\n".join([*lines, "", f"{total}   One: labkit report {listed[0].name}"]))
+    if not own:
+        remedy = Remedy("run", "makes one", experiment=run_names.SUGGESTED_EXPERIMENT)
+        click.echo(f"You have no runs yet; {error_text.format_remedies([remedy])}.")
+
+
+def _read_row(form: str, path: Path) -> Row:
+    from labkit.cli import run_list_rows  # imported late: cached rows need no pydantic, numpy or pyarrow
+
+    return run_list_rows.json_row(path) if form == "json" else run_list_rows.table_row(path)
+
+
+def _table_line(path: Path, name: str, row: Row) -> _TableLine:
+    when = None
+    with contextlib.suppress(ValueError):
+        when = dt.datetime.fromisoformat(row["when"]).astimezone()
+    texts = (name, path.parent.name, row["result"], row["note"], row["label"])
+    name, kind, result, note, label = (escape_controls(text, keep="") for text in texts)
+    return _TableLine(name, kind, when, result, note, label)
+
+
+def _format_table(lines: Sequence[_TableLine], width: int) -> list[str]:
+    """Lay out the table in `width` columns. To fit, shorten times and experiment names first, then the results."""
+    names = min(_MAX_NAME_WIDTH, max(len(line.name) for line in lines))
+    kinds = max(len("EXPERIMENT"), *(len(line.experiment) for line in lines))
+    labels = max(len(line.label) for line in lines)
+    labels = labels and min(_MAX_NAME_WIDTH, max(len("LABEL"), labels)) + 2  # omit the column if no run has a label
+    needed = max(len("RESULT  NOTE"), *(len(f"{line.result}  {line.note}".rstrip()) for line in lines))
+    if brief := names + labels + kinds + len("22 Dec 07:22") + 6 + needed > width:
+        kinds = min(kinds, _SHORT_EXPERIMENT_WIDTH)
+    cells = [("RUN", "EXPERIMENT", "WHEN", "RESULT", "NOTE")]
+    cells += [
+        (line.name, line.experiment, _format_time(line.when, brief=brief), line.result, line.note) for line in lines
+    ]
+    times = max(len(each[2]) for each in cells)
+    width = min(width, names + labels + kinds + times + 6 + needed)
+    table = []
+    for (name, kind, when, result, note), label in zip(cells, ["LABEL", *(line.label for line in lines)], strict=True):
+        label_cell = truncate(label, labels - 2).ljust(labels) if labels else ""
+        left = f"{name:<{names}}  {label_cell}{truncate(kind, kinds):<{kinds}}  {when:<{times}}  "
+        room = max(min(needed, 20), width - len(left)) - len(f"  {note}".rstrip())
+        table.append(f"{left}{truncate(result, room):<{room}}  {note}".rstrip())
+    return table
+
+
+def _format_time(moment: dt.datetime | None, *, brief: bool) -> str:
+    """Format a moment in local time. With `brief`, give only the time for today, and only the date otherwise."""
+    if moment is None:
+        return UNKNOWN
+    now = dt.datetime.now().astimezone()
+    if (now - moment).days > 300:
+        return f"{moment:%Y}" if brief else f"{moment:%d %b %Y}"
+    if brief:
+        return f"{moment:%H:%M}" if moment.date() == now.date() else f"{moment:%d %b}"
+    return f"{moment:%d %b %H:%M}"
+
+
+@click.command("clean")
+@older_than_option("In minutes, hours, days or weeks: 90m, 12h, 30d, 8w.", required=True)
+@click.option("--dry-run", is_flag=True, help="Only list what would be deleted.")
+@as_json_option
+def clean_command(age: dt.timedelta, dry_run: bool, as_json: bool) -> None:
+    """Delete your runs that began more than AGE ago, with their reports.
+
+    Runs that are running stay, and so do the samples. To keep a run, give its directory another name.
+    """
+    rows, total_bytes = [], 0
+    for path in cleanup.find_older_than(age):
+        run_id, size = escape_controls(f"{path.parent.name}/{path.name}"), cleanup.size_bytes(path)
+        if not dry_run:
+            cleanup.delete(path)
+        rows.append({"id": run_id, "bytes": size, "deleted": not dry_run})
+        total_bytes += size
+        if not as_json:
+            click.echo(run_id)
+    total = f"{count(len(rows), 'run')}, {total_bytes / 1e6:,.1f} MB"
+    print_result(as_json, rows, f"Would delete {total}." if dry_run else f"Deleted {total}.")

@@ -1,0 +1,96 @@
+"""Helpers for commands on clusters with an HA manager: the manager's status, and checks of the arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+import psutil
+
+from labkit._internal.remedies import Remedy
+from labkit._internal.units import count
+from labkit.clusters.system.background_agents import Agent
+from labkit.errors import BadInput, ClusterError, LabkitError
+from labkit.ha.managers import manager_record
+from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
+from labkit.ha.managers.managed_cluster import ManagedCluster
+
+
+def parse_timings(pairs: Mapping[str, str]) -> dict[str, int]:
+    """Parse the values of --timing. Raises BadInput naming every value that is not an integer."""
+    if wrong := {name: text for name, text in pairs.items() if not text.removeprefix("-").isdecimal()}:
+        raise BadInput([f"timing: {name} must be a whole number, not {text!r}" for name, text in wrong.items()])
+    return {name: int(text) for name, text in pairs.items()}
+
+
+def describe_manager(
+    cluster: ManagedCluster, roles: Mapping[str, str | None]
+) -> tuple[dict[str, Any], list[LabkitError]]:
+    """Return the manager's view of the cluster as JSON values, and a list of problems.
+
+    `roles` are the roles that the servers themselves report. It is a problem if they disagree with the manager.
+    """
+    saved = manager_record.read(cluster.name)
+    status: dict[str, Any] = {
+        "name": cluster.manager,
+        "preset": saved.preset if saved else None,
+        "timings": dict(saved.timings) if saved else {},
+        "stores": len(cluster.stores),
+        "primary": None,
+        "members": [],
+    }
+    agents = {f"{cluster.title} of {node}": agent for node, agent in cluster.agents.items()}
+    agents |= {agent.name: agent for agent in cluster.stores}
+    states = {who: _agent_problem(agent) for who, agent in agents.items()}
+    if not any(roles.values()) and set(states.values()) <= {"has ended"}:
+        return status, []  # the whole cluster is stopped
+    problems: list[LabkitError] = []
+    if saved and not saved.ready:
+        remedy = cluster.remedy("up", "finishes that")
+        problems.append(ClusterError(f"{cluster.title} was interrupted while taking the cluster over", remedy=remedy))
+    if not_working := [f"{who} {state}" for who, state in states.items() if state]:
+        problems.append(ClusterError(", ".join(not_working), remedy=cluster.remedy("up", "starts it again")))
+    try:
+        members = cluster.members()
+    except ClusterError as error:
+        return status, [*problems, error]
+    status["members"] = [asdict(member) for member in members]
+    status["primary"] = leader = next((member.node for member in members if member.role == "primary"), None)
+    primaries = [node for node, role in roles.items() if role == "primary"]
+    if primaries != ([leader] if leader else []):
+        reported = " and ".join(primaries) or "no node"
+        reason = f"{cluster.title} calls {leader or 'no node'} primary, but the servers name {reported}"
+        problems.append(ClusterError(reason))
+    return status, problems
+
+
+def _agent_problem(agent: Agent) -> str:
+    """Return "has ended" or "is paused" for an agent process that is not working, and "" otherwise."""
+    process = agent.process()
+    if process is None:
+        return "has ended"
+    return "is paused" if process.status() == psutil.STATUS_STOPPED else ""
+
+
+def format_manager_line(status: Mapping[str, Any]) -> str:
+    """Format one line with the manager's name, its settings and, if it lists any members, its primary."""
+    declared = MANAGER_DECLARATIONS[status["name"]]
+    changed = [f"{name}={value}" for name, value in status["timings"].items()]
+    stores = [f"{count(status['stores'], 'member')} of {declared.store}"] if status["stores"] > 1 else []
+    settings = ", ".join([f"preset {status['preset']}", *changed, *stores])
+    primary_text = f" says: {status['primary'] or 'no node'} is primary" if status["members"] else ""
+    return f"manager {declared.title} ({settings}){primary_text}"
+
+
+def member_states(status: Mapping[str, Any] | None) -> dict[str, str]:
+    """Return node name -> role and state as the manager reports them; empty without a manager."""
+    return {member["node"]: f"{member['role']}, {member['state']}" for member in (status or {"members": []})["members"]}
+
+
+def require_managed(cluster: object, name: str) -> ManagedCluster:
+    """Return the cluster as a ManagedCluster. Raises BadInput if it has no manager."""
+    if isinstance(cluster, ManagedCluster):
+        return cluster
+    remedy = Remedy("up", "has Patroni take it over", name=name, manager="patroni")
+    raise BadInput(f"cluster {name} has no manager that could make another node primary", remedy=remedy)

@@ -1,0 +1,183 @@
+"""Commands that read recorded runs: `labkit report`, `compare` and `export`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import click
+
+from labkit.analysis.answers import run_comparison
+from labkit.analysis.report import pdf, tables
+from labkit.analysis.report.run_summary import to_json_records
+from labkit.analysis.statistics import compare
+from labkit.analysis.thresholds.results import ThresholdReport
+from labkit.cli import summary_output, threshold_options
+from labkit.cli.options import as_json_option, full_option, no_report_option, output_option, print_result
+from labkit.cli.short_names import make_run_namer, shortest_path
+from labkit.errors import BadInput, LabkitError
+from labkit.experiments import catalogue
+from labkit.results.checkers import completeness
+from labkit.results.store import Run, open_run
+
+
+def _import_renderer() -> Any:
+    """Import the report renderer. It is slow to load, and an unknown run name should be rejected without that wait."""
+    from labkit.analysis.report import report
+
+    return report
+
+
+@click.command("report")
+@click.argument("run_name", metavar="RUN")
+@output_option("Write a copy of the report to this file.")
+@click.option("--pdf", "as_pdf", is_flag=True, help="Write it as PDF; needs Chromium or Chrome.")
+@threshold_options.add_threshold_options
+@no_report_option
+@full_option
+@as_json_option
+def report_command(
+    run_name: str,
+    output: Path | None,
+    as_pdf: bool,
+    expectations: threshold_options.ThresholdOptions,
+    no_report: bool,
+    full: bool,
+    as_json: bool,
+) -> None:
+    """Print the summary of a recorded RUN and write its report again.
+
+    RUN is a run's label, its id or a part of it, as `labkit runs` shows it, its directory, or `latest`.
+
+    The exit code is 1 if the run is not valid, was interrupted, is still running, or has a damaged file. The report
+    then begins with what is wrong. A run without a finished block has no report. A broken threshold gives 1 too.
+    """
+    if no_report and (output or as_pdf):
+        raise BadInput("--no-report writes no file; leave out -o and --pdf")
+    recorded = expectations.open_run(run_name)
+    expectations.validate([recorded])
+    verdicts = expectations.evaluate([recorded])
+    if no_report:
+        summary_output.print_run_result(recorded, None, as_json=as_json, full=full, judged=verdicts)
+        return
+    if as_pdf:
+        pdf.find_browser()  # fail before the slow rendering if no browser is installed
+    page = catalogue.report(recorded, verdicts)
+    if as_pdf:
+        page = pdf.print_to_pdf(page)
+    if output is not None:
+        output.write_bytes(page.read_bytes())
+        page = output.resolve()
+    summary_output.print_run_result(recorded, page, as_json=as_json, full=full, judged=verdicts)
+
+
+def _require_measurements(recorded: Run) -> Run:
+    """Return the run. Raises RunUnreadable if it has no finished block."""
+    if error := completeness.no_results_error(recorded):
+        raise error
+    return recorded
+
+
+@click.command("compare", epilog=f"Runs of these experiments can be compared: {', '.join(compare.COMPARABLE)}.")
+@click.argument("runs_a", metavar="A")
+@click.argument("runs_b", metavar="B")
+@threshold_options.add_threshold_options
+@no_report_option
+@full_option
+@as_json_option
+def compare_command(
+    runs_a: str,
+    runs_b: str,
+    expectations: threshold_options.ThresholdOptions,
+    no_report: bool,
+    full: bool,
+    as_json: bool,
+) -> None:
+    """Say whether the runs B differ from the runs A, and write a report of both.
+
+    A and B are each one run, or several runs with the same parameters, separated by commas. All must be of one
+    experiment. A significant difference needs three runs each in A and B. If A is `previous`, it is the run before B.
+    A label stands for all runs that have it.
+
+    With --expect the exit code is 1 if B breaks a threshold, or a run is not valid. It also works for failover runs.
+    """
+    a, b = compare.named(runs_a, runs_b, expectations.open_run)
+    if a and b:
+        expectations.validate(b, a)
+    if any(run.experiment not in compare.COMPARABLE or run.experiment != [*a, *b][0].experiment for run in (*a, *b)):
+        _print_separate_results(a, b)
+    if a and b and b[0].experiment not in compare.COMPARABLE and (verdicts := expectations.evaluate(b, a)) is not None:
+        print_result(as_json, {"thresholds": verdicts.as_json()}, str(verdicts))
+    else:
+        compare.comparable(a, b)  # check first, so that a rejected comparison writes no JUnit file
+        verdicts = expectations.evaluate(b, a)
+        _print_comparison(a, b, verdicts, no_report=no_report, full=full, as_json=as_json)
+    if verdicts is not None and not verdicts.passed:
+        click.get_current_context().exit(1)
+
+
+def _print_comparison(
+    a: list[Run], b: list[Run], verdicts: ThresholdReport | None, *, no_report: bool, full: bool, as_json: bool
+) -> None:
+    for each_run in (*a, *b):
+        _require_measurements(each_run)
+    answer = run_comparison.build_answer(a, b)
+    if verdicts is not None:
+        answer = run_comparison.apply_threshold_verdict(verdicts.applied_to(answer), verdicts, a, b)
+    page = None if no_report else _import_renderer().compared(a, b, answer, verdicts)
+    report = {"report": shortest_path(page)} if page else {}
+    if as_json:
+        ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}
+        content: dict[str, Any] = {name: side if len(side) > 1 else side[0] for name, side in ids.items()}
+        content |= {"parameters": to_json_records(compare.parameters(a, b)), "disturbances": compare.disturbances(a, b)}
+        content |= {"differences": to_json_records(compare.runs(a, b)), "report": page and str(page)}
+        content |= {} if verdicts is None else {"thresholds": verdicts.as_json()}
+        click.echo(json.dumps(content | {"answer": answer.model_dump(mode="json")}, ensure_ascii=False, indent=1))
+    elif full:
+        footer = {name: ", ".join(run.id for run in side) for name, side in compare.called(a, b)}
+        summary_output.print_full_summary(
+            answer, [tables.parameters(a, b), tables.two_runs(a, b)], footer | report, verdicts
+        )
+    else:
+        name = make_run_namer()
+        one, other = (",".join(name(run.path) for run in side) for side in (a, b))
+        first, second = answer.sides
+        footer = {"runs": f"{first} is {one}, {second} is {other}", "more": f"labkit compare {one} {other} --full"}
+        summary_output.print_summary(answer, footer | report, verdicts)
+
+
+def _print_separate_results(a: list[Run], b: list[Run]) -> None:
+    """Print the result of each run when the runs cannot be compared. Uses stderr, like the error that follows."""
+    name = make_run_namer()
+    for key, side in compare.called(a, b):
+        for run in side:
+            try:
+                result = run.answer.short + " (not valid)" * bool(run.answer.problems)
+            except LabkitError:
+                result = "no result"
+            click.echo(f"{key}  {name(run.path)}  {result}", err=True)
+
+
+@click.command("export")
+@click.argument("run_name", metavar="RUN")
+@click.option(
+    "--format",
+    "name",
+    type=click.Choice(["hlog", "k6", "blocks", "trials"]),
+    required=True,
+    help="The format; see above.",
+)
+@output_option("The file to write.  [default: in the run's derived/]")
+def export_command(run_name: str, name: str, output: Path | None) -> None:
+    """Write a recorded RUN in a format for other tools.
+
+    \b
+    hlog    latencies as an HdrHistogram log
+    k6      the summary, as k6 writes it
+    blocks  CSV, one row per block of a load
+    trials  CSV, one row per trial of durability-matrix, managed-failover or routing
+    """
+    from labkit.analysis import export as interchange
+
+    click.echo(interchange.export_run(_require_measurements(open_run(run_name)), name, output))

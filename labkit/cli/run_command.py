@@ -1,0 +1,193 @@
+"""`labkit run`: run an experiment. Slow imports are inside the functions, so that the first line appears at once."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+import psutil
+
+from labkit._internal import interrupts, paths
+from labkit.cli import help_text, threshold_options
+from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
+from labkit.errors import BadInput, LabkitError, RunError
+from labkit.experiments import quick_preset
+from labkit.experiments.parameters import Parameters, parse_assignments, read_yaml
+from labkit.results import labels
+
+if TYPE_CHECKING:
+    from labkit.analysis.thresholds.results import ThresholdReport
+    from labkit.experiments.spec import Experiment
+    from labkit.results.store import Run
+
+
+class _RunCommand(click.Command):
+    """A command whose help depends on the experiment. Saves the raw arguments: click shows help before parsing them."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[__name__] = list(args)
+        return super().parse_args(ctx, args)
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        help_text.write_experiments(formatter, ctx.meta.get(__name__, ()))
+
+
+@click.command(cls=_RunCommand)
+@click.argument("experiment")
+@click.option("-p", "--parameter", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter; repeatable.")
+@click.option(
+    "-f",
+    "--file",
+    "file",
+    type=click.Path(path_type=Path),
+    help="Read parameters from a YAML file; see configs/experiments/ for examples.",
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Only show which statements your script would send to which server. Each runs once, read-only.",
+)
+@label_options
+@threshold_options.add_threshold_options
+@no_report_option
+@full_option
+@as_json_option
+def run(
+    experiment: str,
+    pairs: tuple[str, ...],
+    file: Path | None,
+    dry_run: bool,
+    label: str,
+    note: str,
+    expectations: threshold_options.ThresholdOptions,
+    no_report: bool,
+    full: bool,
+    as_json: bool,
+) -> None:
+    """Run EXPERIMENT, print its summary and write its report. Progress goes to standard error.
+
+    \b
+    Exit codes:
+      0         done and valid
+      1         done, but a threshold is broken, or it is not valid: a wrong response, over 1 % errors
+      2         bad parameters, or it could not run
+      130, 143  interrupted by Ctrl-C or SIGTERM; what was measured is kept
+    """
+    if not dry_run:
+        click.echo(f"Preparing to run {experiment}.", err=True)
+    spec, parameters = _validate_arguments(experiment, file, pairs, label, note, expectations)
+    if dry_run:
+        click.echo(_dry_run(spec, parameters))
+        return
+    if not no_report:
+        click.echo(_describe_duration(spec, parameters), err=True)
+    # Imported late, so that invalid parameters are rejected without the wait.
+    from labkit.cli import summary_output
+    from labkit.experiments import catalogue
+
+    try:
+        with labels.label_new_runs(label, note):
+            recorded = _run_experiment(parameters)
+        verdicts = _evaluate_thresholds(recorded, expectations)
+        page = None if no_report else catalogue.report(recorded, verdicts)
+    except KeyboardInterrupt as error:
+        kept = "what was measured until then, if anything, is kept: `labkit runs` lists it"
+        click.echo(f"{interrupts.describe(error)}; {kept}", err=True)
+        click.get_current_context().exit(interrupts.exit_code(error))
+    summary_output.print_run_result(recorded, page, as_json=as_json, full=full, judged=verdicts)
+    catalogue.verdicts(recorded, parameters.fail_if)  # raises for a disturbed run, if that was asked
+
+
+def _evaluate_thresholds(recorded: Run, expectations: threshold_options.ThresholdOptions) -> ThresholdReport | None:
+    try:
+        return expectations.evaluate([recorded])
+    except BadInput as error:
+        error.add_note(f"The run is kept: `labkit report {recorded.id} --expect …` checks it.")
+        raise
+
+
+def _run_experiment(parameters: Parameters) -> Run:
+    """Run the experiment and store its summary, or open the recorded run that `run_id` names."""
+    from labkit.experiments import catalogue, run_by_name
+
+    try:
+        with contextlib.redirect_stdout(sys.stderr):  # standard output is for the result
+            recorded = run_by_name.run(parameters)
+    except BaseException as error:
+        interrupts.run_cleanups(f"the experiment ended with {type(error).__name__}")
+        if isinstance(error, LabkitError | OSError | psutil.AccessDenied) or not isinstance(error, Exception):
+            raise  # the `labkit` command has a message for each of these
+        # Python would exit with 1, which here means that the run finished but is not valid.
+        raise RunError(f"the experiment failed unexpectedly:\n{traceback.format_exc().rstrip()}") from error
+    if not parameters.as_dict().get("run_id"):
+        recorded.keep_summary(catalogue.build_summary(recorded))  # so that `labkit runs` need not read the requests
+    return recorded
+
+
+def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
+    """Describe the next steps and their duration. Before planning, only the duration with the defaults is known."""
+    given = parameters.as_dict()
+    if given.get("run_id"):
+        return "Rendering the report of a recorded run; nothing is measured."
+    if outlook := parameters.outlook():
+        return outlook
+    steps = f"Next: {'set up the servers, ' * (given.get('provider') != 'attach')}measure, write the report."
+    if limit_s := given.get("time_limit_s"):
+        return f"{steps} Measuring ends after about {limit_s:g} s, or sooner."
+    usual = f"about {experiment.duration} on 2 cores"
+    if all(given.get(row["name"], row["default"]) == row["default"] for row in experiment.parameters.table()):
+        return f"{steps} This takes {usual}."
+    return f"{steps}\nWith the defaults this takes {usual}; your parameters may change that."
+
+
+def _dry_run(experiment: Experiment, parameters: Parameters) -> str:
+    from labkit.experiments import user_scripts  # imported late: loads the database drivers
+    from labkit.experiments.load_parameters import ScriptParameters
+
+    if not isinstance(parameters, ScriptParameters):
+        raise BadInput(f"--dry-run: {experiment.name} takes no scripts")
+    return user_scripts.dry_run(parameters)
+
+
+def _validate_arguments(
+    name: str,
+    file: Path | None,
+    pairs: tuple[str, ...],
+    label: str,
+    note: str,
+    expectations: threshold_options.ThresholdOptions,
+) -> tuple[Experiment, Parameters]:
+    """Return the experiment and its validated parameters. Raises BadInput listing every problem."""
+    from labkit.experiments import catalogue
+
+    problems = labels.find_problems(label, note)
+    values: dict[str, Any] = {}
+    with _collect_problems(problems):
+        values |= read_yaml(paths.resolve_in_project(file)) if file else {}
+    with _collect_problems(problems):
+        parse_assignments(pairs)
+    values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)  # check the well-formed pairs anyway
+    with _collect_problems(problems):
+        experiment = catalogue.get_experiment(name)
+        parameters = experiment.parameters.build(quick_preset.apply_preset(experiment.parameters, values))
+        if expectations.thresholds:
+            from labkit.experiments.threshold_checks import problems_with_parameters
+
+            problems += problems_with_parameters(expectations.thresholds, parameters)
+    problems += [*expectations.problems, *labels.find_ignored(values, label, note)]
+    if problems:
+        raise BadInput(problems, subject="command")
+    return experiment, parameters
+
+
+@contextlib.contextmanager
+def _collect_problems(problems: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except BadInput as error:
+        problems += error.problems

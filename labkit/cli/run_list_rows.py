@@ -1,0 +1,90 @@
+"""Builds a run's row for `labkit runs`, for the text table or for --json."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from labkit._internal.error_text import escape_controls
+from labkit._internal.units import count
+from labkit.cli import error_text
+from labkit.errors import LabkitError
+from labkit.results.checkers import completeness
+from labkit.results.schema import Summary
+from labkit.results.schema.answer import Answer
+from labkit.results.store import Run, read_run
+
+_MEASURED_STATUSES = ("measured", "complete")
+
+
+def table_row(path: Path) -> dict[str, Any]:
+    """Return a run's row for the text table. If the run has no result, the row gives the reason."""
+    when = label = ""
+    try:
+        run = read_run(path)
+        when, state, label = run.record.epoch.utc, run.state, run.label
+        if state == "running":
+            result, note = f"{count(len(run.blocks), 'block')} finished so far", "running"
+        elif state != "complete":
+            result, note = completeness.explain_incomplete(run), state
+        elif answer := _load_answer(run):
+            result, note = answer.short, answer.tag
+        else:
+            result, note = "nothing was measured", "not valid"
+    except LabkitError as error:
+        reason = error.reason.replace(f"{path}/", "")
+        return {"state": "unreadable", "when": when, "result": reason, "note": "unreadable", "label": label}
+    return {"state": state, "when": when, "result": result, "note": note, "label": label}
+
+
+def json_row(path: Path) -> dict[str, Any]:
+    """Return a run's row for --json. An unreadable run is listed with the reason."""
+    # Imported late: these load pandas, which the text table does not need for runs with a stored summary.
+    from labkit.analysis.report.run_summary import to_json_records, was_disturbed
+    from labkit.experiments import catalogue
+
+    row: dict[str, Any] = {
+        "id": escape_controls(f"{path.parent.name}/{path.name}"),
+        "status": "unreadable",
+        "state": "unreadable",
+        "when": None,
+        "sample": False,
+    }
+    row |= {"parameters": {}, "headline": [], "problem": None, "answer": None}
+    row |= {"valid": False, "problems": [], "disturbed": None, "label": "", "note": ""}
+    try:
+        run = read_run(path)
+        experiment = catalogue.kind_of_run(run)
+        row |= {"status": run.status, "state": run.state, "when": run.record.epoch.utc}
+        row |= {"problem": completeness.explain_incomplete(run) if run.state in ("cut off", "failed") else None}
+        row |= {"label": run.label, "note": run.record.note}
+        row["parameters"] = {name: run.parameters.get(name) for name in experiment.key_parameters}
+        if run.status in _MEASURED_STATUSES:
+            stored = _stored_summary(run)
+            row["headline"] = (
+                stored.headline if stored is not None else to_json_records(experiment.findings.headline(run))
+            )
+            row["answer"] = answer.model_dump(mode="json") if (answer := _load_answer(run)) else None
+            row["problems"] = list(answer.problems) if answer else ["nothing was measured"]
+            row["valid"] = run.state == "complete" and not row["problems"]
+        row["disturbed"] = was_disturbed(run)
+    except LabkitError as error:
+        row |= {"problem": error_text.format_error(error), "valid": False}
+    if not row["valid"] and not row["problems"]:
+        row["problems"] = [row["problem"] or "it is still running"]
+    return row
+
+
+def _stored_summary(run: Run) -> Summary | None:
+    """Return the run's stored summary, or None if there is none or the run's status has changed since."""
+    stored = run.summary()
+    return stored if stored is not None and stored.status == run.status else None
+
+
+def _load_answer(run: Run) -> Answer | None:
+    """Return the stored Answer, or else compute it, which reads every request again. Raises LabkitError."""
+    if (stored := _stored_summary(run)) is not None and stored.answer is not None:
+        return stored.answer
+    from labkit.experiments import catalogue  # with pandas
+
+    return None if completeness.no_results_error(run) else catalogue.build_answer(run)

@@ -1,0 +1,32 @@
+"""The shortest way to name a run or a file on the command line."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+
+from labkit._internal import paths
+from labkit.results import layout
+
+
+def shortest_path(path: Path) -> str:
+    """Return `path` relative to the current folder if that is shorter, and unchanged otherwise."""
+    return min(str(path), os.path.relpath(path), key=len)
+
+
+def make_run_namer() -> Callable[[Path], str]:
+    """Return a function that maps a run's directory to the shortest name that `labkit report` resolves uniquely."""
+    all_runs = [*layout.list_runs(paths.runs()), *layout.list_runs(paths.sample_runs())]
+    known = [(f"{path.parent.name}/{path.name}", path.resolve()) for path in all_runs]
+
+    def name(path: Path) -> str:
+        for part in (path.name.rpartition("-")[2], path.name):
+            if [directory for run_id, directory in known if part in run_id] == [path.resolve()] and not Path(
+                part
+            ).is_dir():
+                return part
+        return shlex.quote(shortest_path(path))
+
+    return name

@@ -1,0 +1,37 @@
+"""`labkit site`: write the lessons, the manual and runs as static pages."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from labkit._internal.error_text import escape_controls
+from labkit.cli import lazy_iri_grammar
+from labkit.course.site.collect import LOCAL_MACHINE, collect
+
+
+@click.command("site")
+@click.argument("runs", nargs=-1, metavar="[RUN...]")
+@click.option("-o", "--output", required=True, type=click.Path(path_type=Path), help="The folder to write.")
+@click.option(
+    "--own", default=LOCAL_MACHINE, show_default=True, metavar="MACHINE", help="The machine whose runs are highlighted."
+)
+def site(runs: tuple[str, ...], output: Path, own: str) -> None:
+    """Write the lessons, the manual and a gallery of runs as static pages, which open without a server.
+
+    RUN is a run, as for `labkit report`, or a folder of runs. For a class, give a folder that holds one folder per
+    machine. The samples that come with labkit are always included, because the lessons show them.
+    """
+    # Imported late: Sphinx and nbconvert take seconds to load.
+    lazy_iri_grammar.defer_grammar_import()
+    from labkit.course.site.build import build
+
+    collected = collect(runs)
+    machines = sorted({each.machine for each in collected})
+    if own not in (LOCAL_MACHINE, *machines):
+        click.echo(f"--own {own}: no run is highlighted; the machines are {', '.join(machines)}", err=True)
+    page, warnings = build(collected, output, own)
+    for warning in warnings:
+        click.echo(escape_controls(warning), err=True)
+    click.echo(f"site  {page}")

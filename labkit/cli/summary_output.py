@@ -1,0 +1,79 @@
+"""Prints the summary of a run in the terminal, followed by the path of its report."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import click
+import pandas as pd
+
+from labkit.analysis.answers import plain_text, wide_tables
+from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH
+from labkit.analysis.thresholds.results import ThresholdReport
+from labkit.cli.short_names import make_run_namer, shortest_path
+from labkit.experiments import catalogue
+from labkit.results.schema.answer import Answer
+from labkit.results.store import Run
+
+MAX_LINES = 15
+"""The summary printed after a run must fit in this many lines of `TERMINAL_WIDTH` columns."""
+
+
+def print_run_result(
+    run: Run, page: Path | None, *, as_json: bool, full: bool, judged: ThresholdReport | None = None
+) -> None:
+    """Print a run's summary. Exit with 1 if the run is not valid or fails its thresholds."""
+    if as_json:
+        summary = catalogue.build_summary(run)
+        extra = {"report": page and str(page)} | ({} if judged is None else {"thresholds": judged.as_json()})
+        click.echo(json.dumps(summary.as_json() | extra, ensure_ascii=False, indent=1))
+        valid = summary.valid
+    else:
+        answer, findings = catalogue.build_answer(run), catalogue.kind_of_run(run).findings
+        if judged is not None:
+            answer = judged.applied_to(answer)
+        # Keep `run` and `report` as the last two lines: users' scripts rely on that.
+        footer = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
+        footer = {name: text for name, text in footer.items() if text} | (
+            {"report": shortest_path(page)} if page else {}
+        )
+        if full:
+            print_full_summary(answer, [findings.table(run)], footer, judged)
+        else:
+            print_summary(answer, {"more": f"labkit report {make_run_namer()(run.path)} --full"} | footer, judged)
+        valid = not answer.problems
+    if not (valid if judged is None else judged.passed):
+        click.get_current_context().exit(1)
+
+
+def print_summary(answer: Answer, footer: Mapping[str, str], judged: ThresholdReport | None = None) -> None:
+    """Print the short summary and its footer. Paths are never truncated: a long one shortens the summary instead."""
+    below = _footer_lines(footer)
+    room = MAX_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in below)
+    above = plain_text.render_summary(answer, most=room - 1, bold=_bold)
+    if judged is not None:
+        above += f"\n\n{judged}\n"
+    elif above.count("\n") + 1 < room:
+        above += "\n"
+    click.echo("\n".join([above, *below]))
+
+
+def print_full_summary(
+    answer: Answer, tables: Iterable[pd.DataFrame], footer: Mapping[str, str], judged: ThresholdReport | None = None
+) -> None:
+    """Print the full summary, its tables and the footer."""
+    parts = [wide_tables.fit_to_width(table) for table in tables if not table.empty] + [str(judged)] * (
+        judged is not None
+    )
+    click.echo("\n\n".join([plain_text.render_full(answer, bold=_bold), *parts, "\n".join(_footer_lines(footer))]))
+
+
+def _footer_lines(footer: Mapping[str, str]) -> list[str]:
+    return [f"{name:<7} {value}" for name, value in footer.items()]
+
+
+def _bold(line: str) -> str:
+    return click.style(line, bold=True)  # click.echo strips the style if the output is not a terminal

@@ -1,0 +1,240 @@
+"""Protocols for controlling servers: `NodeControl`, which every node has, and the optional capabilities.
+
+Test for a capability with `isinstance(control, Killable)`. For example, an embedded node can be killed and measured,
+and an attached one cannot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal, Protocol, runtime_checkable
+
+StopMode = Literal["fast", "smart", "immediate"]
+KillScope = Literal["tree", "postmaster"]
+MIN_CPUS = 0.01
+"""The smallest CPU limit of a node."""
+
+
+@dataclass(frozen=True)
+class ResourceUsage:
+    """The resource usage of a node's processes. Counters begin at the node's start; None means not measurable.
+
+    Attributes:
+        cpu_s: CPU seconds, user and system.
+        memory_bytes: private memory of all processes, plus shared memory counted once.
+        cached_bytes: page cache charged to the node.
+        read_bytes, written_bytes: physical storage I/O.
+        received_bytes, sent_bytes: network traffic.
+        throttled_s: time spent waiting because of the CPU limit.
+        cpu_limit: CPUs that the node may use; all of the machine's if it has no limit.
+        read_at_ns: time of the reading, on the monotonic clock; None means just now.
+    """
+
+    cpu_s: float | None = None
+    memory_bytes: int | None = None
+    cached_bytes: int | None = None
+    read_bytes: int | None = None
+    written_bytes: int | None = None
+    received_bytes: int | None = None
+    sent_bytes: int | None = None
+    throttled_s: float | None = None
+    cpu_limit: float | None = None
+    read_at_ns: int | None = None
+
+
+@dataclass(frozen=True)
+class SignalTiming:
+    """Monotonic timestamps from just before the first and just after the last signal to a node's processes.
+
+    `last_ns` is None if it is unknown, because the kernel signalled the processes together.
+    """
+
+    first_ns: int
+    last_ns: int | None = None
+
+    @property
+    def took_ms(self) -> float | None:
+        return None if self.last_ns is None else (self.last_ns - self.first_ns) / 1e6
+
+
+@runtime_checkable
+class NodeControl(Protocol):
+    """The operations on one server that every provider supports if it owns its servers."""
+
+    def start(self) -> None: ...
+
+    def stop(self, mode: StopMode = "fast") -> None: ...
+
+    def kill(self, scope: KillScope = "tree") -> SignalTiming:
+        """Send SIGKILL to all processes of the server simultaneously, or only to the postmaster."""
+        ...
+
+    def pause(self) -> SignalTiming:
+        """Freeze all processes of the server simultaneously."""
+        ...
+
+    def resume(self) -> None: ...
+
+    def running(self) -> bool:
+        """Return whether the server process exists; it may not accept queries yet."""
+        ...
+
+    def log_tail(self, lines: int = 20) -> str: ...
+
+    def describe(self) -> Mapping[str, str | int | None]:
+        """Return details for locating the server: its process or container, data directory and log."""
+        ...
+
+
+@runtime_checkable
+class Killable(NodeControl, Protocol):
+    """A node whose processes labkit can signal. An attached node, by contrast, refuses `kill` and `pause`."""
+
+    def end_orphans(self) -> bool:
+        """Send SIGKILL to backends that have outlived their postmaster; return whether there were any."""
+        ...
+
+    def is_paused(self) -> bool: ...
+
+
+@runtime_checkable
+class Isolatable(Protocol):
+    """A node that can be disconnected from its network while its server keeps running."""
+
+    def isolate(self) -> None: ...
+
+    def rejoin_network(self) -> None: ...
+
+
+class Network(Protocol):
+    """The links between the nodes of a cluster, by node name. `heal` without a name heals all of them."""
+
+    def partition(self, node: str) -> None: ...
+
+    def delay(self, node: str, delay_ms: float) -> None: ...
+
+    def heal(self, node: str = "") -> None: ...
+
+    def partitioned(self) -> set[str]: ...
+
+
+@runtime_checkable
+class CpuLimitable(Protocol):
+    """A node whose CPU usage can be limited."""
+
+    def limit(self, cpus: float | None) -> None:
+        """Limit the node to `cpus` CPUs; None removes the limit."""
+        ...
+
+    def cpu_limit(self) -> float | None:
+        """Return the CPUs to which the node is limited; None if it may use all of the machine's."""
+        ...
+
+
+@runtime_checkable
+class Measurable(Protocol):
+    """A node whose resource usage can be measured."""
+
+    not_measured: Mapping[str, str]
+    """Metric name -> why this provider cannot measure it."""
+
+    def usage(self) -> ResourceUsage:
+        """Return the node's resource usage since its start. Raises ClusterError if the node is not running."""
+        ...
+
+    def disk_usage(self) -> Mapping[str, int]:
+        """Return `data_directory_bytes` and `pg_wal_bytes`, as allocated on disk; pg_wal counts in both."""
+        ...
+
+
+@runtime_checkable
+class MeasurableOnDemand(Protocol):
+    """A node whose `usage` may be a second old, and that can take a fresh reading on request."""
+
+    def usage_now(self) -> ResourceUsage:
+        """Take a new reading if the provider allows it, which is slower than `usage`. Raises ClusterError."""
+        ...
+
+
+@runtime_checkable
+class Repairable(Protocol):
+    """A node whose data directory can be read and changed while its server is down."""
+
+    @property
+    def data(self) -> str:
+        """The path of the data directory, as this node's programs see it."""
+        ...
+
+    def put(self, name: str, text: str, *, append: bool = False) -> None:
+        """Write a file of the data directory, as the server's user. Raises ClusterError."""
+        ...
+
+    def remove_file(self, name: str) -> None:
+        """Delete a file of the data directory, if it exists. Raises ClusterError."""
+        ...
+
+    def list_files(self, folder: str) -> list[str]:
+        """List a folder of the data directory, in arbitrary order. Raises ClusterError."""
+        ...
+
+    def read_file(self, name: str, offset: int, length: int) -> bytes:
+        """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
+        ...
+
+    def program(self, name: str, *arguments: str, password: str = "") -> str:
+        """Run one of PostgreSQL's programs as the server's user, and return its output.
+
+        `password` is for the server that the program connects to. Raises ClusterError with the program's message if it
+        fails.
+        """
+        ...
+
+    def read_setting(self, name: str) -> str:
+        """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
+        ...
+
+    def copy_to(self, folder: Path) -> None:
+        """Copy the data directory of a stopped server into a new folder on this machine.
+
+        Raises BadInput if the folder exists. Raises ClusterError if the copy fails, and then leaves no folder behind.
+        """
+        ...
+
+    def clear(self) -> None:
+        """Delete the data directory to make room for a base backup. Raises ClusterError if the server is running."""
+        ...
+
+
+@runtime_checkable
+class Damageable(Protocol):
+    """A node whose files can be deliberately damaged for an experiment, whether or not its server is running."""
+
+    @property
+    def owner(self) -> int:
+        """The user id that the server's files belong to, as the node sees it."""
+        ...
+
+    def run_as_root(self, script: str) -> None:
+        """Run a shell script in the data directory, as root if labkit has root privileges there.
+
+        Raises ClusterError with the script's message if it fails.
+        """
+        ...
+
+
+@runtime_checkable
+class SupportsReplicaRebuild(Protocol):
+    """A provider that can rebuild and remove replicas."""
+
+    def rebuild(self, name: str, node: str) -> None:
+        """Rebuild a node as a replica, replacing its data by a base backup of the current primary.
+
+        Raises ClusterError if the node is the only primary, or if there is no primary.
+        """
+        ...
+
+    def remove_replicas(self, name: str) -> list[str]:
+        """Remove every node except the primary, with its data and replication slot; return their names."""
+        ...

@@ -1,0 +1,79 @@
+"""Reuse of one connection by consecutive sessions, since connecting costs as much as fifty short statements.
+
+Connections are reused only within `reuse_connections`, and only in its thread. Code that runs there must leave no
+session state behind, such as a SET or a lock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+import psycopg
+from psycopg import pq
+
+Connection = psycopg.Connection[Any]
+
+
+@dataclass
+class _ConnectionCache:
+    idle: dict[object, Connection] = field(default_factory=dict)
+    """The idle connection of each node."""
+    ports: dict[Connection, int] = field(default_factory=dict)
+    """The server port of every connection that may be reused, whether idle or in use."""
+
+
+_active_cache: ContextVar[_ConnectionCache | None] = ContextVar("logins", default=None)
+
+
+@contextlib.contextmanager
+def reuse_connections() -> Iterator[None]:
+    """Make `Node.session` keep one connection per node open during the with-block.
+
+    It can also be used as a decorator, and may be nested.
+    """
+    if _active_cache.get() is not None:
+        yield
+        return
+    token = _active_cache.set(cache := _ConnectionCache())
+    try:
+        yield
+    finally:
+        _active_cache.reset(token)
+        for connection in cache.idle.values():
+            connection.close()
+
+
+@contextlib.contextmanager
+def borrow_connection(
+    node: object, connect: Callable[[], Connection], is_responsive: Callable[[Connection], bool]
+) -> Iterator[Connection]:
+    """Yield the cached connection to `node` if it is still responsive, or else a new one from `connect`."""
+    if (cache := _active_cache.get()) is None:
+        with connect() as uncached:
+            yield uncached
+        return
+    connection = cache.idle.pop(node, None)
+    if connection is None or connection not in cache.ports or not is_responsive(connection):
+        if connection is not None:
+            connection.close()
+        connection = connect()
+        cache.ports[connection] = connection.info.port
+    with contextlib.ExitStack() as cleanup:
+        cleanup.enter_context(connection)
+        yield connection
+        if node not in cache.idle and connection.info.transaction_status == pq.TransactionStatus.IDLE:
+            cache.idle[node] = connection
+            cleanup.pop_all()
+
+
+def invalidate_connections(connection: Connection) -> None:
+    """Stop reusing the connections to this connection's server, which is about to reload its configuration.
+
+    A new connection sees the new settings at once, whereas an open one gets them a moment later.
+    """
+    if (cache := _active_cache.get()) is not None:
+        cache.ports = {other: port for other, port in cache.ports.items() if port != connection.info.port}

@@ -1,0 +1,48 @@
+"""Synchronous replication settings that nodes missed while they were unreachable, so that their own files are stale.
+
+Each pending setting is a file in the cluster's folder, which a purge removes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Collection
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from labkit._internal import files
+from labkit._internal.replication import Replication
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+
+if TYPE_CHECKING:
+    from labkit.clusters.cluster import Cluster
+
+
+def record_pending(cluster: Cluster, wanted: Replication, told: Collection[str]) -> None:
+    """Record `wanted` as pending for every node, except those in `told`, which have already applied it."""
+    if not PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
+        return
+    for node in cluster.nodes:
+        if node.name in told:
+            clear_pending(cluster, node.name)
+        else:
+            file = _pending_file(cluster, node.name)
+            file.parent.mkdir(parents=True, exist_ok=True)
+            files.write_atomically(file, json.dumps(asdict(wanted)), durable=False)
+
+
+def read_pending(cluster: Cluster, node: str) -> Replication | None:
+    """Return the synchronous replication setting that is pending for `node`; None if there is none."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return Replication(**json.loads(_pending_file(cluster, node).read_text(encoding="utf-8")))
+    return None
+
+
+def clear_pending(cluster: Cluster, node: str) -> None:
+    _pending_file(cluster, node).unlink(missing_ok=True)
+
+
+def _pending_file(cluster: Cluster, node: str) -> Path:
+    return PROVIDER_DECLARATIONS[cluster.provider].root() / cluster.name / f"missed-{node}.json"

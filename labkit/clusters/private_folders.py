@@ -1,0 +1,47 @@
+"""Permissions of labkit's data folders. They are private, because any user who can open a lock file can hold it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import sys
+from pathlib import Path
+
+from labkit._internal import paths
+from labkit._internal.progress import print_notice
+
+_LABKIT_ENTRIES = ("runs", "clusters", "docker", "attach", "balancers", "cache", "site", "checks.jsonl")
+
+
+def make_private(folder: Path) -> None:
+    """Create `folder` in the data folder if needed, and deny other users access to all of labkit's files there.
+
+    The data folder itself is restricted only if it holds nothing else, unlike a checkout or a home folder. Errors are
+    ignored: the next write to the folder reports them.
+    """
+    data = paths.data()
+    with contextlib.suppress(OSError):
+        is_new = not data.exists()
+        folder.mkdir(parents=True, exist_ok=True)
+        if is_new and data == paths.user_data_folder():
+            with contextlib.redirect_stdout(sys.stderr):
+                print_notice(f"labkit keeps your runs and clusters in {data}; LABKIT_DATA names another folder")
+        if not hasattr(os, "geteuid"):  # Windows, where labkit only reads runs, has no such modes
+            return
+        entries = list(data.iterdir())
+        own_entries = [path for path in entries if path.name in _LABKIT_ENTRIES]
+        for path in [*own_entries, data] if own_entries == entries else own_entries:
+            # Under root, servers run as another user, who must be able to traverse these folders but not list them.
+            _restrict_mode(path, 0o711 if os.geteuid() == 0 and path in (data, paths.clusters()) else 0o700)
+        for lock in paths.clusters().glob(".*.lock"):
+            _restrict_mode(lock, 0o600)
+
+
+def _restrict_mode(path: Path, max_mode: int) -> None:
+    with contextlib.suppress(OSError):
+        status = path.lstat()
+        if stat.S_ISLNK(status.st_mode):  # the link's target and its permissions are the owner's choice
+            return
+        if status.st_uid == os.geteuid() and status.st_mode & 0o777 & ~max_mode:
+            path.chmod(stat.S_IMODE(status.st_mode) & max_mode)

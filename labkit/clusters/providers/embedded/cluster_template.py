@@ -1,0 +1,74 @@
+"""Template clusters for repeated trials: one cluster is created and stopped, and each trial gets a clone of it."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from labkit._internal import paths
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.state import NodeState
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import account, local_ports
+
+
+class ClusterTemplate:
+    """A primary and its replicas, created once as cluster `name` and then stopped. Raises as `Provider.up` does.
+
+    A clone looks like a new cluster after `labkit down`, so `up` starts it without initdb. Unlike separately created
+    clusters, all clones share one system identifier and the same passwords.
+    """
+
+    def __init__(self, name: str, replicas: int, settings: Mapping[str, str] | None = None) -> None:
+        EmbeddedProvider().up(ClusterSpec(name, replicas, settings=settings or {}))
+        EmbeddedProvider().down(name)
+        recorded = state.read(paths.clusters(), name)
+        assert recorded is not None
+        self.replicas, self._recorded, self._home = replicas, recorded, state.folder(paths.clusters(), name)
+
+    def copy(self, clusters: Path, name: str, replicas: int | None = None) -> None:
+        """Clone the template into the folder `clusters`, on new ports and optionally with fewer `replicas`."""
+        node_count = 1 + (self.replicas if replicas is None else replicas)
+        kept, left_out = self._recorded.nodes[:node_count], self._recorded.nodes[node_count:]
+        home = state.folder(clusters, name)
+        servers = account.server_folder(home / "servers", account.choose_server_account())
+        servers.mkdir(parents=True)
+        servers.chmod(0o711)
+        # cp keeps owners and modes, and is quicker than Python.
+        subprocess.run(["cp", "-Rp", *(str(node.folder) for node in kept), str(servers)], check=True)
+        ports = local_ports.find_free_ports(len(kept), 0, [])
+        nodes = [NodeState(n.name, port, servers / n.name, ready=True) for n, port in zip(kept, ports, strict=True)]
+        for node in nodes:
+            node.log.unlink()
+        for replica in nodes[1:]:
+            settings = replica.data / "postgresql.auto.conf"
+            text = settings.read_text(encoding="utf-8")
+            assert f"port={kept[0].port}" in text
+            text = text.replace(f"port={kept[0].port}", f"port={nodes[0].port}")
+            settings.write_text(text.replace(str(self._recorded.servers), str(servers)), encoding="utf-8")
+        for omitted in left_out:
+            shutil.rmtree(nodes[0].data / "pg_replslot" / omitted.name)
+        shutil.copy2(self._home / "passwords.json", home / "passwords.json")
+        state.write(clusters, replace(self._recorded, name=name, servers=servers, nodes=nodes))
+
+
+class TemplateCloner:
+    """A factory of clusters that are cloned from one template, which it creates on first use under the name `spare`."""
+
+    def __init__(self, spare: str) -> None:
+        self.spare = spare
+        self._template: ClusterTemplate | None = None
+
+    def up(self, name: str, replicas: int) -> Cluster:
+        """Bring up a new clone with `replicas` replicas. Raises as `Provider.up` does."""
+        provider = EmbeddedProvider()
+        if self._template is None or self._template.replicas != replicas:
+            provider.down(self.spare, purge=True)
+            self._template = ClusterTemplate(self.spare, replicas)
+        self._template.copy(paths.clusters(), name)
+        return provider.up(ClusterSpec(name, replicas))

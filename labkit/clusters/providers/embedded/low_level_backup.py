@@ -1,0 +1,86 @@
+"""A base backup without pg_basebackup: the files of a running primary on this machine, copied in backup mode.
+
+It follows "Making a Base Backup Using the Low Level API" in PostgreSQL's manual. Files that change during the copy are
+repaired by replaying the WAL from the start of the backup to its end, which is copied last.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from labkit._internal.remedies import advice
+from labkit.clusters import sql, wal
+from labkit.clusters.system import conf_files
+from labkit.clusters.system.account import Account
+from labkit.errors import ClusterError
+
+_EMPTY_FOLDERS = ("pg_wal", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans")
+_EXCLUDED_FILES = ("postmaster.pid", "postmaster.opts", "backup_label", "backup_manifest", "pgsql_tmp")
+# An in-place tablespace can be copied, but the replica starts only if allow_in_place_tablespaces is on.
+_TABLESPACES = """
+SELECT spcname FROM pg_tablespace, pg_tablespace_location(oid) AS folder
+WHERE folder ^@ '/' OR (folder <> '' AND current_setting('allow_in_place_tablespaces', true) <> 'on') ORDER BY 1"""
+
+
+def check_no_tablespaces(primary: sql.Connection, node: str) -> None:
+    """Raise ClusterError if the primary has tablespaces: a replica on this machine would need the same folders."""
+    if names := ", ".join(name for (name,) in primary.execute(_TABLESPACES)):
+        reason = f"its primary cannot be copied: a copy on this machine cannot have its tablespaces ({names})"
+        raise ClusterError(reason, node=node, remedy=advice("drop them first"))
+
+
+def base_backup(primary: sql.Connection, target: Path, account: Account, settings: Mapping[str, str]) -> None:
+    """Copy the primary into `target` as a replica with these settings. A slot must retain the WAL meanwhile.
+
+    Call `check_no_tablespaces` first. The copy is renamed to `target` once it is complete. It is not fsynced, because
+    the server does that before recovery. Backup mode ends at the latest when the connection closes. Raises
+    ClusterError, OSError.
+    """
+    source = Path(sql.settings(primary, ["data_directory"])["data_directory"])
+    staging = target.with_suffix(".new")
+    shutil.rmtree(staging, ignore_errors=True)  # left by an interrupted backup
+    try:
+        primary.execute("SELECT pg_backup_start('labkit', true)")
+        _copy_folder(source, staging)
+        ((label, last),) = primary.execute("SELECT labelfile, pg_walfile_name(lsn) FROM pg_backup_stop(false)")
+        first = label.partition("(file ")[2][:24]  # START WAL LOCATION: 0/02000028 (file 0000…02)
+        for file in (source / "pg_wal").iterdir():
+            if file.suffix == ".history" or (wal.is_segment(file.name) and first <= file.name <= last):
+                shutil.copyfile(file, staging / "pg_wal" / file.name)
+        (staging / "backup_label").write_bytes(label.encode())
+        (staging / "standby.signal").touch()
+        with (staging / "postgresql.auto.conf").open("a", encoding="utf-8") as auto_conf:
+            auto_conf.write(conf_files.render(settings))
+        _chown_tree(staging, account)
+        staging.rename(target)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+
+
+def _copy_folder(source: Path, target: Path) -> None:
+    target.mkdir(mode=0o700)
+    if source.name in _EMPTY_FOLDERS:
+        return
+    for entry in list(os.scandir(source)):
+        if entry.name in _EXCLUDED_FILES:
+            continue
+        with contextlib.suppress(FileNotFoundError):  # dropped meanwhile; WAL replay repeats the drop
+            if entry.is_dir(follow_symlinks=False):
+                _copy_folder(Path(entry.path), target / entry.name)
+            elif entry.is_file(follow_symlinks=False):
+                shutil.copyfile(entry.path, target / entry.name)
+
+
+def _chown_tree(folder: Path, account: Account) -> None:
+    """Hand a folder tree over to `account`, contents first, so that the account can enter it only at the end."""
+    for path in folder.iterdir():
+        if path.is_dir():
+            _chown_tree(path, account)
+        else:
+            path.chmod(0o600)
+            account.chown(path)
+    account.chown(folder)

@@ -1,0 +1,163 @@
+"""Resource usage of an embedded server's processes, measured cheaply enough to sample every second.
+
+On Linux, /proc is read directly: with a hundred backends, psutil would cost several times as much. Counters do not drop
+when a backend exits, because the kernel adds a reaped child's CPU time and I/O to its postmaster's.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import resource
+import time
+from pathlib import Path
+
+import psutil
+
+from labkit.clusters.capabilities import ResourceUsage
+from labkit.clusters.system import procfs
+
+NOT_MEASURED = {
+    "cached_bytes": "the page cache belongs to the host; the kernel accounts it to a node only inside a cgroup",
+    "received_bytes": "the kernel counts network traffic for an interface, not for a process",
+    "sent_bytes": "the kernel counts network traffic for an interface, not for a process",
+    "throttled_s": "the servers run without a CPU limit",
+    "cpu_limit": "the servers run without a CPU limit",
+}
+if not procfs.AVAILABLE:
+    NOT_MEASURED |= {
+        "memory_bytes": "this system does not tell a process's shared memory from its private memory",
+        "read_bytes": "this system does not count storage I/O of a process",
+        "written_bytes": "this system does not count storage I/O of a process",
+    }
+
+_PAGE_BYTES = resource.getpagesize()
+_ATTEMPTS = 5
+_SEGMENT = re.compile(rb"^(\S+) rw-s .* /dev/zero \(deleted\)$", re.MULTILINE)
+"""A postmaster's main shared memory segment, as it appears in /proc/PID/maps."""
+_PSS_SHMEM = re.compile(rb"^Pss_Shmem: +(\d+) kB$", re.MULTILINE)
+_SCAN_PAUSE_FACTOR = 100
+"""The pause between scans of all processes' shared pages, as a multiple of the time that a scan took."""
+
+
+class UsageMeter:
+    """A meter for the resource usage of one postmaster and its children."""
+
+    def __init__(self, process: psutil.Process) -> None:
+        self.process = process
+        self._last_cpu_s: dict[int, float] = {}
+        self._ended_cpu_s = self._cpu_s = 0.0
+        self._shared_bytes, self._next_scan_s = 0, 0.0
+
+    def read(self) -> ResourceUsage:
+        """Return the usage so far. Raises psutil.NoSuchProcess if the postmaster has exited."""
+        return self._from_proc() if procfs.AVAILABLE else self._from_psutil()
+
+    def _from_proc(self) -> ResourceUsage:
+        pid = self.process.pid
+        try:
+            own = _read_counters(pid, with_children=True)
+            for _ in range(_ATTEMPTS):
+                children = [counters for child in procfs.children(pid) if (counters := _read_counters_or_none(child))]
+                before, own = own, _read_counters(pid, with_children=True)
+                if own == before:
+                    break  # otherwise a child may have been reaped meanwhile, and be counted twice or not at all
+        except OSError as error:
+            raise psutil.NoSuchProcess(pid) from error
+        cpu_s, private, read, written = zip(own, *children, strict=True)
+        # The postmaster inherits only whole ticks from an exited child, so the sum can dip briefly.
+        self._cpu_s = max(self._cpu_s, sum(cpu_s))
+        return ResourceUsage(
+            cpu_s=self._cpu_s,
+            memory_bytes=sum(private) * _PAGE_BYTES + self._shared_memory_bytes(pid),
+            read_bytes=sum(read),
+            written_bytes=sum(written),
+        )
+
+    def _shared_memory_bytes(self, pid: int) -> int:
+        """Return the resident bytes of the server's shared memory, whichever process has touched them.
+
+        Root can read the figure directly from /proc/PID/map_files. Other users must add up each process's proportional
+        share (Pss_Shmem). That takes half a millisecond per process, so it is done rarely, and the maximum is kept.
+        """
+        try:
+            segments = _SEGMENT.findall(procfs.read(f"/proc/{pid}/maps"))
+            return sum(
+                Path(f"/proc/{pid}/map_files/{address_range.decode()}").stat().st_blocks * 512
+                for address_range in segments
+            )
+        except OSError:
+            began_s = time.monotonic()
+        if began_s >= self._next_scan_s:
+            mapped = sum(map(_pss_shmem_bytes, [pid, *procfs.children(pid)]))
+            self._shared_bytes = max(self._shared_bytes, mapped)
+            now_s = time.monotonic()
+            self._next_scan_s = now_s + _SCAN_PAUSE_FACTOR * (now_s - began_s)
+        return self._shared_bytes
+
+    def _from_psutil(self) -> ResourceUsage:
+        now: dict[int, float] = {}
+        for process in [self.process, *self.process.children(recursive=True)]:
+            try:
+                times = process.cpu_times()
+            except (psutil.NoSuchProcess, psutil.AccessDenied):
+                continue
+            now[process.pid] = times.user + times.system
+        # Without /proc, the CPU time of exited children is not reported, so accumulate it from reading to reading.
+        self._ended_cpu_s += sum(cpu_s for pid, cpu_s in self._last_cpu_s.items() if pid not in now)
+        self._last_cpu_s = now
+        return ResourceUsage(cpu_s=self._ended_cpu_s + sum(now.values()))
+
+
+def _pss_shmem_bytes(pid: int) -> int:
+    """Return a process's proportional share of shared memory (Pss_Shmem); 0 if it has exited."""
+    try:
+        match = _PSS_SHMEM.search(procfs.read(f"/proc/{pid}/smaps_rollup"))
+    except OSError:
+        return 0
+    return int(match[1]) * 1024 if match else 0
+
+
+def _read_counters(pid: int, *, with_children: bool = False) -> tuple[float, int, int, int]:
+    """Return one process's CPU seconds, private pages, bytes read and bytes written (proc(5))."""
+    if with_children:
+        _, fields = procfs.stat(pid)
+        cpu_s = (procfs.own_ticks(fields) + procfs.children_ticks(fields)) / procfs.TICKS_PER_S
+    else:
+        cpu_s = procfs.exact_cpu_s(pid)
+    memory = procfs.read(f"/proc/{pid}/statm").split()
+    # rchar, wchar, syscr, syscw, read_bytes, write_bytes, cancelled_write_bytes: each name before its number.
+    io = procfs.read(f"/proc/{pid}/io").split()
+    return cpu_s, int(memory[1]) - int(memory[2]), int(io[9]), int(io[11])
+
+
+def _read_counters_or_none(pid: int) -> tuple[float, int, int, int] | None:
+    """Return a process's counters, or None if it has exited; its postmaster's counters then include them."""
+    try:
+        return _read_counters(pid)
+    except OSError:
+        return None
+
+
+def disk_usage(data: Path) -> dict[str, int]:
+    """Return the bytes allocated on disk for the data directory, and for pg_wal, which is part of it."""
+    wal = _allocated_bytes(data / "pg_wal")
+    return {"data_directory_bytes": _allocated_bytes(data, skip="pg_wal") + wal, "pg_wal_bytes": wal}
+
+
+def _allocated_bytes(folder: Path, skip: str = "") -> int:
+    total = 0
+    try:
+        with os.scandir(folder) as entries:
+            for entry in entries:
+                if entry.name == skip:
+                    continue
+                try:
+                    total += entry.stat(follow_symlinks=False).st_blocks * 512
+                except FileNotFoundError:  # the server removes files while they are being counted
+                    continue
+                if entry.is_dir(follow_symlinks=False):
+                    total += _allocated_bytes(Path(entry.path))
+    except FileNotFoundError:
+        return total
+    return total

@@ -1,0 +1,60 @@
+"""The interface that every provider implements, and the cluster specification that it takes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from labkit.clusters.cluster import Cluster
+    from labkit.clusters.providers.declarations import ProviderDeclaration
+
+
+@dataclass(frozen=True)
+class ClusterSpec:
+    """The specification of a cluster to bring up.
+
+    Attributes:
+        base_port: 0 takes any free ports on 127.0.0.1; otherwise node i listens on base_port + i.
+        settings: PostgreSQL settings of an experiment, applied to every node on top of configs/postgresql/.
+        makes_tables: whether labkit will create tables, which attached servers must permit.
+        seeds: whether labkit will seed the users table, which needs further privileges.
+    """
+
+    name: str = "lab"
+    replicas: int = 2
+    base_port: int = 0
+    settings: Mapping[str, str] = field(default_factory=dict)
+    makes_tables: bool = True
+    seeds: bool = True
+
+    @property
+    def node_names(self) -> list[str]:
+        """The names of the nodes: pg1 is the initial primary, and pg2 onwards are its replicas."""
+        return [f"pg{i + 1}" for i in range(self.replicas + 1)]
+
+
+class Provider(Protocol):
+    """A source of clusters, which creates, finds and removes them."""
+
+    declared: ProviderDeclaration
+
+    @property
+    def name(self) -> str: ...
+
+    def up(self, spec: ClusterSpec) -> Cluster:
+        """Bring the cluster up, or find it running; idempotent."""
+        ...
+
+    def find(self, name: str) -> Cluster | None:
+        """Return the cluster called `name` in its current state, running or not; None if it does not exist."""
+        ...
+
+    def names(self) -> list[str]:
+        """Return the names of all existing clusters, including stopped and partly created ones."""
+        ...
+
+    def down(self, name: str, *, purge: bool = False) -> None:
+        """Stop every server; with `purge`, delete their data too. Do nothing if the cluster does not exist."""
+        ...

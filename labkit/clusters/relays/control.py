@@ -1,0 +1,230 @@
+"""Control of the relays between a cluster's nodes and its DCS, which can partition, delay or reset their traffic.
+
+    relays = relay_control.start_relays(folder, servers={"pg1": 20001, "pg2": 20002}, stores=[20010])
+    relays.peer_address("pg1")  # the address of pg1 that the other nodes and the DCS are given
+    relays.cut_off("pg1")  # also from another process, after relay_control.find_relays(folder)
+
+All servers and agents of the cluster run below `folder`, each in a subfolder named after its node. The relay process
+(relay.py) identifies its clients by that subfolder. It runs as an agent in `folder`, and stops with the cluster.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import signal
+import socket
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from labkit._internal import files
+from labkit.clusters.relays.relay import (
+    APPLIED_RULES_FILE,
+    NO_NODE,
+    ROUTES_FILE,
+    RULES_FILE,
+    Route,
+    RouteKind,
+    TrafficRules,
+    read_routes,
+    read_rules,
+)
+from labkit.clusters.system import account, local_ports
+from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError
+
+_START_TIMEOUT_S = 30.0
+_APPLY_TIMEOUT_S = 10.0
+_NODE_HOST, _DCS_HOST = "127.0.2.{}", "127.0.3.{}"
+
+
+class Relays:
+    """The relays of one cluster. A change is in effect, in both directions, when the call returns."""
+
+    def __init__(self, folder: Path, routes: Sequence[Route]) -> None:
+        self.folder, self._routes = folder, routes
+        self.agent = _relay_agent(folder)
+
+    def peer_address(self, node: str) -> tuple[str, int]:
+        """Return the host and port at which the DCS and the other nodes reach a node's server."""
+        return self._address("server", node)
+
+    def rest_address(self, node: str) -> tuple[str, int]:
+        """Return the host and port at which the DCS and the other nodes reach the REST API of a node's agent."""
+        return self._address("rest", node)
+
+    def dcs_address(self, node: str, number: int = 0) -> tuple[str, int]:
+        """Return the host and port at which a node's agent reaches a DCS member. They are the same for all nodes."""
+        self.peer_address(node)
+        return self._address("store", NO_NODE, number)
+
+    def partition(self, node: str) -> None:
+        """Partition a node from the other nodes and the DCS, in both directions.
+
+        Nothing is refused: open connections hang, and new ones get no response. Traffic within the node still passes.
+        """
+        self._check_node(node)
+        rules = self._current_rules()
+        self._apply(replace(rules, cut=(*rules.cut, node)))
+
+    def delay(self, node: str, delay_ms: float) -> None:
+        """Delay a node's traffic with the other nodes and the DCS by `delay_ms` in each direction."""
+        if not delay_ms >= 0:
+            raise BadInput(f"delay_ms: {delay_ms} is out of range, it must be at least 0", subject="links")
+        self._check_node(node)
+        rules = self._current_rules()
+        self._apply(replace(rules, delay_ms={**rules.delay_ms, node: delay_ms}))
+
+    def drop_connections(self, node: str, share: float) -> None:
+        """Reset a share of a node's connections to the other nodes and the DCS.
+
+        The share applies once to new connections, and every second to open ones.
+        """
+        if not 0 <= share <= 1:
+            raise BadInput(f"share: {share} is out of range, it must be between 0 and 1", subject="links")
+        self._check_node(node)
+        rules = self._current_rules()
+        self._apply(replace(rules, lost={**rules.lost, node: share}))
+
+    def heal(self, node: str = "") -> None:
+        """Remove all network faults, or only those of `node`. Traffic that was held back is delivered first."""
+        rules = self._current_rules() if node else TrafficRules()
+        delay_ms, lost = (
+            {name: per_node[name] for name in per_node if name != node} for per_node in (rules.delay_ms, rules.lost)
+        )
+        self._apply(TrafficRules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=lost))
+
+    def reconnect(self, node: str) -> None:
+        """End a node's partition, but keep its delay."""
+        rules = self._current_rules()
+        self._apply(replace(rules, cut=tuple(name for name in rules.cut if name != node)))
+
+    def partitioned(self) -> set[str]:
+        """Return the names of the partitioned nodes."""
+        return set(self._current_rules().cut)
+
+    def delete_files(self) -> None:
+        """Delete the files of stopped relays, so that `find_relays` no longer returns them."""
+        for name in (ROUTES_FILE, RULES_FILE, APPLIED_RULES_FILE, self.agent.record_file.name):
+            (self.folder / name).unlink(missing_ok=True)
+
+    def _address(self, kind: RouteKind, owner: str, number: int = 0) -> tuple[str, int]:
+        addresses = [route.listen for route in self._routes if (route.kind, route.owner) == (kind, owner)]
+        if number >= len(addresses):
+            raise ClusterError(f"there is no relay for {kind} {number}", node=owner or None)
+        return addresses[number]
+
+    def _check_node(self, node: str) -> None:
+        self._address("server", node)
+
+    def _current_rules(self) -> TrafficRules:
+        return read_rules(self.folder)
+
+    def _apply(self, rules: TrafficRules) -> None:
+        process = self.agent.process()
+        if process is None:
+            raise ClusterError("the relays are not running", log_tail=self.agent.log_tail())
+        number = _write_rules(self.folder, rules)
+        process.send_signal(signal.SIGHUP)
+        self.wait_applied(number, _APPLY_TIMEOUT_S)
+
+    def wait_applied(self, number: int, deadline_s: float) -> None:
+        """Wait until the relays have applied rule set `number` or a later one. Raises ClusterError, WaitTimeout."""
+
+        def applied() -> bool:
+            try:
+                return int((self.folder / APPLIED_RULES_FILE).read_text(encoding="ascii")) >= number
+            except FileNotFoundError:
+                if not self.agent.running():
+                    raise ClusterError("the relays have exited", log_tail=self.agent.log_tail()) from None
+                return False
+
+        wait_until(applied, deadline_s, "the relays to apply their rules", interval_s=0.001)
+
+
+def start_relays(
+    folder: Path,
+    servers: Mapping[str, int],
+    stores: Sequence[int] = (),
+    rests: Mapping[str, int] | None = None,
+    primary: int = 0,
+) -> Relays:
+    """Start relays for these ports on 127.0.0.1, whether or not anything listens on them yet; idempotent.
+
+    `servers` and `rests` map each node to the port of its server and of its agent's REST API. `stores` are the ports of
+    the DCS members. `primary` is a port on 127.0.0.1 that forwards clients to the current primary.
+
+    On systems with several loopback addresses, such as Linux, each relay uses its target's port on a separate address
+    per node. Running relays with the same targets are reused, and faults left by a killed run are removed. Raises
+    ClusterError, WaitTimeout.
+    """
+    endpoints: list[tuple[str, RouteKind, str, int]] = [
+        *((node, "server", _NODE_HOST.format(n), port) for n, (node, port) in enumerate(servers.items(), 1)),
+        *(
+            (node, "rest", _NODE_HOST.format(1 + list(servers).index(node)), port)
+            for node, port in (rests or {}).items()
+        ),
+        *((NO_NODE, "store", _DCS_HOST.format(n), port) for n, port in enumerate(stores, 1)),
+    ]
+    if primary:
+        endpoints.append((NO_NODE, "primary", local_ports.HOST, 0))
+    existing = find_relays(folder)
+    targets = [(owner, kind, (local_ports.HOST, port)) for owner, kind, _, port in endpoints]
+    if existing and existing.agent.running() and [(d.owner, d.kind, d.target) for d in existing._routes] == targets:
+        existing.heal()
+        return existing
+    _relay_agent(folder).kill()
+    if _has_extra_loopback_addresses():
+        listen = [(host, port) for _, _, host, port in endpoints]
+    else:
+        free = local_ports.find_free_ports(len(endpoints), 0, [], [primary, *(port for *_, port in endpoints)])
+        listen = [(local_ports.HOST, port) for port in free]
+    if primary:
+        listen[-1] = local_ports.HOST, primary
+    uid = account.choose_server_account().uid
+    routes = [
+        Route(owner, kind, address, target, uid) for (owner, kind, target), address in zip(targets, listen, strict=True)
+    ]
+    files.write_atomically(folder / ROUTES_FILE, json.dumps([asdict(route) for route in routes]))
+    number = _write_rules(folder, TrafficRules())
+    (folder / APPLIED_RULES_FILE).unlink(missing_ok=True)
+    relays = Relays(folder, routes)
+    # Run as the user who runs labkit: the servers' user may have no access to this Python interpreter.
+    relays.agent.start([sys.executable, "-P", "-m", "labkit.clusters.relays.relay"], account.current_account())
+    relays.wait_applied(number, _START_TIMEOUT_S)
+    return relays
+
+
+def find_relays(folder: Path) -> Relays | None:
+    """Return the relays of a cluster, running or not; None if it has none."""
+    try:
+        return Relays(folder, read_routes(folder))
+    except FileNotFoundError:
+        return None
+
+
+def _relay_agent(folder: Path) -> Agent:
+    return Agent("links", folder)
+
+
+def _write_rules(folder: Path, rules: TrafficRules) -> int:
+    """Write the rules file and return its sequence number, which is higher than any earlier one."""
+    number = time.time_ns()
+    files.write_atomically(folder / RULES_FILE, json.dumps(asdict(replace(rules, number=number))), durable=False)
+    return number
+
+
+def _has_extra_loopback_addresses() -> bool:
+    """Return whether addresses such as 127.0.2.1 can be bound. On macOS each must be configured first."""
+    with socket.socket() as probe:
+        try:
+            probe.bind((_NODE_HOST.format(1), 0))
+        except OSError as error:
+            if error.errno != errno.EADDRNOTAVAIL:
+                raise
+            return False
+    return True

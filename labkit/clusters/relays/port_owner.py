@@ -1,0 +1,18 @@
+"""A check of which user listens on a local port.
+
+Any user of the machine can take over a dead server's port, and ask its clients for their passwords.
+"""
+
+from __future__ import annotations
+
+import os
+
+from labkit.clusters.relays.connection_owner import query_sock_diag
+
+
+def belongs_to_other_user(address: tuple[str, int], uid: int) -> bool:
+    """Return whether the listener at `address` belongs to a user other than `uid` and the one who runs labkit.
+
+    Returns False if sock_diag(7) is unavailable, as on systems other than Linux.
+    """
+    return query_sock_diag(address)[0] not in (None, uid, os.geteuid())

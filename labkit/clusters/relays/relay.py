@@ -1,0 +1,408 @@
+"""The TCP relay process between a cluster's nodes and its DCS, which forwards, delays or blocks their traffic.
+
+    python -m labkit.clusters.relays.relay          in the folder that contains the folders of all servers and agents
+
+relay_control.py writes the routes file and the rules file in that folder, and starts the process. SIGHUP reloads the
+rules. One process serves all addresses of a cluster. It identifies each client through the operating system
+(connection_owner.py), so any protocol can be partitioned between two nodes without its cooperation. blackhole.py
+describes how a partition appears to TCP.
+
+Measured on loopback: 1 ms of CPU per MB in 8 kB messages, at least 5 µs per message, and 40 µs more per round trip. A
+change of the rules takes effect within 3 ms.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import random
+import resource
+import signal
+import socket
+import struct
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Literal
+
+import uvloop
+
+from labkit._internal import files
+from labkit.clusters.relays import blackhole, connection_owner, port_owner
+
+ROUTES_FILE, RULES_FILE, APPLIED_RULES_FILE = "links.doors.json", "links.rules.json", "links.obeyed"
+"""The files that hold the routes, the traffic rules, and the sequence number of the rules in effect."""
+NO_NODE = ""
+"""The owner of a route that belongs to no node."""
+RouteKind = Literal["server", "rest", "store", "primary"]
+
+_READ_BUFFER = bytearray(256 * 1024)  # shared by all streams: each sends or copies the data right after reading it
+_MAX_READS_PER_CALLBACK = 8
+_MAX_BUFFERED_BYTES = 8 * 2**20
+_LINGER_RESET = struct.pack("ii", 1, 0)  # SO_LINGER with timeout 0: close() sends RST instead of FIN
+_DROP_INTERVAL_S = 1.0
+
+
+@dataclass(frozen=True)
+class Route:
+    """An address that the relay listens on, and its target. A route of kind `primary` leads to the current primary."""
+
+    owner: str
+    kind: RouteKind
+    listen: tuple[str, int]
+    target: tuple[str, int]
+    uid: int | None = None
+    """The user that servers and agents run as. The relay never forwards to another user's process."""
+
+    def has_foreign_target(self) -> bool:
+        return self.uid is not None and port_owner.belongs_to_other_user(self.target, self.uid)
+
+
+@dataclass(frozen=True)
+class TrafficRules:
+    """The network faults in effect, by node; see relay_control.py. Traffic within a node always passes."""
+
+    number: int = 0
+    cut: tuple[str, ...] = ()
+    delay_ms: Mapping[str, float] = field(default_factory=dict)
+    lost: Mapping[str, float] = field(default_factory=dict)
+
+    def __bool__(self) -> bool:
+        return bool(self.cut or self.delay_ms or self.lost)
+
+
+class Stream:
+    """One direction of a connection. Data is buffered until its delay has passed and the receiver accepts it."""
+
+    def __init__(self, source: socket.socket, sink: socket.socket, on_end: Callable[[bool], None]) -> None:
+        self.delay_s = 0.0
+        self.finished = False
+        self._source, self._sink, self._on_end = source, sink, on_end
+        self._loop = asyncio.get_running_loop()
+        self._pending: deque[tuple[float, bytes]] = deque()  # (due time, data); empty data marks EOF
+        self._pending_bytes = 0
+        self._reading_done = False
+        self._frozen = True
+        self._timer: asyncio.TimerHandle | None = None
+
+    def freeze(self) -> None:
+        """Stop reading and writing, but keep the connection open."""
+        self._frozen = True
+        self._loop.remove_reader(self._source)
+        self._loop.remove_writer(self._sink)
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def thaw(self) -> None:
+        """Resume forwarding after `freeze`."""
+        if self._frozen and not self.finished:
+            self._frozen = False
+            self._write()
+
+    def stop_reading(self) -> None:
+        """Stop reading, but still forward the buffered data."""
+        self._reading_done = True
+        self._register_reader()
+
+    def _read(self) -> None:
+        """Forward all available data.
+
+        SO_ERROR is checked too: for final data followed by a reset, uvloop calls once, and never again for the reset.
+        """
+        for _ in range(_MAX_READS_PER_CALLBACK):
+            if self._frozen or self._reading_done or self._pending_bytes > _MAX_BUFFERED_BYTES:
+                return
+            if not self._read_chunk():
+                if not self._frozen and self._source.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                    self._on_end(True)
+                return
+        self._loop.call_soon(self._register_reader)  # let other streams run first
+
+    def _register_reader(self) -> None:
+        """Register `_read` for incoming data. This must be repeated, because uvloop stops polling after an error."""
+        if not self._frozen:
+            self._loop.remove_reader(self._source)
+            if not self._reading_done and self._pending_bytes <= _MAX_BUFFERED_BYTES:
+                self._loop.add_reader(self._source, self._read)
+
+    def _read_chunk(self) -> bool:
+        """Read one chunk and forward or buffer it. Return whether more data may be available."""
+        try:
+            size = self._source.recv_into(_READ_BUFFER)
+        except (BlockingIOError, InterruptedError):
+            return False
+        except OSError:
+            self._on_end(True)
+            return False
+        sent = 0
+        if size and not self._pending and not self.delay_s:
+            try:
+                sent = self._sink.send(memoryview(_READ_BUFFER)[:size])
+            except (BlockingIOError, InterruptedError):
+                pass
+            except OSError:
+                self._on_end(True)
+                return False
+            if sent == size:
+                return size == len(_READ_BUFFER)
+        self._pending.append((time.monotonic() + self.delay_s, bytes(memoryview(_READ_BUFFER)[sent:size])))
+        self._pending_bytes += size - sent
+        if not size:
+            self._reading_done = True
+            self._loop.remove_reader(self._source)
+        self._write()
+        return size == len(_READ_BUFFER)
+
+    def _write(self) -> None:
+        """Send the buffered data that is due, and reschedule for when more is due or the socket is writable."""
+        self._loop.remove_writer(self._sink)
+        if self._timer is not None:
+            self._timer.cancel()
+        while self._pending:
+            due, data = self._pending[0]
+            if (early_s := due - time.monotonic()) > 0:
+                # uvloop rounds to milliseconds, so a delay below 0.5 ms would cause a busy loop.
+                self._timer = self._loop.call_later(max(early_s, 0.001), self._write)
+                break
+            try:
+                if not data:
+                    self._sink.shutdown(socket.SHUT_WR)
+                    self.finished = True
+                    self._on_end(False)
+                    return
+                sent = self._sink.send(data)
+            except (BlockingIOError, InterruptedError):
+                sent = 0
+            except OSError:
+                self._on_end(True)
+                return
+            self._pending_bytes -= sent
+            if sent < len(data):
+                self._pending[0] = due, data[sent:]
+                self._loop.add_writer(self._sink, self._write)
+                break
+            self._pending.popleft()
+        self._register_reader()
+
+
+class RelayedConnection:
+    """A relayed connection: the client's socket, and the socket that the relay opens to the route's target."""
+
+    def __init__(
+        self,
+        route: Route,
+        client: socket.socket,
+        client_address: connection_owner.Address,
+        closed: Callable[[RelayedConnection], None],
+    ) -> None:
+        self.route, self.client, self.server = route, client, socket.socket()
+        for sock in (client, self.server):
+            sock.setblocking(False)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.ends: connection_owner.ConnectionEnds = client_address, route.listen
+        self.known = False
+        self.between: frozenset[str] = frozenset()
+        """The owners of the connection's two ends; empty if no rule applies, as within one node."""
+        self._on_close = closed
+        self._connecting: asyncio.Task[None] | None = None
+        self._connected = self._closed = self._blackholed = False
+        self._rules = TrafficRules()
+        self._streams = Stream(client, self.server, self._on_end), Stream(self.server, client, self._on_end)
+
+    def apply_rules(self, rules: TrafficRules) -> None:
+        """Apply new rules. While any fault is in effect, nothing passes until the client has been identified."""
+        self._rules = rules
+        passes = self.between.isdisjoint(rules.cut) if self.known else not rules
+        if passes and self._connecting is None:
+            self._connecting = asyncio.create_task(self._connect())
+        self._set_blackhole(self.known and not passes)
+        if not self._connected:
+            return  # the streams are still frozen, and freezing again would remove sock_connect's writer callback
+        for stream in self._streams:
+            if self._closed:  # the first stream found the connection broken
+                return
+            stream.delay_s = max((rules.delay_ms.get(end, 0.0) for end in self.between), default=0.0) / 1000
+            if passes:
+                stream.thaw()
+            else:
+                stream.freeze()
+
+    def _set_blackhole(self, enabled: bool) -> None:
+        if enabled != self._blackholed:
+            self._blackholed = enabled
+            for sock in (self.client, self.server) if self._connected else (self.client,):
+                if enabled:
+                    blackhole.enable(sock)
+                else:
+                    blackhole.disable(sock)
+
+    async def _connect(self) -> None:
+        # Check the port's owner before and after connecting: another user may start listening in between, or accept
+        # the connection and then stop listening.
+        try:
+            if ours := not self.route.has_foreign_target():
+                await asyncio.get_running_loop().sock_connect(self.server, self.route.target)
+        except OSError:  # nothing listens there
+            ours = False
+        if not ours or self.route.has_foreign_target():
+            self.close()
+            return
+        self._connected = True
+        if self._blackholed:  # the node was partitioned while connecting
+            blackhole.enable(self.server)
+        self.apply_rules(self._rules)
+
+    def _on_end(self, broken: bool) -> None:
+        if broken and (delay_s := self._streams[0].delay_s):
+            # Delay the reset too, so that it arrives after the data sent before it.
+            for stream in self._streams:
+                stream.stop_reading()
+            asyncio.get_running_loop().call_later(delay_s + 0.005, self.close)
+        elif broken or all(stream.finished for stream in self._streams):
+            self.close(reset=broken)
+
+    def close(self, *, reset: bool = True) -> None:
+        """Close both sockets. With `reset`, both peers receive a TCP reset."""
+        if self._closed:
+            return
+        self._closed = True
+        for stream in self._streams:
+            stream.freeze()
+        if self._connecting is not None:
+            self._connecting.cancel()
+        for sock in (self.client, self.server):
+            if reset:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
+            sock.close()
+        self._on_close(self)
+
+
+class Relay:
+    """Listens on all routes of the cluster in `folder`, and relays their connections."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._loop = folder, asyncio.get_running_loop()
+        self._rules = TrafficRules()
+        self._connections: set[RelayedConnection] = set()
+        self._has_unidentified = asyncio.Event()
+        self._drop_timer: asyncio.TimerHandle | None = None
+        routes = read_routes(folder)
+        self._nodes = {route.owner for route in routes}
+        self._servers = {route.owner: route.target for route in routes if route.kind == "server"}
+        for route in routes:
+            listener = socket.socket()
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.setblocking(False)
+            listener.bind(route.listen)
+            listener.listen(256)
+            self._loop.add_reader(listener, self._accept, listener, route)
+
+    def reload_rules(self) -> None:
+        """Reload and apply the rules, then write their sequence number to confirm that they are in effect."""
+        self._rules = read_rules(self._folder)
+        for connection in list(self._connections):
+            connection.apply_rules(self._rules)
+        self._drop_connections()
+        files.write_atomically(self._folder / APPLIED_RULES_FILE, str(self._rules.number), durable=False)
+
+    def _accept(self, listener: socket.socket, route: Route) -> None:
+        client = None
+        if route.kind == "primary" and (primary := _find_primary(self._folder, self._servers)):
+            route = replace(route, target=self._servers[primary])
+        try:
+            client, client_address = listener.accept()
+            connection = RelayedConnection(route, client, client_address, self._connections.discard)
+        except (BlockingIOError, InterruptedError, ConnectionError):
+            return
+        except OSError as error:  # out of file descriptors: accept again later, when other connections have closed
+            if client is not None:
+                client.close()
+            print(f"cannot accept a connection: {error}", flush=True)
+            self._loop.remove_reader(listener)
+            self._loop.call_later(0.1, self._loop.add_reader, listener, self._accept, listener, route)
+            return
+        self._connections.add(connection)
+        connection.apply_rules(self._rules)
+        self._has_unidentified.set()
+
+    async def identify_clients(self) -> None:
+        """Identify the client node of each new connection. Runs until the process exits."""
+        while await self._has_unidentified.wait():
+            self._has_unidentified.clear()
+            unidentified = [connection for connection in self._connections if not connection.known]
+            clients = await asyncio.to_thread(
+                connection_owner.find_client_nodes, self._folder, {connection.ends for connection in unidentified}
+            )
+            for connection in unidentified:
+                if connection in self._connections:
+                    caller = clients.get(connection.ends)
+                    owner = connection.route.owner
+                    if caller is not None and (caller := caller if caller in self._nodes else NO_NODE) != owner:
+                        connection.between = frozenset((owner, caller))
+                    connection.known = True
+                    if not self._maybe_drop(connection):
+                        connection.apply_rules(self._rules)
+
+    def _drop_connections(self) -> None:
+        """Reset the share of connections that the rules specify, now and every second."""
+        if self._drop_timer is not None:
+            self._drop_timer.cancel()
+        if self._rules.lost:
+            for connection in list(self._connections):
+                self._maybe_drop(connection)
+            self._drop_timer = self._loop.call_later(_DROP_INTERVAL_S, self._drop_connections)
+
+    def _maybe_drop(self, connection: RelayedConnection) -> bool:
+        share = max((self._rules.lost.get(end, 0.0) for end in connection.between), default=0.0)
+        if drop := random.random() < share:
+            connection.close()
+        return drop
+
+
+def _find_primary(folder: Path, nodes: Iterable[str]) -> str | None:
+    """Return the running node without a standby.signal; of several, the one with the newest timeline.
+
+    Returns None between the fencing of a primary and the next promotion. Only files are read, so a hung server causes
+    no delay.
+    """
+    data_dirs = {node: folder / node / "data" for node in nodes}
+    # During pg_rewind or a base backup a node has no standby.signal, but it has no pid file either.
+    started = [node for node, data in data_dirs.items() if (data / "postmaster.pid").exists()]
+    primaries = [node for node in started if not (data_dirs[node] / "standby.signal").exists()]
+    return max(primaries, key=lambda node: _newest_history_file(data_dirs[node]), default=None)
+
+
+def _newest_history_file(data: Path) -> str:
+    try:
+        return max((file.name for file in data.glob("pg_wal/*.history")), default="")
+    except OSError:  # the data directory is being deleted
+        return ""
+
+
+def read_routes(folder: Path) -> list[Route]:
+    """Read the routes file in `folder`. Raises OSError if it is missing."""
+    entries = json.loads((folder / ROUTES_FILE).read_text(encoding="utf-8"))
+    return [Route(**entry | {"listen": tuple(entry["listen"]), "target": tuple(entry["target"])}) for entry in entries]
+
+
+def read_rules(folder: Path) -> TrafficRules:
+    content = json.loads((folder / RULES_FILE).read_text(encoding="utf-8"))
+    return TrafficRules(content["number"], tuple(content["cut"]), content["delay_ms"], content["lost"])
+
+
+async def main() -> None:
+    relay = Relay(Path.cwd())
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, relay.reload_rules)
+    relay.reload_rules()
+    await relay.identify_clients()
+
+
+if __name__ == "__main__":
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    with contextlib.suppress(ValueError, OSError):  # macOS reports a hard limit that it does not grant
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(main())

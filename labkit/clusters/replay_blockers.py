@@ -1,0 +1,131 @@
+"""Causes of a stopped WAL replay on a replica, and their remedies.
+
+Replay pauses when a setting such as max_connections is lower than on the primary. It also waits for sessions on the
+replica with which it has a recovery conflict.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from labkit._internal.error_text import escape_controls
+from labkit._internal.remedies import Remedy
+from labkit._internal.units import join_and
+from labkit.clusters import sql, wal
+from labkit.clusters.capabilities import NodeControl, Repairable
+from labkit.errors import ClusterError
+
+# Settings that must be at least as high on a replica as on its primary (CheckRequiredParameterValues), keyed by their
+# names in pg_control.
+_REQUIRED_SETTINGS = {
+    "max_connections": "max_connections",
+    "max_worker_processes": "max_worker_processes",
+    "max_wal_senders": "max_wal_senders",
+    "max_prepared_xacts": "max_prepared_transactions",
+    "max_locks_per_xact": "max_locks_per_transaction",
+}
+# Only a lock conflict shows the blocking session, in pg_locks; pg_blocking_pids ignores the startup process. For a
+# snapshot, buffer pin or tablespace conflict, every session that holds a snapshot is listed.
+_BLOCKING_SESSIONS = """
+SELECT reader.pid, reader.usename::text, reader.application_name, reader.state
+FROM pg_stat_activity AS startup, pg_stat_activity AS reader
+WHERE startup.backend_type = 'startup' AND reader.pid <> pg_backend_pid() AND CASE
+    WHEN startup.wait_event_type = 'Lock' THEN reader.pid IN (
+        SELECT held.pid FROM pg_locks AS held JOIN pg_locks AS wanted USING (database, relation)
+        WHERE held.granted AND NOT wanted.granted AND wanted.pid = startup.pid AND held.pid <> startup.pid)
+    ELSE startup.wait_event ~ '^(RecoveryConflict|BufferPin|BufferCleanup)' AND reader.backend_xmin IS NOT NULL END
+ORDER BY reader.pid
+"""
+
+
+def settings_too_low(control: NodeControl, connection: sql.Connection) -> dict[str, int]:
+    """Return the replica's settings that are below the values in pg_control, each with its required value.
+
+    Return an empty dict if pg_controldata cannot be run.
+    """
+    if not isinstance(control, Repairable):
+        return {}
+    try:
+        text = control.program("pg_controldata", f"--pgdata={control.data}")
+    except ClusterError:
+        return {}
+    control_values = dict(re.findall(r"^(\w+) setting:\s+(\d+)$", text, re.MULTILINE))
+    return _unmet_requirements(
+        {
+            name: int(control_values[control_name])
+            for control_name, name in _REQUIRED_SETTINGS.items()
+            if control_name in control_values
+        },
+        connection,
+    )
+
+
+def settings_too_low_for_pending_wal(
+    control: NodeControl, connection: sql.Connection, min_lsn: int = 0, primary: NodeControl | None = None
+) -> dict[str, int]:
+    """Return the settings that are too low for WAL which the replica has yet to replay, as it would when promoted.
+
+    The replica has WAL at least up to `min_lsn`. Its own WAL is the best source, because a change on the primary may
+    never have reached it, or may since have been reverted. If that WAL cannot be read, use the pg_control of `primary`.
+    """
+    position = sql.wal_position(connection)
+    start, end = position.replayed or 0, max(min_lsn, position.received or 0)
+    if position.role == "primary" or start >= end or not isinstance(control, Repairable):
+        return {}
+    ((size,),) = connection.execute("SELECT setting::int FROM pg_settings WHERE name = 'wal_segment_size'")
+    try:
+        text = wal.run_waldump(control, size, sql.newest_timeline(connection), (start, end), "--rmgr=XLOG")
+    except ClusterError:
+        return settings_too_low(primary, connection) if primary else {}
+    changes = {
+        name: re.findall(rf"PARAMETER_CHANGE.* {control_name}=(\d+)", text)
+        for control_name, name in _REQUIRED_SETTINGS.items()
+    }
+    return _unmet_requirements({name: max(map(int, values)) for name, values in changes.items() if values}, connection)
+
+
+def settings_lower_than_primary(primary: sql.Connection, replica: sql.Connection) -> dict[str, int]:
+    """Return the replica's settings that are below the running primary's, and so will pause its replay later."""
+    primary_values = sql.read_settings_fast(primary, _REQUIRED_SETTINGS.values())
+    return _unmet_requirements({name: int(value) for name, value in primary_values.items()}, replica)
+
+
+def _unmet_requirements(needed: Mapping[str, int], connection: sql.Connection) -> dict[str, int]:
+    current = sql.read_settings_fast(connection, needed)
+    return {name: value for name, value in needed.items() if int(current[name]) < value}
+
+
+def describe_pause(required: Mapping[str, int], *, yet: bool = True) -> str:
+    """Return a clause that explains why replay is paused, or why it would pause if `yet` is false.
+
+    `required` is the result of `settings_too_low`.
+    """
+    needed = " and ".join(f"{name} = {value}" for name, value in required.items())
+    clause = "its WAL replay is paused" if yet else "its WAL replay would pause"
+    return clause + (f" until it has {needed}, as its primary had" if needed else "")
+
+
+def resume_remedy(required: Mapping[str, int], effect: str, node: str = "") -> Remedy:
+    """Return the remedy that resumes replay. If a setting is too low, pg_wal_replay_resume() would stop the server."""
+    if not required:
+        return sql.resume_replay_remedy(effect, node)
+    changes = "; ".join(f"ALTER SYSTEM SET {name} = {value}" for name, value in required.items())
+    where = {"node": node} if node else {}
+    return Remedy("sql", f"and a restart of it {effect}", statement=changes, **where)
+
+
+def find_recovery_conflict(connection: sql.Connection, node: str) -> ClusterError | None:
+    """Return (not raise) an error that names the sessions which block WAL replay; None if there are none."""
+    sessions = connection.execute(_BLOCKING_SESSIONS).fetchall()
+    if not sessions:
+        return None
+    listing = join_and(
+        escape_controls(f"session {pid} ({', '.join(filter(None, details))})", "") for pid, *details in sessions
+    )
+    statement = "SELECT " + ", ".join(f"pg_terminate_backend({pid})" for pid, *_ in sessions)
+    return ClusterError(
+        f"its WAL replay is blocked by {listing}, for up to max_standby_streaming_delay",
+        node=node,
+        remedy=Remedy("sql", "lets replay continue", statement=statement, node=node),
+    )

@@ -1,0 +1,71 @@
+"""Diagnosis of waits that would never end: commits that lack a synchronous replica, and replicas that lag behind."""
+
+from __future__ import annotations
+
+import contextlib
+
+from labkit._internal.remedies import advice
+from labkit._internal.replication import ASYNC
+from labkit._internal.units import count
+from labkit.clusters import sql, sync_replication
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.errors import ClusterError, WaitTimeout
+
+GRACE_PERIOD_S = 2.0
+"""A healthy replica connects, or catches up, within this time."""
+_REPLICA_STATUS = """
+SELECT pg_is_wal_replay_paused(),
+       EXISTS (SELECT FROM pg_stat_wal_receiver WHERE coalesce(status = 'streaming', true)), -- NULL if unprivileged
+       (SELECT setting::float8 / 1000 FROM pg_settings WHERE name = 'recovery_min_apply_delay'),
+       coalesce(extract(epoch FROM now() - pg_last_xact_replay_timestamp())::float8, 0)"""
+
+
+def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> None:
+    """Raise ClusterError if commits would hang, because too few synchronous replicas connect by the deadline."""
+    with primary.session() as connection:
+        needed = sync_replication.read_setting(connection).guaranteed_replicas
+
+        def connected() -> int:  # sync_state is None if the user may not see it; such a replica counts
+            return sum(row["sync_state"] != ASYNC for row in sql.stat_replication(connection))
+
+        with contextlib.suppress(WaitTimeout):
+            wait_until(lambda: not needed or connected() >= needed, deadline_s, "synchronous replicas")
+            return
+        (names,) = sql.settings(connection, ["synchronous_standby_names"]).values()
+        raise ClusterError(
+            f"no commit would end: each waits for {count(needed, 'replica')} (synchronous_standby_names = '{names}'), "
+            f"and the primary has {connected() or 'none'} of them, so commits hang until enough replicas follow it",
+            remedy=[advice("start the replicas that are missing"), advice("have that setting changed")],
+        )
+
+
+def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float) -> bool:
+    """Return whether a replica replays up to LSN `target` within the deadline."""
+    with contextlib.suppress(WaitTimeout):
+        return wait_until(lambda: _replay_lsn(connection) >= target, deadline_s, "replay")
+    return False
+
+
+def lag_reason(connection: sql.Connection, target: int, deadline_s: float, oldest_s: float | None = None) -> str:
+    """Return why a replica will not reach LSN `target` by the deadline; empty if no reason appears within seconds.
+
+    With `oldest_s`, a last replayed transaction that is older than that many seconds also counts as a reason.
+    """
+    before = _replay_lsn(connection)
+    if _wait_for_replay(connection, target, min(GRACE_PERIOD_S, deadline_s)):
+        return ""
+    ((paused, streams, delay_s, age_s),) = connection.execute(_REPLICA_STATUS)
+    if paused:
+        return "its WAL replay is paused"
+    if delay_s >= deadline_s > 0:
+        return f"it replays changes {delay_s:,.0f} s late (recovery_min_apply_delay)"
+    if not streams and _replay_lsn(connection) == before:
+        return "it does not stream, and its replay is stalled"
+    if oldest_s is not None and age_s > oldest_s:
+        return f"it is behind: the last transaction that it has replayed is {age_s:,.0f} s old"
+    return ""
+
+
+def _replay_lsn(connection: sql.Connection) -> int:
+    return sql.wal_position(connection).replayed or 0

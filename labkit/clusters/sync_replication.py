@@ -1,0 +1,190 @@
+"""Synchronous replication settings: applied to a cluster by reload, and verified on the servers."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from labkit._internal.lsn import parse_lsn
+from labkit._internal.progress import log
+from labkit._internal.replication import REMOTE_LEVELS, Replication
+from labkit._internal.units import count
+from labkit.clusters import sql
+from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.waiting import wait_until
+from labkit.errors import WaitTimeout
+
+_SHORT_STATEMENT_S = 1.0
+SYNC_STANDBY_LOG_LINE = re.compile(
+    r'standby "([^"]+)" is now a (?:synchronous standby with priority \d+|candidate for quorum.*)'
+)
+
+
+def apply(
+    nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s: float = 15.0, cut: Collection[str] = ()
+) -> dict[str, str]:
+    """Apply `wanted` to every node, so that it survives a failover, and wait until the primary enforces it.
+
+    Each node lists the others in synchronous_standby_names; on a replica the setting has no effect until promotion.
+    Three things are verified on the primary: the setting, pg_stat_replication.sync_state of every reachable replica,
+    and a log line for each replica that became synchronous. Earlier commits are then on k replicas too. Replicas in
+    `cut` are partitioned from the primary: they are configured too, but are listed last, and neither counted nor waited
+    for.
+
+    Return the sync_state of each reachable replica. Raises BadInput if fewer than k are reachable, and ClusterError.
+    Raises WaitTimeout, after restoring the previous settings, if the primary does not enforce the new ones in time.
+    """
+    # Skip hung servers: they are running, but can neither be configured nor acknowledge a commit.
+    running = [node for node in nodes if node is primary or role_or_none(node) is not None]
+    replicas = [node for node in running if node is not primary]
+    names = [node.name for node in replicas if node.name not in cut]
+    wanted.check(len(names), [node.name for node in nodes if node not in running], sorted(cut))
+    expected = wanted.sync_states(names)
+    deadline = time.monotonic() + deadline_s
+    listed = sorted((node.name for node in nodes), key=lambda name: name in cut)
+
+    def configure(node: Node, setting: Replication) -> None:
+        node.configure(node_settings(setting, [name for name in listed if name != node.name]))
+
+    with primary.session() as connection, restore_on_timeout(running) as previous:
+        before = {row["application_name"]: row["sync_state"] for row in sql.stat_replication(connection)}
+        since = sql.wal_position(connection).flushed or 0
+        # A failover trusts a replica's setting as a guarantee. So lower it before the primary's, and raise it only
+        # after the primary enforces the new one.
+        weaker = min(wanted, previous[primary.name], key=lambda setting: setting.guaranteed_replicas)
+        for node in replicas:
+            if previous[node.name].guaranteed_replicas > weaker.guaranteed_replicas:
+                configure(node, weaker)
+        configure(primary, wanted)
+        if wanted.guaranteed_replicas and previous[primary.name].level not in REMOTE_LEVELS:
+            _warn_of_older_statements(primary, connection)
+
+        def is_applied() -> bool:
+            following = sql.streaming_replicas(connection, since) & expected.keys()
+            rows = {row["application_name"]: row["sync_state"] for row in sql.stat_replication(connection)}
+            states = {name: state for name, state in rows.items() if name in following}
+            return states == expected and sql.settings(connection, ["synchronous_commit"]) == {
+                "synchronous_commit": wanted.level
+            }
+
+        wait_until(is_applied, deadline - time.monotonic(), f"replicas to stream with sync_state {expected}", primary)
+        wait_until_enforced(primary, connection, wanted, max(0.0, deadline - time.monotonic()))
+        for node in replicas:
+            configure(node, wanted)
+        newly_synchronous = {
+            n
+            for n, state in expected.items()
+            if state in _SYNCHRONOUS_STATES and before.get(n) not in _SYNCHRONOUS_STATES
+        }
+        # The log line appears with the replica's next status report, within wal_receiver_status_interval. A replica
+        # that is synchronous at two consecutive reports is not logged again, so an earlier line counts too.
+        wait_until(
+            lambda: newly_synchronous <= set(logged_sync_standbys(primary)),
+            max(0.0, deadline - time.monotonic()),
+            f"the log's announcement of {', '.join(sorted(newly_synchronous))} as synchronous",
+            primary,
+            interval_s=0.05,
+        )
+    return expected
+
+
+def _warn_of_older_statements(primary: Node, connection: sql.Connection) -> None:
+    """Warn if running statements keep the old synchronous_commit: a backend reloads only between statements."""
+    ((changed_at,),) = connection.execute("SELECT clock_timestamp()")
+    query = (
+        "SELECT FROM pg_stat_activity WHERE backend_type = 'client backend' AND state = 'active' AND query_start < %s"
+    )
+
+    def running() -> int:
+        return connection.execute(query, (changed_at,)).rowcount
+
+    try:
+        wait_until(lambda: not running(), _SHORT_STATEMENT_S, "running statements to end")
+    except WaitTimeout:
+        older = count(running(), "statement")
+        log.warning(
+            "%s: %s began before synchronous_commit was raised, and will wait for no replica", primary.name, older
+        )
+
+
+def apply_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str]:
+    """Apply `wanted` to every reachable primary, even if it lacks the replicas; return the nodes that were set.
+
+    A replica's setting is only ever lowered: a failover trusts it as a guarantee, and nothing is verified here. Raises
+    BadInput, ClusterError.
+    """
+    wanted.check(len(nodes) - 1)
+    roles, configured = {node: role_or_none(node) for node in nodes}, set()
+    for node in sorted((node for node in nodes if roles[node]), key=lambda node: roles[node] == "primary"):
+        with node.session() as connection:
+            if roles[node] == "primary" or read_setting(connection).guaranteed_replicas >= wanted.guaranteed_replicas:
+                sql.configure(connection, node_settings(wanted, [other.name for other in nodes if other is not node]))
+                configured.add(node.name)
+    return configured
+
+
+def wait_until_enforced(primary: Node, connection: sql.Connection, setting: Replication, deadline_s: float) -> None:
+    """Wait until the primary enforces `setting`, and its earlier commits have reached that many replicas too.
+
+    A failover trusts the setting as a guarantee that every acknowledged commit is on k replicas. Raises WaitTimeout.
+    """
+    if not setting.guaranteed_replicas:
+        return
+    deadline = time.monotonic() + deadline_s
+
+    def is_enforced() -> bool:
+        synchronous = sum(row["sync_state"] in _SYNCHRONOUS_STATES for row in sql.stat_replication(connection))
+        return synchronous >= setting.k and read_setting(connection) == setting
+
+    wait_until(is_enforced, deadline_s, f"commits to wait for {setting}", primary)
+    flushed_lsn = sql.flush_wal(connection)
+
+    def has_replicated() -> bool:
+        flushed = [parse_lsn(row["flush_lsn"]) for row in sql.stat_replication(connection) if _is_sync_candidate(row)]
+        return sum(lsn >= flushed_lsn for lsn in flushed) >= setting.k
+
+    what = f"earlier commits to reach {count(setting.k, 'replica')}"
+    wait_until(has_replicated, max(0.0, deadline - time.monotonic()), what, primary)
+
+
+def _is_sync_candidate(row: Mapping[str, object]) -> bool:
+    """Return whether a pg_stat_replication row is of a synchronous candidate that has reported a flush LSN."""
+    return bool(row["sync_priority"] and row["flush_lsn"])
+
+
+@contextlib.contextmanager
+def restore_on_timeout(nodes: Sequence[Node]) -> Iterator[dict[str, Replication]]:
+    """Yield each node's current setting, and restore it on WaitTimeout, so that commits do not hang forever."""
+    before = {node.name: node.settings(_SETTINGS) for node in nodes}
+    try:
+        yield {name: _parse_settings(values) for name, values in before.items()}
+    except WaitTimeout as error:
+        for node in nodes:
+            node.configure(before[node.name])
+        error.reason += "; the previous settings were restored"
+        raise
+
+
+_SYNCHRONOUS_STATES = ("sync", "quorum")
+_SETTINGS = ("synchronous_standby_names", "synchronous_commit")
+
+
+def node_settings(wanted: Replication, others: Sequence[str]) -> Mapping[str, str | None]:
+    """Return synchronous_standby_names and synchronous_commit for a node whose possible replicas are `others`."""
+    return {"synchronous_standby_names": wanted.standby_names(others), "synchronous_commit": wanted.level}
+
+
+def logged_sync_standbys(node: Node) -> list[str]:
+    """Return the replicas that the node's log reports as synchronous standbys, in log order."""
+    return [match[1] for match in SYNC_STANDBY_LOG_LINE.finditer(node.control.log_tail(2000))]
+
+
+def read_setting(connection: sql.Connection) -> Replication:
+    """Return a server's synchronous replication setting. Raises BadInput for a value that PostgreSQL would reject."""
+    return _parse_settings(sql.settings(connection, _SETTINGS))
+
+
+def _parse_settings(values: Mapping[str, str]) -> Replication:
+    return Replication.from_setting(values["synchronous_standby_names"], values["synchronous_commit"])

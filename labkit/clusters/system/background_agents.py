@@ -1,0 +1,183 @@
+"""Background programs that run next to embedded servers: an HA manager's agents, its DCS, and relays.
+
+Each agent has a record file in its working folder, so that another process can find and stop it, even after labkit was
+killed. A PostgreSQL server that an agent started does not count as part of the agent: it is stopped through its own
+postmaster.pid. If the agent is itself a server, as pg_auto_failover's monitor is, its backends do count.
+
+labkit may be killed before it records a pid, and a killed agent may leave children. Such processes are found by the
+environment variable LABKIT_AGENT, which names their agent's record file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import subprocess
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from labkit._internal import files
+from labkit.clusters.system import processes, procfs, shared_memory
+from labkit.clusters.system.account import Account
+from labkit.errors import ClusterError
+
+_RECORD_SUFFIX = ".agent"
+_SERVER_PROGRAM = "postgres"
+_EXIT_TIMEOUT_S = 10.0
+_OWNER_VARIABLE = "LABKIT_AGENT"
+
+
+@dataclass(frozen=True)
+class Agent:
+    """One background program, identified by its working `folder` and its `name` in that folder."""
+
+    name: str
+    folder: Path
+
+    @property
+    def log(self) -> Path:
+        return self.folder / f"{self.name}.log"
+
+    @property
+    def record_file(self) -> Path:
+        return self.folder / f"{self.name}{_RECORD_SUFFIX}"
+
+    def start(self, command: Sequence[str], account: Account, environment: Mapping[str, str] | None = None) -> None:
+        """Start the program as `account`, detached from this process, with its output appended to its log.
+
+        Do nothing if it is already running. Raises ClusterError if the program cannot be run.
+        """
+        if self.running():
+            return
+        record: dict[str, Any] = {
+            "command": list(command),
+            "account": asdict(account),
+            "environment": dict(environment or {}),  # may contain a password
+        }
+        files.write_atomically(self.record_file, json.dumps(record), mode=0o600)
+        variables = {**(environment or {}), _OWNER_VARIABLE: str(self.record_file)}
+        try:
+            pid = processes.launch(command, account, self.log, self.folder, variables)
+        except (OSError, subprocess.SubprocessError) as error:
+            raise ClusterError(f"{command[0]} cannot be run: {error}", node=self.name) from error
+        with contextlib.suppress(psutil.NoSuchProcess):  # the program has already exited; its log says why
+            record |= {"pid": pid, "created": _start_time(psutil.Process(pid))}
+            files.write_atomically(self.record_file, json.dumps(record), mode=0o600)
+
+    def relaunch(self) -> None:
+        """Start the program with its last command line, unless it is running. Raises ClusterError if it never ran."""
+        try:
+            record = json.loads(self.record_file.read_text(encoding="utf-8"))
+        except FileNotFoundError:
+            raise ClusterError("it was never started", node=self.name) from None
+        self.start(record["command"], Account(**record["account"]), record["environment"])
+
+    def process(self) -> psutil.Process | None:
+        """Return the agent's process, paused or not; None if it is not running."""
+        processes.reap_children()
+        with contextlib.suppress(OSError, ValueError, KeyError, psutil.Error):
+            record = json.loads(self.record_file.read_text(encoding="utf-8"))
+            process = psutil.Process(record["pid"])
+            if _start_time(process) == record["created"] and process.status() != psutil.STATUS_ZOMBIE:
+                return process
+        return None
+
+    def running(self) -> bool:
+        return self.process() is not None
+
+    def process_tree(self) -> list[psutil.Process]:
+        """Return the agent's process and its children, except PostgreSQL servers; empty if it is not running."""
+        process = self.process()
+        if process is None:
+            return []
+        with contextlib.suppress(psutil.NoSuchProcess):
+            return processes.process_tree(process) if process.name() == _SERVER_PROGRAM else _without_servers(process)
+        return []
+
+    def kill(self, deadline_s: float = 10.0) -> None:
+        """Send SIGKILL to the agent and its children, if it is running. Servers that it started keep running."""
+        processes.signal_all(self.process_tree()[:1], signal.SIGSTOP)  # so that it forks no more children
+        members = self.process_tree()
+        processes.signal_all(members, signal.SIGKILL)
+        processes.wait_for_exit(members, deadline_s, self.name)
+        if members:
+            shared_memory.release(self.folder / "data")  # pg_auto_failover's monitor is a server itself
+            shared_memory.release_semaphore(self.folder, members[0].pid)
+            shared_memory.release_private({member.pid for member in members})
+
+    def stop(self, deadline_s: float = 60.0, asked: signal.Signals = signal.SIGTERM) -> None:
+        """Ask the agent to exit, and kill it after `deadline_s`. The agent decides what happens to its server."""
+        members = self.process_tree()
+        processes.signal_all(members[:1], asked)
+        processes.signal_all(members, signal.SIGCONT)  # a paused process handles the signal only once it continues
+        with contextlib.suppress(ClusterError):
+            processes.wait_for_exit(members, deadline_s, self.name)
+            return
+        self.kill()
+
+    def pause(self) -> None:
+        """Send SIGSTOP to the agent and its children, except PostgreSQL servers."""
+        processes.signal_all(self.process_tree(), signal.SIGSTOP)
+
+    def resume(self) -> None:
+        processes.signal_all(self.process_tree()[::-1], signal.SIGCONT)
+
+    def log_tail(self, lines: int = 20) -> str:
+        """Return the last lines of the agent's log; empty if there are none."""
+        return files.read_tail(self.log, lines)
+
+
+def _start_time(process: psutil.Process) -> float:
+    """Return a process's start time, since boot if /proc exists: a wall-clock time shifts with clock corrections."""
+    starttime_index = 19  # field 22 of proc_pid_stat(5)
+    with contextlib.suppress(FileNotFoundError):
+        return float(procfs.stat(process.pid)[1][starttime_index]) if procfs.AVAILABLE else process.create_time()
+    raise psutil.NoSuchProcess(process.pid)
+
+
+def find_agents(folder: Path) -> list[Agent]:
+    """Return the agents, running or not, that were started in a cluster's folder or in one of its nodes' folders."""
+    records = [*folder.glob(f"*{_RECORD_SUFFIX}"), *folder.glob(f"*/*{_RECORD_SUFFIX}")]
+    return [Agent(record.stem, record.parent) for record in sorted(records)]
+
+
+def kill_all(folder: Path) -> None:
+    """Kill all agents of a cluster, pausing them first so that none reacts to another's death. Servers keep running."""
+    agents = find_agents(folder)
+    for agent in agents:
+        agent.pause()
+    for agent in agents:
+        agent.kill()
+    deadline = time.monotonic() + _EXIT_TIMEOUT_S
+    # Repeat: a process may have forked between being listed and being killed.
+    while agents and (orphans := _find_orphans(agents)):
+        processes.signal_all(orphans, signal.SIGKILL)
+        processes.wait_for_exit(orphans, deadline - time.monotonic(), f"what agents have started in {folder}")
+
+
+def _find_orphans(agents: Sequence[Agent]) -> list[psutil.Process]:
+    """Return processes, except PostgreSQL servers, that were started by dead or unrecorded agents."""
+    records, orphans = {str(agent.record_file) for agent in agents}, []
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):
+            if process.environ().get(_OWNER_VARIABLE) in records and process.name() != _SERVER_PROGRAM:
+                orphans.append(process)
+    return orphans
+
+
+def _without_servers(process: psutil.Process) -> list[psutil.Process]:
+    """Return a process and its descendants, except PostgreSQL servers and their descendants."""
+    members, excluded = [], set()
+    for member in processes.process_tree(process):  # parents come before their children
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if member.name() == _SERVER_PROGRAM or member.ppid() in excluded:
+                excluded.add(member.pid)
+            else:
+                members.append(member)
+    return members

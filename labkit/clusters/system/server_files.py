@@ -1,0 +1,36 @@
+"""Folders and files that belong to the account that servers run as."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from labkit.clusters.system import background_agents, processes
+from labkit.clusters.system.account import Account
+
+
+def make_folder(folder: Path, account: Account) -> None:
+    """Create a node's folder, owned by `account` and private to it."""
+    # Any user may traverse the parent folder, so that the servers' account can; only its owner may list it.
+    if not folder.parent.exists():
+        folder.parent.mkdir(parents=True)
+        folder.parent.chmod(0o711)
+    folder.mkdir(exist_ok=True)
+    folder.chmod(0o700)
+    account.chown(folder)
+
+
+def write_secret(file: Path, text: str, account: Account) -> None:
+    """Write a new file that only `account` can read."""
+    file.touch(mode=0o600)
+    file.write_text(text + "\n", encoding="utf-8")
+    account.chown(file)
+
+
+def kill_and_remove(folder: Path) -> None:
+    """Kill all agents and PostgreSQL processes in `folder`, which may hold several servers, and then delete it."""
+    if not folder.exists():
+        return
+    background_agents.kill_all(folder)
+    processes.kill_in_folder(folder)
+    shutil.rmtree(folder)

@@ -1,0 +1,101 @@
+"""A pool of fresh Python processes that do not re-execute the user's script.
+
+`multiprocessing` workers do re-execute it to find its definitions, so the script needs `if __name__ == "__main__":` and
+cannot come from standard input. Here the script's definitions are pickled by value with each task, as in joblib.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import os
+import pickle
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future, ProcessPoolExecutor
+from multiprocessing import context, popen_spawn_posix, reduction, resource_tracker, spawn, util
+from multiprocessing.process import BaseProcess
+from typing import Any, ParamSpec, TypeVar
+
+import cloudpickle
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class _SpawnWithoutMain(popen_spawn_posix.Popen):
+    """A launcher that follows the `spawn` protocol but omits the main module, for which there is no option."""
+
+    _fds: list[int]
+
+    def _launch(self, process: BaseProcess) -> None:
+        tracker = resource_tracker.getfd()
+        assert tracker is not None
+        preparation = spawn.get_preparation_data(process.name)
+        payload = io.BytesIO()
+        context.set_spawning_popen(self)
+        try:
+            reduction.dump({key: value for key, value in preparation.items() if "init_main" not in key}, payload)
+            reduction.dump(process, payload)
+        finally:
+            context.set_spawning_popen(None)
+        # Each side detects the other's exit when a pipe closes, so each pipe end stays open for its process's lifetime.
+        self.sentinel, alive = os.pipe()
+        reading, writing = os.pipe()
+        self.finalizer = util.Finalize(self, _close, (self.sentinel, writing))
+        try:
+            command = spawn.get_command_line(tracker_fd=tracker, pipe_handle=reading)
+            self.pid = util.spawnv_passfds(os.fsencode(command[0]), command, [*self._fds, tracker, reading, alive])
+        finally:
+            _close(reading, alive)
+        with open(writing, "wb", closefd=False) as pipe:
+            pipe.write(payload.getbuffer())
+
+
+def _close(*descriptors: int) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+class _Worker(context.SpawnProcess):
+    _Popen = staticmethod(_SpawnWithoutMain)
+
+
+class _Context(context.SpawnContext):
+    Process = _Worker
+
+
+CONTEXT = _Context()
+"""The multiprocessing context for creating the barriers and values that workers share."""
+
+
+class WorkerPool(ProcessPoolExecutor):
+    """A pool of `processes` workers, each of which first calls `initializer(*arguments)`."""
+
+    def __init__(self, processes: int, initializer: Callable[..., object] | None = None, *arguments: object) -> None:
+        super().__init__(processes, CONTEXT, initializer, arguments)  # type: ignore[arg-type]
+
+    def submit(self, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> Future[R]:
+        task: Any = _PickledByValue(functools.partial(function, *arguments, **keywords))
+        return super().submit(_run_task, task)
+
+
+class _PickledByValue:
+    """A wrapper that unpickles as its content, including classes and functions that cannot be imported."""
+
+    def __init__(self, content: object) -> None:
+        self._content = content
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (cloudpickle.dumps(self._content),)
+
+
+def _run_task(task: Callable[[], object]) -> Any:
+    try:
+        return _PickledByValue(task())
+    except Exception as error:
+        kind = type(error)
+        # The pool pickles an exception by class name, so the class must be in __main__.
+        if kind.__module__ == "__main__":
+            setattr(sys.modules["__main__"], kind.__name__, kind)
+        raise

@@ -1,0 +1,130 @@
+"""Safeguards for the tables that labkit creates: an ownership comment, and advisory locks between concurrent jobs.
+
+labkit marks each table that it creates with a comment, and never drops a table that it did not create.
+
+Jobs on attached servers may run on different machines, so a job reserves a table on the servers, with an advisory lock.
+The lock's keys are the table and the content that the job needs in it. Advisory locks are not replicated, but they
+survive a promotion, so the job takes the lock on every server that may become the primary.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import threading
+from collections.abc import Iterator, Sequence
+
+import psycopg
+from psycopg.sql import SQL, Composable, Identifier, Literal
+
+from labkit._internal.remedies import advice
+from labkit.clusters.node import Node
+from labkit.clusters.sql import Connection
+from labkit.errors import ClusterError, Declined
+
+_MARK = "made by labkit"
+_UNMARKED_TABLE_COLUMNS = {
+    "users": (
+        "id uuid, first_name text, second_name text, birthdate date, biography text, city text, password_hash text"
+    ),
+    "labkit_dataset": "spec text, seeded_at timestamp with time zone",
+    "appended": "key bigint, payload text",
+    "replication_lesson": "id bigint, filling text",
+}
+"""The columns of tables that labkit created without a comment. `users` counts only if `labkit_dataset` exists too."""
+_IS_MARKED = SQL("""(
+SELECT starts_with(coalesce(obj_description(found, 'pg_class'), ''), {mark})
+       OR ({table} <> 'users' OR to_regclass('labkit_dataset') IS NOT NULL) AND coalesce({unmarked} = (
+           SELECT string_agg(concat(attname, ' ', format_type(atttypid, atttypmod)), ', ' ORDER BY attnum)
+           FROM pg_attribute WHERE attrelid = found AND attnum > 0 AND NOT attisdropped), false)
+FROM to_regclass({table}) AS found WHERE found IS NOT NULL)""")
+_TABLE_KEY = "hashtext(concat('labkit ', current_schema(), '.', %(table)s::text))"
+_CONTENT_KEY = "hashtext(%(content)s::text)"
+_LOCK = f"SELECT pg_advisory_lock_shared({_TABLE_KEY}, {_CONTENT_KEY})"
+_OTHER_LOCK_HOLDERS = f"""
+SELECT pid FROM pg_locks JOIN pg_database ON pg_database.oid = database
+WHERE locktype = 'advisory' AND datname = current_database() AND objsubid = 2
+  AND classid = {_TABLE_KEY}::oid AND objid <> {_CONTENT_KEY}::oid"""
+_RELOCK_INTERVAL_S = 0.5
+_JOIN_TIMEOUT_S = 0.5
+
+
+def mark_table(connection: Connection, table: str, description: str) -> None:
+    """Set the comment that marks `table` as created by labkit, followed by a description of its content."""
+    comment = Literal(f"{_MARK}: {description}")
+    connection.execute(SQL("COMMENT ON TABLE {} IS {}").format(Identifier(table), comment))
+
+
+def is_marked_sql(table: str) -> Composable:
+    """Return an SQL expression for whether labkit created `table`; it is NULL if the table does not exist."""
+    return _IS_MARKED.format(mark=_MARK, unmarked=_UNMARKED_TABLE_COLUMNS.get(table), table=table)
+
+
+def is_marked(connection: Connection, table: str) -> bool | None:
+    """Return whether labkit created `table`; None if the table does not exist."""
+    row = connection.execute(SQL("SELECT {}").format(is_marked_sql(table))).fetchone()
+    assert row is not None
+    marked: bool | None = row[0]
+    return marked
+
+
+def check_replaceable(connection: Connection, table: str) -> None:
+    """Raise Declined if `table` exists and was created neither by labkit nor by a `setup` on labkit's servers."""
+    if is_marked(connection, table) is False and not _is_created_by_setup(connection, table):
+        remedies = [advice("rename it"), advice("use another cluster, or a database for labkit alone")]
+        raise Declined(f"the table `{table}` was not made by labkit, and is not replaced", remedy=remedies)
+
+
+def _is_created_by_setup(connection: Connection, table: str) -> bool:
+    if connection.execute("SELECT to_regclass('labkit_setup.made')").fetchone() == (None,):
+        return False
+    query = "SELECT FROM labkit_setup.made WHERE classid = 'pg_class'::regclass AND objid = to_regclass(%s)"
+    return connection.execute(query, [table]).rowcount > 0
+
+
+def check_not_reserved(connection: Connection, table: str, content: str = "") -> None:
+    """Raise Declined if another job has reserved `table`, unless it did so with the same `content`."""
+    if row := connection.execute(_OTHER_LOCK_HOLDERS, {"table": table, "content": content}).fetchone():
+        where = f"server process {row[0]} on {connection.info.host}:{connection.info.port}"
+        remedies = [advice("wait until it ends"), advice("attach another database")]
+        raise Declined(f"another job of labkit uses the table {table} now ({where})", remedy=remedies)
+
+
+@contextlib.contextmanager
+def reserve_table(nodes: Sequence[Node], table: str, content: str = "") -> Iterator[None]:
+    """Reserve `table` against other jobs, except those that pass the same `content`. Uses one connection per node.
+
+    Raises Declined if another job has reserved the table, and ClusterError.
+    """
+    keys = {"table": table, "content": content or secrets.token_hex(8)}
+    released, holders = threading.Event(), []
+    try:
+        for node in nodes:
+            connection = node.connect()
+            try:
+                connection.execute(_LOCK, keys)
+                check_not_reserved(connection, **keys)
+            except BaseException as error:
+                connection.close()
+                if isinstance(error, psycopg.Error):
+                    raise ClusterError(str(error).strip(), node=node.name) from error
+                raise
+            holders.append(threading.Thread(target=_hold_lock, args=(node, connection, keys, released), daemon=True))
+            holders[-1].start()
+        yield
+    finally:
+        released.set()
+        for holder in holders:
+            holder.join(_JOIN_TIMEOUT_S)  # the holder's server may be unresponsive
+
+
+def _hold_lock(node: Node, connection: Connection, keys: dict[str, str], released: threading.Event) -> None:
+    """Retake the advisory lock periodically until released: a server may restart, or terminate idle sessions."""
+    while not released.wait(_RELOCK_INTERVAL_S):
+        with contextlib.suppress(psycopg.Error, ClusterError):
+            if connection.closed:
+                connection = node.connect()
+            connection.execute(_LOCK, keys)
+    with contextlib.suppress(psycopg.Error):
+        connection.execute("SELECT pg_advisory_unlock_all()")  # close() returns before the server releases locks
+    connection.close()

@@ -1,0 +1,133 @@
+"""Timeline histories of servers, compared by more than their timeline IDs.
+
+A promoted server takes the next timeline ID that it does not know. If it missed a failover, that ID is already in use:
+two different timelines then share an ID, and may even begin at the same LSN. Neither streaming replication nor
+pg_rewind detects this. labkit does, because the first record of a timeline contains the time of its promotion.
+"""
+
+from __future__ import annotations
+
+import itertools
+import struct
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from labkit._internal.lsn import parse_lsn
+from labkit.clusters import sql, wal
+
+FileReader = Callable[[str, int, int], bytes]
+"""A function that reads a file of the data directory, given its name, an offset and a length; b"" if it is missing."""
+
+_MAX_HISTORY_BYTES = 1_000_000
+_SEGMENT_HEADER = struct.Struct("=8xQ16xI4x")  # XLogLongPageHeaderData: start LSN and segment size
+_RECORD_HEADER = struct.Struct("=16xBB2xI")  # XLogRecord: kind, resource manager, checksum
+_END_OF_RECOVERY = (0x90, 0)
+
+
+@dataclass(frozen=True)
+class TimelineFork:
+    """The LSN (`at`) where a timeline forked from `parent`.
+
+    `checksum` is the CRC of the timeline's first record; None if that WAL has been removed.
+    """
+
+    parent: int
+    at: int
+    checksum: int | None
+
+    def is_same(self, other: TimelineFork) -> bool:
+        """Return whether both forks can be the result of the same promotion."""
+        checksums_match = self.checksum is None or other.checksum in (None, self.checksum)
+        return (self.parent, self.at) == (other.parent, other.at) and checksums_match
+
+
+@dataclass(frozen=True)
+class TimelineHistory:
+    """The newest timeline for which a server has WAL, with the forks of it and its ancestors, by timeline ID."""
+
+    timeline: int
+    forks: dict[int, TimelineFork]
+
+    def includes_timeline(self, timeline: int) -> bool:
+        return timeline == 1 or timeline in self.forks
+
+    def conflicts_with(self, other: TimelineHistory) -> bool | None:
+        """Return whether the two servers use one ID for different timelines; None if the deciding WAL is gone."""
+        pairs = [(fork, other.forks[number]) for number, fork in sorted(self.forks.items()) if number in other.forks]
+        if any((ours.parent, ours.at) != (theirs.parent, theirs.at) for ours, theirs in pairs):
+            return True
+        if not pairs:
+            return False
+        ours, theirs = pairs[-1]  # servers that share a timeline also share its ancestors
+        return None if ours.checksum is None or theirs.checksum is None else ours.checksum != theirs.checksum
+
+    def common_wal_end(self, other: TimelineHistory) -> int | None:
+        """Return the LSN up to which the other server has the same WAL as this one.
+
+        Return None if both are on the same timeline, and 0 if this server was never on the other's timeline.
+        """
+        if self.conflicts_with(other):
+            return 0
+        if self.timeline == other.timeline:
+            return None
+        return next((fork.at for fork in self.forks.values() if fork.parent == other.timeline), 0)
+
+    def divergence_lsn(self, other: TimelineHistory) -> int | None:
+        """Return the LSN from which two servers have different WAL, whichever was promoted; None if no fork shows."""
+        for ours, theirs in itertools.zip_longest(sorted(self.forks.items()), sorted(other.forks.items())):
+            if ours is None or theirs is None or ours[0] != theirs[0] or not ours[1].is_same(theirs[1]):
+                return min(entry[1].at for entry in (ours, theirs) if entry is not None)
+        return None
+
+
+def common_wal_end(source: sql.Connection, replica: sql.Connection) -> int | None:
+    """Return `TimelineHistory.common_wal_end` for two running servers, given superuser connections to them."""
+    return read_from_server(source).common_wal_end(read_from_server(replica))
+
+
+def read_from_server(connection: sql.Connection) -> TimelineHistory:
+    """Read a running server's timeline history over a superuser connection."""
+
+    def read(name: str, offset: int, length: int) -> bytes:
+        row = connection.execute("SELECT pg_read_binary_file(%s, %s, %s, true)", (name, offset, length)).fetchone()
+        return bytes(row[0] or b"") if row else b""
+
+    history = read_from_files(
+        (name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()), read
+    )
+    assert history is not None
+    return history
+
+
+def read_from_files(names: Iterable[str], read: FileReader) -> TimelineHistory | None:
+    """Read the timeline history from pg_wal, whose file names are `names`. Return None if there is no WAL."""
+    first_segments = {int(name[:8], 16): name for name in sorted(filter(wal.is_segment, names), reverse=True)}
+    if not first_segments:
+        return None
+    newest = max(first_segments)
+    text = read(f"pg_wal/{newest:08X}.history", 0, _MAX_HISTORY_BYTES).decode(errors="replace") if newest > 1 else ""
+    # A history file has one line per ancestor: timeline ID, switch LSN and reason. Comments begin with #.
+    lines = [line.split() for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")]
+    forks, number = {}, newest
+    for parent, switch_lsn, *_ in reversed(lines):
+        at = parse_lsn(switch_lsn)
+        forks[number] = TimelineFork(
+            int(parent), at, _promotion_checksum(first_segments[number], at, read) if number in first_segments else None
+        )
+        number = int(parent)
+    return TimelineHistory(newest, forks)
+
+
+def _promotion_checksum(segment: str, at: int, read: FileReader) -> int | None:
+    """Return the CRC of the end-of-recovery record at LSN `at`; None if `segment` has no such record there."""
+    header = read(f"pg_wal/{segment}", 0, _SEGMENT_HEADER.size)
+    segment_start, size = _SEGMENT_HEADER.unpack(header.ljust(_SEGMENT_HEADER.size, b"\0"))
+    if not segment_start <= at < segment_start + size:
+        return None
+    raw = read(f"pg_wal/{segment}", at - segment_start, _RECORD_HEADER.size + wal.LONG_HEADER_BYTES)
+    left_in_page = -at % wal.PAGE_BYTES
+    record = raw[:left_in_page] + raw[left_in_page + wal.header_bytes(at + left_in_page, size) :]
+    if len(record) < _RECORD_HEADER.size:
+        return None
+    kind, manager, checksum = _RECORD_HEADER.unpack_from(record)
+    return int(checksum) if (kind, manager) == _END_OF_RECOVERY else None

@@ -1,0 +1,177 @@
+"""The base class of all demos, and the thread that runs one. Needs no widgets, so tests can run a demo too."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import importlib
+import queue
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import ClassVar, Protocol
+
+from labkit._internal import background_tasks, interrupts
+from labkit._internal.progress import is_interactive_notebook
+from labkit.analysis.charts import Chart
+from labkit.errors import BadInput, LabkitError
+
+IDLE_TIMEOUT_S = 120.0
+"""A demo stops when no button has been pressed for this long."""
+MAX_DURATION_S = 900.0
+_REFRESH_INTERVAL_S = 0.5
+_SHUTDOWN_TIMEOUT_S = 30.0
+
+
+@dataclass(frozen=True)
+class Button:
+    """An action that the student can take now. `words` is its label, and `doing` is shown while `does` runs."""
+
+    words: str
+    does: Callable[[], object]
+    doing: str = ""
+
+
+@dataclass(frozen=True)
+class DemoView:
+    """The current display of a demo: status text (`says`), a hint, a chart and the available buttons (`verbs`)."""
+
+    says: str
+    hint: str = ""
+    chart: Chart | None = None
+    verbs: Sequence[Button] = ()
+
+    def press(self, words: str) -> None:
+        """Run the action of the button with this label. Raises BadInput if there is no such button."""
+        offered = {button.words: button for button in self.verbs}
+        if words not in offered:
+            raise BadInput(f"{words!r} is not available now; the buttons are: {', '.join(offered) or 'none'}")
+        offered[words].does()
+
+
+class Demo(ABC):
+    """A demo on temporary servers. As the last line of a cell it displays a widget, whose Start button runs it."""
+
+    title: ClassVar[str]
+    invitation: ClassVar[str]
+    starting: ClassVar[str] = "creating three servers (5 s)"
+    typed: str | None = None
+    """Text that the student can edit, such as a query. None if the demo has no text box."""
+
+    @abstractmethod
+    def running(self) -> AbstractContextManager[None]:
+        """Return a context manager that starts fresh servers and their load, and removes both on exit."""
+
+    @abstractmethod
+    def current_view(self) -> DemoView:
+        """Return the current display. Called twice a second while the demo runs, but never during a button's action."""
+
+    def __repr__(self) -> str:
+        return f"{self.title}: open this lesson in JupyterLab (`labkit lab`) to try it on live servers."
+
+    def _ipython_display_(self) -> None:
+        from IPython.display import display
+
+        if is_interactive_notebook():
+            from labkit.course.demos.widget import DemoWidget
+
+            display(DemoWidget(self).widget)
+        else:
+            display({"text/plain": repr(self)}, raw=True)
+
+
+class DemoListener(Protocol):
+    """The receiver of a running demo's updates. All methods are called from the demo's thread."""
+
+    def on_busy(self, doing: str) -> None: ...
+
+    def on_view(self, view: DemoView, refusal: str) -> None: ...
+
+    def on_stopped(self, reason: str) -> None: ...
+
+
+class DemoRunner:
+    """Runs a demo in a background thread, so that the notebook stays usable, until it is stopped or times out.
+
+    Creating a runner stops any other demo or playground in this process. Starting a measured run stops this one.
+    """
+
+    def __init__(self, demo: Demo, listener: DemoListener, idle_s: float = IDLE_TIMEOUT_S) -> None:
+        self._demo, self._listener, self._idle_s = demo, listener, idle_s
+        self._pressed: queue.Queue[str | None] = queue.Queue()
+        self._stop_reason = ""
+        _register_exit_hooks()
+        background_tasks.stop_all("Stopped, because something else was started.")
+        background_tasks.register(self._stop_and_wait)
+        self._thread = threading.Thread(target=self._run, name="labkit-scene")
+        self._thread.start()
+
+    def press(self, label: str) -> None:
+        """Queue a button press. It is ignored if the button is no longer available when its turn comes."""
+        self._pressed.put(label)
+
+    def stop(self, reason: str = "Stopped.") -> None:
+        """Request the demo to stop, without waiting."""
+        self._stop_reason = self._stop_reason or reason
+        self._pressed.put(None)
+
+    def wait(self) -> None:
+        """Wait until the demo has stopped and its servers are deleted."""
+        self._thread.join(_SHUTDOWN_TIMEOUT_S)
+
+    def _stop_and_wait(self, reason: str) -> None:
+        self.stop(reason)
+        self.wait()
+
+    def _run(self) -> None:
+        message = "The demo ended with an error."
+        try:
+            self._listener.on_busy(self._demo.starting)
+            with self._demo.running():
+                self._refresh_until_stopped()
+                self._listener.on_busy("deleting the servers")
+            message = f"{self._stop_reason} The servers are deleted."
+        except (LabkitError, OSError) as error:
+            message = f"The demo failed: {error}"
+        finally:
+            self._listener.on_stopped(message)
+
+    def _refresh_until_stopped(self) -> None:
+        began = pressed = time.monotonic()
+        refusal = ""
+        while not self._stop_reason:
+            view = self._demo.current_view()
+            self._listener.on_view(view, refusal)
+            try:
+                label = self._pressed.get(timeout=_REFRESH_INTERVAL_S)
+            except queue.Empty:
+                label = None
+            if button := next((button for button in view.verbs if button.words == label), None):
+                refusal, pressed = self._run_action(button), time.monotonic()
+            if time.monotonic() - pressed > self._idle_s:
+                self.stop(f"Stopped, because no button was pressed for {self._idle_s:g} s.")
+            if time.monotonic() - began > MAX_DURATION_S:
+                self.stop(f"Stopped after {MAX_DURATION_S / 60:g} minutes.")
+
+    def _run_action(self, button: Button) -> str:
+        """Run a button's action. Return the error message, or an empty string on success."""
+        self._listener.on_busy(button.doing)
+        try:
+            button.does()
+        except LabkitError as error:
+            return str(error)
+        return ""
+
+
+@functools.cache
+def _register_exit_hooks() -> None:
+    # At exit, Python joins load generators and threads before it runs atexit handlers, so use threading's earlier
+    # hook. Its handlers run in reverse order, so the process pool's handler must be registered before this one.
+    importlib.import_module("concurrent.futures.process")
+    getattr(threading, "_register_atexit", atexit.register)(
+        background_tasks.stop_all, "Stopped, because Python is exiting."
+    )
+    interrupts.register_cleanup(background_tasks.stop_all)

@@ -1,0 +1,106 @@
+"""The base of the two demos in which the student raises the load on a small connection pool."""
+
+from __future__ import annotations
+
+import contextlib
+from abc import abstractmethod
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from labkit.analysis.answers import formatting
+from labkit.analysis.charts import Bar, BarChart, Chart, Segment
+from labkit.course.demos.base import Button, Demo
+from labkit.course.demos.read_load import open_readers
+from labkit.ha.temporary.factory import cluster
+from labkit.loadgen.generator.arrivals import Arrivals
+from labkit.loadgen.routing import ServingNodes
+
+QUERY_MS = 20
+"""The query only sleeps, so the pool is the bottleneck on any machine, however busy."""
+_WINDOW_S, _MAX_BARS = 2, 7
+_TIMEOUT_S = 10.0
+
+
+@dataclass(frozen=True)
+class PoolStep:
+    """The throughput and mean times of one combination of load and pool size, over its last seconds."""
+
+    load: int
+    connections: int
+    per_s: float
+    wait_ms: float
+    query_ms: float
+
+    @property
+    def latency_ms(self) -> float:
+        return self.wait_ms + self.query_ms
+
+    @property
+    def capacity_per_s(self) -> float:
+        """The pool's throughput if every connection is always busy."""
+        return 1e3 * self.connections / self.query_ms
+
+
+class PoolDemo(Demo):
+    """A demo of one pool under load. `load` is a number of users or a request rate, depending on `arrivals`.
+
+    `steps` holds the result of each combination of load and pool size tried so far.
+    """
+
+    starting = "creating a server (3 s)"
+    first_load: int
+
+    @abstractmethod
+    def arrivals(self) -> Arrivals:
+        """Return the arrival process for the current load."""
+
+    @abstractmethod
+    def format_load(self, load: int) -> str:
+        """Format a load for display, such as `8 users`."""
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        self.steps: dict[tuple[int, int], PoolStep] = {}
+        statement = f"SELECT pg_sleep({QUERY_MS / 1e3});"
+        with cluster(replicas=0) as servers, open_readers(servers, statement, _TIMEOUT_S) as self._readers:
+            self._server = servers.primary()
+            self._set_load(self.first_load, 4)
+            yield
+
+    def _set_load(self, load: int, connections: int) -> None:
+        self.load, self.connections = load, connections
+        self._readers.start_loads({"pool": (ServingNodes([self._server], connections), self.arrivals())})
+
+    def button(self, words: str, load: int = 0, connections: int = 0) -> Button:
+        """Return a button that changes the load or the pool size."""
+        return Button(words, lambda: self._set_load(load or self.load, connections or self.connections))
+
+    def measure_step(self) -> PoolStep | None:
+        """Measure the current step and store it in `steps`. Return None until the load has run for a full second."""
+        seconds = list(self._readers.stats_by_second("pool").values())[-_WINDOW_S:]
+        if not (responses := sum(second.ok for second in seconds)):
+            return None
+        wait_ms = sum(second.wait_ns for second in seconds) / responses / 1e6
+        latency_ms = sum(second.latency_ns for second in seconds) / responses / 1e6
+        step = PoolStep(self.load, self.connections, responses / len(seconds), wait_ms, latency_ms - wait_ms)
+        self.steps.pop((self.load, self.connections), None)
+        self.steps[self.load, self.connections] = step
+        return step
+
+    def chart(self) -> Chart | None:
+        """Return a chart with one latency bar for each recent step."""
+        bars = [
+            Bar(
+                f"{self.format_load(step.load)}, pool of {step.connections}",
+                step.latency_ms,
+                formatting.duration(step.latency_ms),
+                f"{step.per_s:,.0f} responses/s",
+                parts=[
+                    Segment("in the database", step.query_ms, formatting.duration(step.query_ms), "blue"),
+                    Segment("waiting for a connection", step.wait_ms, formatting.duration(step.wait_ms), "red"),
+                ],
+            )
+            for step in list(self.steps.values())[-_MAX_BARS:]
+        ]
+        axis_max = max([8.0 * QUERY_MS, *(step.latency_ms for step in list(self.steps.values())[-_MAX_BARS:])])
+        return BarChart("How long a request takes", bars, "mean", axis_max) if bars else None

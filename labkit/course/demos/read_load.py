@@ -1,0 +1,77 @@
+"""The read load of a demo: several small concurrent loads with live per-second statistics."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from labkit._internal import paths
+from labkit.clusters.cluster import Cluster
+from labkit.course.demos.base import MAX_DURATION_S
+from labkit.loadgen.generator.arrivals import Arrivals
+from labkit.loadgen.generator.background import BackgroundJob
+from labkit.loadgen.generator.blocks import RoutingStrategy, TargetProvider
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.live_stats import LiveReader, SecondStats
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.generator.threaded_loads import ConcurrentLoads, run_concurrent_loads
+from labkit.loadgen.workloads.script.parser import parse_script
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+from labkit.results.schema import LoadFigures
+
+_START_TIMEOUT_S, _STOP_TIMEOUT_S = 30.0, 10.0
+
+
+class DemoReaders:
+    """Named loads that all send the same statement. Their files are in `folder`, and are deleted with the cluster."""
+
+    def __init__(self, generators: GeneratorPool, folder: Path, statement: str, timeout_s: float) -> None:
+        self.folder = folder
+        self._generators, self._timeout_s = generators, timeout_s
+        self._workload = ScriptWorkload("scene", (parse_script(statement, "scene", ()),), (1,))
+        self._numbers = itertools.count()
+        self._live: dict[str, LiveReader] = {}
+        self._loads: BackgroundJob[list[LoadFigures]] | None = None
+
+    def start_loads(self, loads: Mapping[str, tuple[TargetProvider, Arrivals]]) -> None:
+        """Replace the running loads with `loads`, and wait until they have started. Raises LoadError."""
+        self.stop()
+        stop, begun = self.folder / "stop", self.folder / "begun"
+        specs: list[LoadSpec] = []
+        for name, (route, arrivals) in loads.items():
+            part, live = (self.folder / f"{next(self._numbers)}.{kind}" for kind in ("parquet", "live"))
+            terms = arrivals, MAX_DURATION_S, 0.0, self._timeout_s, len(specs), part
+            spec = LoadSpec(self._workload, route.targets, *terms, stop_file=stop, live_file=live)
+            specs.append(route.apply_routing(spec) if isinstance(route, RoutingStrategy) else spec)
+            self._live[name] = LiveReader([live])
+        begun.unlink(missing_ok=True)
+        self._loads = BackgroundJob(
+            self._generators, run_concurrent_loads, ConcurrentLoads(specs, begun, stop), _STOP_TIMEOUT_S
+        )
+        self._loads.wait_until(begun.exists, _START_TIMEOUT_S, "the readers to begin")
+
+    def stats_by_second(self, name: str) -> dict[int, SecondStats]:
+        """Return a load's statistics for each full second of the monotonic clock. Raises LoadError if a load failed."""
+        if self._loads is not None and self._loads.future.done():
+            self._loads.stop()
+        return dict(list(self._live[name].seconds().items())[1:])  # the first second is incomplete
+
+    def stop(self) -> None:
+        if self._loads is not None:
+            self._loads.abandon()
+            self._loads = None
+
+
+@contextlib.contextmanager
+def open_readers(cluster: Cluster, statement: str, timeout_s: float) -> Iterator[DemoReaders]:
+    """Yield the readers for a temporary cluster. They are idle until `start_loads`, and stop on exit."""
+    folder = paths.clusters() / cluster.name / "readers"
+    folder.mkdir()
+    with GeneratorPool() as generators:
+        readers = DemoReaders(generators, folder, statement, timeout_s)
+        try:
+            yield readers
+        finally:
+            readers.stop()

@@ -1,0 +1,200 @@
+"""Exercises on capacity: the highest sustainable request rate, the throughput plateau and Little's law."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.course.exercises.on_runs.grading import (
+    RunExercise,
+    Worksheet,
+    choice_check,
+    missing_data_error,
+    number_check,
+    parse_number,
+    tolerance_bounds,
+)
+from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.experiments.concurrency_sweep import findings as sweep
+from labkit.results.store import Run
+
+_LATENCY_PARTS = ("query", "connection")
+
+
+def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+    given, rate = parse_number(answer[0]), run.record.found_per_s
+    if rate is None:
+        raise missing_data_error(run, "a rate that met the latency limit", "with a higher `p99_limit_ms` may")
+    return [
+        RubricPoint(
+            "most trials at this rate met the limit",
+            given <= rate * 1.001,
+            "At this rate no trial met the latency limit, or most trials missed it.",
+            "this run does not show that this rate meets the limit",
+        ),
+        RubricPoint(
+            "no higher rate is known to meet the limit",
+            given >= rate * 0.9,
+            "A higher rate also met the limit, in most of its trials.",
+            "a clearly higher rate also meets the limit",
+        ),
+    ]
+
+
+def _dominant_latency_parts(run: Run) -> set[str]:
+    """Return the part that dominates p99 latency at the first rate above capacity, or both if neither clearly does."""
+    trials, rate = blocks(run), run.record.found_per_s
+    failed = trials[~trials["holds"] & (trials["offered_per_s"] > (rate or 0))]
+    if failed.empty:
+        raise missing_data_error(
+            run, "what happens above the highest sustainable rate", "with a higher `rate_high` does"
+        )
+    first = next(iter_rows(failed.sort_values("offered_per_s")))
+    share = first.service_p99_ms / first.p99_ms
+    return {name for name, fraction in (("query", share), ("connection", 1 - share)) if fraction > 0.4}
+
+
+def _check_plateau(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+    given, levels = parse_number(answer[0]), sweep.levels(run)
+    rates = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")["requests_per_s"]
+    share_of_best = np.interp(given, rates.index.to_numpy(dtype=float), (rates / rates.max()).to_numpy())
+    fewer = rates[(rates.index < given) & (rates >= 0.95 * rates.max())]
+    return [
+        RubricPoint(
+            "throughput is not clearly lower than with more users",
+            bool(given >= rates.index.min() and share_of_best >= 0.85),
+            "With more users, throughput was over 10 % higher.",
+            "more users get clearly more requests per second",
+        ),
+        RubricPoint(
+            "fewer users would not do as well",
+            fewer.empty,
+            "Where does the curve of requests per second become flat?",
+            "fewer users would do as well",
+        ),
+    ]
+
+
+def _mean_latency_bounds(run: Run) -> tuple[float, float]:
+    levels = sweep.levels(run)
+    first_arm = levels[levels["arm"] == levels["arm"].iloc[0]]
+    return tolerance_bounds(float(first_arm.sort_values("vus")["mean_ms"].iloc[-1]), 0.05)
+
+
+def _rates_worksheet(run: Run) -> Worksheet:
+    by_rate = blocks(run).groupby("offered_per_s")["holds"]
+    rows = [[f"{rate:,.0f}", f"{len(group)}", f"{group.sum()}"] for rate, group in by_rate]
+    caption = f"The limit: a p99 latency of at most {run.parameter('p99_limit_ms', float):g} ms."
+    return Worksheet(caption, ["requests/s", "trials", "of them within the limit"], rows)
+
+
+def _latencies_worksheet(run: Run) -> Worksheet:
+    rows = [
+        [f"{row.offered_per_s:,.0f}", "yes" if row.holds else "no", f"{row.p99_ms:,.1f}", f"{row.service_p99_ms:,.1f}"]
+        for row in iter_rows(blocks(run).sort_values("offered_per_s"))
+    ]
+    heads = ["requests/s", "within the limit", "p99 latency, ms", "p99 of the query, ms"]
+    return Worksheet("A line for each trial.", heads, rows, {"PART": _LATENCY_PARTS})
+
+
+def _users_worksheet(run: Run) -> Worksheet:
+    levels = sweep.levels(run)
+    arm = levels["arm"].iloc[0]
+    rows = [[f"{row.vus:,.0f}", f"{row.requests_per_s:,.0f}"] for row in iter_rows(filter_rows(levels, arm=arm))]
+    return Worksheet(f"The first arm, {arm}.", ["users", "requests/s"], rows)
+
+
+EXERCISES = (
+    RunExercise(
+        name="promise-a-rate",
+        task="Your service promises a p99 latency. What is the highest rate, in requests per second, at which this run "
+        "shows that the promise is kept?",
+        experiment="max-throughput",
+        check=_check_sustainable_rate,
+        answer=("RATE",),
+        worksheet=_rates_worksheet,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="A rate is sustainable if most of its trials met the latency limit. One good trial may be luck.",
+            explanation="Capacity is the highest rate at which the latency limit is met, not the highest that the "
+            "server can serve at all. Near that rate a small disturbance builds a queue, so the same rate passes in "
+            "one trial and fails in the next. Promise less than you measured, to leave room for bursts and for the "
+            "loss of a server.",
+            solution="Take the highest rate at which most trials met the limit.",
+        ),
+    ),
+    RunExercise(
+        name="say-what-grew",
+        task="Just above the highest sustainable rate, the p99 latency is too high. What makes up most of it: the "
+        "query, or the wait until it is sent on a connection? Answer query or connection.",
+        experiment="max-throughput",
+        check=choice_check(
+            "most of it is the {}",
+            lambda _: _LATENCY_PARTS,
+            _dominant_latency_parts,
+            "Compare the time of the query with the whole latency, at the lowest rate that failed.",
+        ),
+        answer=("PART",),
+        caution="The wait counts from when a request was due. On a busy machine the load generator itself may be "
+        "late, and then a request waits although a connection is free.",
+        worksheet=_latencies_worksheet,
+        guide=Guide(
+            difficulty="medium",
+            minutes=3,
+            hint="Latency is the wait until a request is sent, plus the query. Find the lowest rate that failed above "
+            "the sustainable one, and compare the two times there.",
+            explanation="Requests that arrive at a rate do not slow down when the server does. Once they come about "
+            "as fast as they are served, they queue for a connection, and that wait can grow without limit while "
+            "each query takes as long as before. If the query itself grew, the queue is inside the server, where too "
+            "many connections share the CPU or a lock.",
+            solution="Just above the sustainable rate, divide the p99 of the query by the p99 of the whole latency. "
+            "Above a half it is the query; below, the wait until it is sent.",
+        ),
+    ),
+    RunExercise(
+        name="find-the-plateau",
+        task="At how many users does throughput stop growing? If the run has several arms, take the first.",
+        experiment="concurrency-sweep",
+        check=_check_plateau,
+        answer=("USERS",),
+        worksheet=_users_worksheet,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="Go down the lines until the requests per second stop growing.",
+            explanation="With few users the server is idle part of the time, so each further user adds throughput. "
+            "Once some resource is busy all the time, throughput stays flat or falls. Every user beyond that point "
+            "only makes the queue longer, and with it the latency of all.",
+            solution="Find the highest requests per second, and take the fewest users that get about 95 % of it.",
+        ),
+    ),
+    RunExercise(
+        name="work-out-the-latency",
+        task="With the most users that were tried, on the first arm: what is the mean latency, in milliseconds? The "
+        "requests per second are all that you need; within 5 % is right.",
+        experiment="concurrency-sweep",
+        check=number_check(
+            "the mean latency is {} ms",
+            _mean_latency_bounds,
+            "Users who never pause are always waiting for a response. Little's law gives the rest.",
+        ),
+        answer=("MS",),
+        worksheet=_users_worksheet,
+        guide=Guide(
+            difficulty="medium",
+            minutes=3,
+            hint="Little's law: requests in flight = requests per second × mean latency. How many requests are "
+            "in flight?",
+            explanation="Little's law says that the mean number of requests in flight is the throughput times the "
+            "mean latency, in any system that is stable. Users who never pause have one request in flight each, so "
+            "the mean latency is the users divided by the throughput. On the plateau twice the users therefore wait "
+            "twice as long, and the latency of such a test says more about the test than about the server.",
+            solution="1000 × users ÷ requests per second, of the line with the most users. With 512 users and "
+            "8,000 requests per second that is 64 ms.",
+        ),
+    ),
+)

@@ -1,0 +1,248 @@
+"""Exercises on read anomalies, latency and pool size in an HTTP service, and routing during replica failures."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import pandas as pd
+
+from labkit._internal import names
+from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.course.exercises.on_runs.grading import (
+    ParameterField,
+    RunExercise,
+    Worksheet,
+    choice_check,
+    missing_data_error,
+    require_sealed_parameters,
+)
+from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.errors import BadInput
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, DEFAULT_POLICIES
+from labkit.experiments.read_consistency.tables import guesses
+from labkit.experiments.routing.failure_stats import route_tradeoffs
+from labkit.experiments.service import attribution, pool_size
+from labkit.results.store import Run
+
+_ANOMALY_LABELS: Mapping[str, str] = {
+    "stale-own-write": "Own write missed: I save, and do not see it",
+    "older-than-before": "Older than before: I reload, and time runs backwards",
+    "reply-before-original": "Reply without original: I see an answer, and then not its question",
+    "long-fork": "Long fork: two readers disagree about which commit came first",
+    "unseen-write": "Old write missed: I do not see what somebody saved a while ago",
+}
+_PART_LABELS: Mapping[str, str] = {
+    "way_in": "way-in",
+    "handler": "framework",
+    "pool": "pool",
+    "query": "query",
+    "way_out": "way-back",
+}
+
+
+def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+    """Check the predicted policies for each anomaly on which the run has evidence."""
+    require_sealed_parameters(run)
+    predictions = guesses(run)
+    if not predictions:
+        raise missing_data_error(run, "what you expected", "with your guesses in the parameters `expect_…` does")
+    if left_out := [policy for policy in DEFAULT_POLICIES if policy not in predictions[0].policies]:
+        raise missing_data_error(
+            run, f"what readers see under {', '.join(left_out)}", "with the default `policies` does"
+        )
+    if not any(guess.found for guess in predictions):
+        raise missing_data_error(run, "any anomaly", "with more `rounds` may")
+    return [
+        RubricPoint(
+            f"{guess.what}: you named the right policies",
+            not guess.missed and not guess.false,
+            "It was seen under a policy that you did not name."
+            if guess.missed
+            else "You named a policy that rules it out.",
+            f"{guess.what}: your policies do not fit what readers saw",
+        )
+        for guess in predictions
+        if guess.is_known
+    ]
+
+
+def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+    if not answer[0].isdigit() or int(answer[0]) < 1:
+        raise BadInput(f"{answer[0]!r} is not a number of connections")
+    chosen, per_s = int(answer[0]), pool_size.rates_by_round(run)
+    if len(per_s.columns) < 2:
+        raise missing_data_error(run, "how many connections are enough", "with several `pool_sizes` does")
+    enough = pool_size.find_sufficient_size(per_s)
+    if enough.shown is None:
+        remedy = "with more `step_rounds`, or larger `pool_sizes`, may"
+        raise missing_data_error(run, "that a pool smaller than the largest is enough", remedy)
+    return [
+        RubricPoint(
+            f"{answer[0]} connections per node are not too few",
+            chosen >= enough.possible,
+            "Another pool size of this run gave clearly more requests per second.",
+            f"{answer[0]} connections per node are too few",
+        ),
+        RubricPoint(
+            "fewer would not do as well",
+            chosen <= enough.shown,
+            "From some size on throughput is flat: more connections only move the queue into the database.",
+            "fewer connections would do as well",
+        ),
+    ]
+
+
+def _latency_breakdown(run: Run) -> pd.DataFrame:
+    """Return the latency breakdown of the first workload on the first arm."""
+    shares = attribution.latency_breakdown(run)
+    if shares.empty:
+        raise missing_data_error(run, "where the time went", "with a `checked_share` above 0 does")
+    return filter_rows(shares, workload=shares["workload"].iloc[0], arm=shares["arm"].iloc[0])
+
+
+def _largest_parts(run: Run) -> set[str]:
+    """Return the largest part of the latency, and any part whose confidence interval overlaps that part's."""
+    breakdown = _latency_breakdown(run)
+    largest = breakdown.iloc[int(breakdown["share"].argmax())]
+    return {
+        _PART_LABELS[row.part]
+        for row in iter_rows(breakdown)
+        if row.part == largest["part"] or row.high > largest["low"]
+    }
+
+
+def _route_names(run: Run) -> list[str]:
+    return [str(route) for route in route_tradeoffs(run)["route"]]
+
+
+def _most_available_routes(run: Run) -> set[str]:
+    """Return the routes with the least time of failing or hanging reads, within the resolution of 0.1 s."""
+    results = route_tradeoffs(run).dropna(subset=["bad_s"])
+    if results.empty:
+        raise missing_data_error(run, "what happens during failures", "with `trials` above 0 does")
+    return set(results.loc[results["bad_s"] <= results["bad_s"].min() + 0.1, "route"])
+
+
+def _pool_worksheet(run: Run) -> Worksheet:
+    per_s = pool_size.rates_by_round(run)
+    rows = [[f"{size}", *(f"{rate:,.0f}" for rate in per_s[size])] for size in per_s.columns]
+    heads = ["connections", *(f"round {number + 1}" for number in range(len(per_s)))]
+    return Worksheet("Requests per second.", heads, rows)
+
+
+def _latency_worksheet(run: Run) -> Worksheet:
+    breakdown = _latency_breakdown(run)
+    rows = [
+        [_PART_LABELS[part], f"{ms:,.2f}"] for part, ms in zip(breakdown["part"], breakdown["ms"].cumsum(), strict=True)
+    ]
+    caption = "The path of an average request, in milliseconds since it was sent."
+    return Worksheet(caption, ["part", "ends at"], rows, {"PART": list(_PART_LABELS.values())})
+
+
+def _routes_worksheet(run: Run) -> Worksheet:
+    results = route_tradeoffs(run).dropna(subset=["bad_s"])
+    rows = [[str(row.route), f"{row.cpu_us:,.0f}", f"{row.bad_s:.1f}"] for row in iter_rows(results)]
+    heads = ["route", "CPU per request, µs", "seconds with reads that fail or hang"]
+    return Worksheet("Normal operation, and one failure of each kind.", heads, rows, {"ROUTE": _route_names(run)})
+
+
+EXERCISES = (
+    RunExercise(
+        name="foresee-the-anomalies",
+        task="Which read policies show which anomaly? Name them before the run, which keeps your answer in "
+        "its parameters `expect_…`. docs/consistency.md says what each policy does.",
+        experiment="read-consistency",
+        check=_check_predicted_anomalies,
+        blanks=tuple(
+            ParameterField(names.expectation_parameter(each), _ANOMALY_LABELS[each], DEFAULT_POLICIES)
+            for each in ANOMALIES
+        ),
+        shorter=(f"policies={','.join(DEFAULT_POLICIES)}",),
+        guide=Guide(
+            difficulty="hard",
+            minutes=10,
+            hint="For each policy ask two things: can a read reach a server that has not replayed the write "
+            "yet, and can two reads of one session reach different servers?",
+            explanation="Every replica shows a true state of the past, and anomalies come from reading a state that "
+            "is too old, or from moving between servers that are at different points. Staying on one replica keeps "
+            "time from running backwards, and a token with the session's WAL position also makes it see its own "
+            "writes. Neither makes it see the newest writes of others: for that, read from the primary, or have "
+            "commits wait until every replica has replayed them.",
+            solution="Name every policy that does not rule the anomaly out. primary-only rules out all five. "
+            "sticky-replica rules out older than before, reply without original, and long fork. token-wait and "
+            "token-skip rule out a missed own write; older than before and reply without original only while no read "
+            "falls back to the primary. remote-apply, with all replicas waited for, rules out both kinds of missed "
+            "write. The others guarantee nothing.",
+        ),
+    ),
+    RunExercise(
+        name="size-the-pool",
+        task="The service was run with pools of several sizes. How many connections per node are enough, and "
+        "no more than that?",
+        experiment="service",
+        check=_check_pool_size,
+        answer=("CONNECTIONS",),
+        worksheet=_pool_worksheet,
+        guide=Guide(
+            difficulty="medium",
+            minutes=3,
+            hint="Go down the lines until the next one is better by no more than the variation between rounds.",
+            explanation="A connection runs one query at a time, so a pool that is too small leaves the server idle "
+            "while requests queue for it. Once the CPU or the disk is busy all the time, more connections add no "
+            "throughput, and only move the queue into the database. There each waiting query holds a process, memory "
+            "and perhaps locks, so the smallest pool that reaches the plateau is the best.",
+            solution="Find the highest requests per second, and take the smallest pool that comes as close to it "
+            "as the rounds come to each other.",
+        ),
+    ),
+    RunExercise(
+        name="follow-a-request",
+        task="Take the service's first workload, on the primary alone. Where does a request spend most "
+        f"of its time? Answer {', '.join(list(_PART_LABELS.values())[:-1])} or {_PART_LABELS['way_out']}.",
+        experiment="service",
+        check=choice_check(
+            "most of it is the {}",
+            lambda _: _PART_LABELS.values(),
+            _largest_parts,
+            "The parts follow one another. Each begins where the one before it ends.",
+        ),
+        answer=("PART",),
+        caution="A long wait shows where requests queue, not what is slow: it shrinks with what it waits for.",
+        worksheet=_latency_worksheet,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="The numbers are points in time, not durations. Look for the largest step from one line to the next.",
+            explanation="The latency that a user sees is the sum of all parts, and the query is only one of them. "
+            "When more requests arrive than the slowest part can take, they queue in front of it, and that wait soon "
+            "outgrows the work itself. The database's own statistics count none of the time before the query, so they "
+            "can look healthy while users wait.",
+            solution="Subtract from each time the one before it, and name the part with the largest difference.",
+        ),
+    ),
+    RunExercise(
+        name="choose-a-route",
+        task="You want the fewest seconds with reads that fail or hang, over one failure of each kind. Which route "
+        "do you take?",
+        experiment="routing",
+        check=choice_check(
+            "{} has the least time with failing reads",
+            _route_names,
+            _most_available_routes,
+            "The route that costs least in normal operation need not be the one that fails least.",
+        ),
+        answer=("ROUTE",),
+        worksheet=_routes_worksheet,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="The question is about failures, so only one of the columns counts.",
+            explanation="While all replicas are healthy, every route spreads reads well enough, and they differ "
+            "mostly in what they cost. They differ far more in how soon they stop sending reads to a replica that is "
+            "dead, hangs or is behind. So choose a route by what it does in a failure, and then see whether you can "
+            "afford its CPU.",
+            solution="Take the route with the fewest seconds of reads that fail or hang. Of two within a tenth of "
+            "a second, take the cheaper one.",
+        ),
+    ),
+)

@@ -1,0 +1,206 @@
+"""The `RunExercise` class, and checks that grade a number, a choice or a prediction against a recorded run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from labkit._internal.remedies import Remedy
+from labkit.analysis.formatting import number
+from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.errors import BadInput, RunError
+from labkit.results.store import Run, RunStore
+
+PREDICTION_FACTOR = 2.0
+"""A prediction may be off by this factor. A student who knows where the time goes will be closer than that."""
+
+Check = Callable[[Run, Sequence[str]], list[RubricPoint]]
+
+
+@dataclass(frozen=True)
+class Worksheet:
+    """A table of a run's results from which to work out the answer. `choices` lists the options per answer field."""
+
+    caption: str
+    heads: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    choices: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class ParameterField:
+    """An input field for a parameter that the student sets before the run.
+
+    If `parameter` is empty, the student types `name=value`. Any number of `choices` may be selected. If `file` is set,
+    the text is written to a file of that name, whose path becomes the value. `first` is the initial text.
+    """
+
+    parameter: str
+    label: str
+    choices: Sequence[str] = ()
+    file: str = ""
+    first: str = ""
+
+
+@dataclass(frozen=True)
+class RunExercise:
+    """An exercise that is graded against a run of `experiment`.
+
+    `answer` names the fields of the answer. `parameters` lists the `name=value` pairs that the run must have. `caution`
+    is shown once the exercise is solved. A lesson displays the `worksheet`, and can start a suitable run: the
+    experiment's quick preset, overridden by `shorter` and by the student's input in `blanks`.
+    """
+
+    name: str
+    task: str
+    experiment: str
+    check: Check
+    guide: Guide
+    worksheet: Callable[[Run], Worksheet] | None = None
+    blanks: tuple[ParameterField, ...] = ()
+    shorter: tuple[str, ...] = ()
+    of_several_runs: bool = False
+    answer: tuple[str, ...] = ()
+    parameters: tuple[str, ...] = ()
+    caution: str = ""
+    lesson: str = ""  # the exercise's notebook, if it is not the experiment's notebook
+    repeats: bool = False
+    """True if the lesson has just answered the same question. The lesson's other exercise is then listed first."""
+
+    def grade_own_runs(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[RubricPoint]]:
+        """Choose one of the student's runs, and return it with the graded points.
+
+        An answer is graded against the newest suitable run. If the run itself is the solution, the best run counts,
+        because the lesson goes on to record more runs. Raises RunError if no run is suitable.
+        """
+        graded: list[tuple[Run, list[RubricPoint]]] = []
+        errors: list[RunError] = []
+        for name in store.ids(self.experiment)[::-1] or [store.latest(self.experiment).id]:  # raises if no run exists
+            try:
+                run = store.open(name)
+                require_sealed_parameters(run)
+                points = self.check(run, answer)
+            except RunError as error:
+                errors.append(error)
+                continue
+            if self.answer or all(point.right for point in points):
+                return run, points
+            graded.append((run, points))
+        if not graded:
+            raise errors[0]
+        return max(graded, key=lambda candidate: sum(point.right for point in candidate[1]))
+
+
+def number_check(template: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> Check:
+    """Build a check that accepts a number within the (low, high) bounds that `measured` returns.
+
+    `template` is the feedback text, with {} in place of the number.
+    """
+
+    def check(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+        given = parse_number(answer[0])
+        low, high = measured(run)
+        return [
+            RubricPoint(
+                template.format(number(given)),
+                low <= given <= high,
+                hint,
+                f"this run does not show that {template.format(number(given))}",
+            )
+        ]
+
+    return check
+
+
+def choice_check(
+    template: str, words: Callable[[Run], Collection[str]], right: Callable[[Run], Collection[str]], hint: str
+) -> Check:
+    """Build a check that requires one of `words`, and accepts those that `right` returns.
+
+    `template` is the feedback text, with {} in place of the answer.
+    """
+
+    def check(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+        return [
+            RubricPoint(
+                template.format(require_choice(words(run), answer[0])),
+                answer[0] in right(run),
+                hint,
+                f"`{answer[0]}` is not what this run shows",
+            )
+        ]
+
+    return check
+
+
+def prediction_check(
+    parameter: str, unit: str, measured: Callable[[Run], tuple[float, float]], hint: str, above: float = 0.0
+) -> Check:
+    """Build a check that compares the prediction in `parameter` with the (low, high) bounds from `measured`.
+
+    The baseline `above` is subtracted from both, and the remainder may be off by `PREDICTION_FACTOR`. `hint` is offered
+    after a wrong prediction.
+    """
+
+    def check(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+        require_sealed_parameters(run)
+        low, high = measured(run)
+        if high <= above:
+            raise missing_data_error(run, f"more than {number(above)} {unit}")
+        expected = float(run.parameters.get(parameter) or 0)
+        predicted = RubricPoint(
+            "a prediction was made before the run",
+            expected > 0,
+            f"Set the parameter `{parameter}` to what you expect, then make the run.",
+            "this run was made without a prediction",
+        )
+        if not predicted.right:
+            return [predicted]
+        is_close = (
+            expected > above
+            and (low - above) / PREDICTION_FACTOR <= expected - above <= (high - above) * PREDICTION_FACTOR
+        )
+        direction_hint = f"It was {'less' if expected > high else 'more'}. {hint}"
+        return [
+            predicted,
+            RubricPoint(
+                f"{number(expected)} {unit} is near what was measured",
+                is_close,
+                direction_hint,
+                f"{number(expected)} {unit} is too far from what was measured",
+            ),
+        ]
+
+    return check
+
+
+def require_sealed_parameters(run: Run) -> None:
+    """Raise RunError if the run has no digest of its parameters, since they could have been edited afterwards."""
+    if run.record.seal is None:
+        remedy = Remedy("run", "makes a run that does", experiment=run.experiment)
+        raise RunError(f"{run.id} does not prove when its parameters were set", remedy=remedy)
+
+
+def tolerance_bounds(value: float, share: float) -> tuple[float, float]:
+    """Return the bounds `value` ± `share` of `value`."""
+    return value * (1 - share), value * (1 + share)
+
+
+def parse_number(text: str) -> float:
+    """Parse a number that may have thousands separators. Raises BadInput."""
+    try:
+        return float(text.replace(",", ""))
+    except ValueError:
+        raise BadInput(f"{text!r} is not a number") from None
+
+
+def require_choice(words: Collection[str], given: str) -> str:
+    """Return `given` if it is one of `words`. Otherwise raise BadInput, which lists them."""
+    if given not in words:
+        raise BadInput(f"{given!r} is none of {', '.join(words)}")
+    return given
+
+
+def missing_data_error(run: Run, what: str, how: str = "") -> RunError:
+    """Build the error for a run that lacks the data to grade an answer. `how` describes a run that would have it."""
+    return RunError(f"{run.id} does not show {what}", remedy=Remedy("run", how, experiment=run.experiment))

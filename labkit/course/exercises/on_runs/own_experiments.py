@@ -1,0 +1,258 @@
+"""Exercises in which students design their own runs: custom SQL scripts, repeated runs and A/B comparisons."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import get_args
+
+from labkit._internal.names import BuiltInScript
+from labkit.analysis import frames
+from labkit.analysis.statistics import compare
+from labkit.course.exercises.on_runs.grading import ParameterField, RunExercise, Worksheet, parse_number
+from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.errors import RunError
+from labkit.results.checkers.expect_comments import match_comment
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run, RunStore, read_script
+
+_IGNORED_PARAMETERS = ("seed",)
+"""Parameters that are ignored when runs are compared, because they only affect random values."""
+_MAX_LISTED_RUNS = 8
+_SHORT_RUN = ("interventions_s=0", "arms=primary-only,replicas-round-robin")
+_TABLES = ParameterField(
+    "setup",
+    "Your tables",
+    file="tables.sql",
+    first="CREATE TABLE orders (id integer PRIMARY KEY, customer integer, total numeric);\n"
+    "INSERT INTO orders SELECT n, n % 500, n % 90 + 10 FROM generate_series(1, 10000) AS n;",
+)
+_SCRIPT = ParameterField(
+    "workload", "Your script", file="mine.sql", first="\\set id random(1, 10000)\nSELECT … FROM orders WHERE … = :id;"
+)
+
+
+def _check_single_change(_: Run, answer: Sequence[str]) -> list[RubricPoint]:
+    a, b = compare.sides(*answer)
+    changed = [name for name in compare.parameters(a, b)["parameter"] if name not in _IGNORED_PARAMETERS]
+    rates = compare.runs(a, b, ["requests_per_s"])
+    differs = bool(((rates["relative_low"] > 0) | (rates["relative_high"] < 0)).any())
+    return [
+        RubricPoint(
+            "each side has three runs or more",
+            min(len(a), len(b)) >= compare.FEWEST,
+            "One run is one value, however long it is. Name several, separated by commas.",
+            "a side has fewer than three runs",
+        ),
+        RubricPoint(
+            "exactly one parameter differs between the sides",
+            len(changed) == 1,
+            "If two things change, which of them made the difference?"
+            if changed
+            else "All runs have the same parameters.",
+            f"{len(changed)} parameters differ between the sides, not one",
+        ),
+        RubricPoint(
+            "requests per second differ by more than chance",
+            differs,
+            "Every confidence interval includes zero: try a larger change, or more runs.",
+            "the difference in requests per second could be chance",
+        ),
+    ]
+
+
+def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+    headline = frames.headline(run)
+    return [
+        RubricPoint(
+            "the load is a script of yours",
+            bool(_script_names(run)),
+            "Set `workload` to a file with the statements that you want to know about; docs/own_queries.md has one.",
+            "the load of this run is not a script of yours",
+        ),
+        RubricPoint(
+            "the script ran on the primary alone and on replicas",
+            len(headline["arm"].unique()) > 1,
+            "Statements that write stay on the primary, so replicas cannot be compared with it.",
+            "this run does not compare the primary with replicas",
+        ),
+        _no_errors_point(run),
+        RubricPoint(
+            "differences have confidence intervals",
+            bool(compare.arms(run, ["requests_per_s"])["relative_low"].notna().any()),
+            "With fewer than three rounds a difference cannot be distinguished from chance.",
+            "this run has too few rounds for a confidence interval",
+        ),
+    ]
+
+
+def _script_names(run: Run) -> list[str]:
+    """Return the file names of the student's own scripts in the run's `workload` parameter."""
+    # Only labkit's built-in workloads seed the users table, so a dataset identifies them.
+    measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
+    requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
+    return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]
+
+
+def _recorded_scripts(run: Run) -> str:
+    """Return the recorded text of the student's scripts, or "" if there are none. Raises RunError, RunDamaged."""
+    return "\n".join(read_script(run, name) for name in _script_names(run))
+
+
+def _check_expectations(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+    return [
+        RubricPoint(
+            "the script checks its query results",
+            any(
+                match_comment(line.rpartition("--")[2]) for line in _recorded_scripts(run).splitlines() if "--" in line
+            ),
+            "A comment after a statement tells labkit what to expect of it; docs/own_queries.md has them.",
+            "no script of this run checks its query results",
+        ),
+        _no_errors_point(run),
+    ]
+
+
+def _no_errors_point(run: Run) -> RubricPoint:
+    hint = "Some requests failed; the report says with which SQLSTATE."
+    return RubricPoint(
+        "every request succeeded",
+        int(frames.headline(run)["errors"].sum()) == 0,
+        hint,
+        "some requests failed, or returned a wrong result",
+    )
+
+
+def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+    """Check the student's throughput difference between this run and the previous one (first workload and arm)."""
+    (before,), _ = compare.sides("previous", str(run.path))
+    changed = [name for name in compare.parameters([before], [run])["parameter"] if name not in _IGNORED_PARAMETERS]
+    first, second = (float(frames.headline(compared)["requests_per_s"].iloc[0]) for compared in (before, run))
+    difference, given = 100 * abs(second / first - 1), parse_number(answer[0])
+    return [
+        RubricPoint(
+            "the last two runs have the same parameters",
+            not changed,
+            "Run the experiment again, without changing a parameter.",
+            "the last two runs have different parameters",
+        ),
+        RubricPoint(
+            f"their requests per second differ by {answer[0]} %",
+            abs(abs(given) - difference) <= 0.5,
+            "Of the first arm: by how many percent is the later run's figure larger or smaller than the earlier one's?",
+            f"their requests per second do not differ by {answer[0]} %",
+        ),
+    ]
+
+
+def _recent_runs_worksheet(run: Run) -> Worksheet:
+    """Tabulate this run and its predecessors, each with the parameters in which it differs from this run."""
+    store, rows = RunStore(run.path.parents[1]), []
+    for name in [name for name in store.ids(run.experiment) if name <= run.id][-_MAX_LISTED_RUNS:]:
+        with contextlib.suppress(RunError):  # an interrupted run has no results
+            other = store.open(name)
+            changed = [
+                name for name in compare.parameters([other], [run])["parameter"] if name not in _IGNORED_PARAMETERS
+            ]
+            differs = ", ".join(f"{name}={other.parameters.get(name)}" for name in changed)
+            for rate in frames.headline(other)["requests_per_s"].iloc[:1]:
+                rows.append([other.id.rpartition("-")[2], differs or "nothing", f"{rate:,.0f}"])
+    heads = ["run", "what differs from the newest", "requests/s"]
+    return Worksheet("The last runs, oldest first: the first load on the first arm.", heads, rows)
+
+
+EXERCISES = (
+    RunExercise(
+        name="change-one-thing",
+        lesson="16_compare_runs.ipynb",
+        task="Show that one parameter makes a difference. Run read-scaling three times with a change and three times "
+        "without, alternating. Then name both sides, each with its runs separated by commas.",
+        experiment="read-scaling",
+        check=_check_single_change,
+        answer=("RUNS_A", "RUNS_B"),
+        worksheet=_recent_runs_worksheet,
+        blanks=(ParameterField("", "Change for the next run (name=value, or nothing)"),),
+        shorter=(*_SHORT_RUN, "workloads=get-user"),
+        of_several_runs=True,
+        guide=Guide(
+            difficulty="hard",
+            minutes=10,
+            hint="Choose a change that is large beside the noise, such as `connections=2` against 16. Make "
+            "three runs with it and three without.",
+            explanation="Two runs differ even when nothing was changed, so one run on each side cannot tell a change "
+            "from noise. Several runs on each side show how large the noise is, and the confidence interval of the "
+            "difference takes it into account. With exactly one parameter changed there is one suspect, and if the "
+            "runs alternate, a slow quarter of an hour affects both.",
+            solution="Make six alternating runs: without a change, with connections=2, without, with, without, with. "
+            "Name the first, third and fifth as side A, and the others as side B.",
+        ),
+    ),
+    RunExercise(
+        name="ask-your-own-question",
+        lesson="15_your_own_queries.ipynb",
+        task="What would replicas do for a query of yours? A script is the SQL that each user sends again and again. "
+        "Write one that reads an order: `\\set` draws a new `:id` each time.",
+        experiment="read-scaling",
+        check=_check_own_script,
+        blanks=(_TABLES, _SCRIPT),
+        shorter=_SHORT_RUN,
+        guide=Guide(
+            difficulty="easy",
+            minutes=3,
+            hint="A script is SQL in pgbench's language: `\\set` draws a value, and `:id` puts it into a "
+            "statement. Only a script that reads can go to replicas.",
+            explanation="What replicas add depends on the query: one that costs the server much CPU can gain from "
+            "more machines, and a cheap one is often limited by the client or the network. So a benchmark of other "
+            "people's queries says little about yours. Draw the values at random as your users would, or you measure "
+            "a single row that is always in the cache.",
+            solution="\\set id random(1, 10000)\nSELECT total FROM orders WHERE id = :id;",
+        ),
+    ),
+    RunExercise(
+        name="look-at-the-answers",
+        lesson="15_your_own_queries.ipynb",
+        task="A query that finds nothing is fast, and proves nothing. Write a script that reads an order, and have "
+        "every result checked: a comment such as `-- expect rows=3` after a statement says what is right.",
+        experiment="read-scaling",
+        check=_check_expectations,
+        blanks=(_TABLES, _SCRIPT),
+        shorter=_SHORT_RUN,
+        guide=Guide(
+            difficulty="medium",
+            minutes=4,
+            hint="How many rows does a query by the primary key return? Put `-- expect rows=1` on the line after it.",
+            explanation="A load test counts responses, and an error or an empty result is usually the quickest "
+            "response that a server can give. A wrong key, a missing table or a replica that is behind can therefore "
+            "look like a gain. With an expectation in the script, such responses count as failures and not as "
+            "throughput.",
+            solution="\\set id random(1, 10000)\n"
+            "SELECT total FROM orders WHERE id = :id;\n"
+            "-- expect rows=1\n"
+            "-- expect column total is not null",
+        ),
+    ),
+    RunExercise(
+        name="repeat-a-run",
+        lesson="16_compare_runs.ipynb",
+        task="Make the same run of read-scaling twice. By how many percent do the requests per second of the primary "
+        "alone differ? Within half a percentage point is right; keep the number in mind when you compare others.",
+        experiment="read-scaling",
+        check=_check_repeated_run,
+        answer=("PERCENT",),
+        worksheet=_recent_runs_worksheet,
+        shorter=(*_SHORT_RUN, "workloads=get-user"),
+        of_several_runs=True,
+        guide=Guide(
+            difficulty="easy",
+            minutes=4,
+            hint="Make the run twice without changing anything. Divide the later figure by the earlier one.",
+            explanation="Nothing was changed, so all of this difference is noise: other programs, caches, the clock "
+            "rate of the CPU. A difference of that size between two other runs shows nothing. One pair gives only a "
+            "rough idea of the noise, which is why a comparison needs several runs on each side.",
+            solution="100 × (later ÷ earlier − 1), of the requests per second of the last two runs. The sign does "
+            "not matter.",
+        ),
+    ),
+)

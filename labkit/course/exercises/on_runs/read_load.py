@@ -1,0 +1,298 @@
+"""Exercises on read scaling, CPU budgets and the interpretation of load test results."""
+
+from __future__ import annotations
+
+import pandas as pd
+
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS
+from labkit.analysis import frames
+from labkit.analysis.answers import formatting
+from labkit.analysis.answers.paired_changes import arm_rows
+from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.analysis.statistics import compare
+from labkit.course.exercises.on_runs.grading import (
+    RunExercise,
+    Worksheet,
+    choice_check,
+    missing_data_error,
+    number_check,
+    tolerance_bounds,
+)
+from labkit.course.exercises.rubric import Guide
+from labkit.experiments.cpu_budget import findings as cpu_budget
+from labkit.experiments.measuring_honestly import findings as honesty
+from labkit.results.checkers.comparisons import OPEN
+from labkit.results.store import Run
+
+_DIRECTIONS = ("more", "fewer", "unknown")
+_BUDGETS = ("shared", "limited", "both", "neither")
+
+
+def _throughput_direction(run: Run) -> set[str]:
+    """Return the accepted answers for the first workload. `unknown` is also accepted for a disturbed run."""
+    comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
+    if comparisons.empty:
+        raise missing_data_error(run, "what replicas change", "with both arms does")
+    first = next(iter_rows(comparisons))
+    direction = "more" if first.relative_low > 0 else "fewer" if first.relative_high < 0 else "unknown"
+    return {direction, "unknown"} if frames.disturbances(run) else {direction}
+
+
+def _pool_wait_bounds(run: Run) -> tuple[float, float]:
+    utilisation = filter_rows(frames.utilisation(run), arm=PRIMARY_ONLY)
+    if utilisation.empty:
+        raise missing_data_error(run, "how long requests waited", "on the primary alone does")
+    share = 100 * float(utilisation["wait_share"].iloc[0])
+    return share - 3, share + 3
+
+
+def _helpful_budget(run: Run) -> set[str]:
+    """Return the CPU budget under which the largest cluster was significantly faster than the primary alone."""
+    speedups = cpu_budget.speedup(run)
+    largest = speedups[speedups["nodes"] == speedups["nodes"].max()]
+    shared = largest["node_cpus"].isna()
+    if shared.all() or not shared.any():
+        raise missing_data_error(run, "what a CPU budget changes", "under both budgets does")
+    helped = {
+        budget for budget, rows in (("shared", shared), ("limited", ~shared)) if (largest.loc[rows, "low"] > 1).all()
+    }
+    return {"both"} if len(helped) == 2 else helped or {"neither"}
+
+
+def _speedup_bounds(run: Run) -> tuple[float, float]:
+    speedups = cpu_budget.speedup(run).dropna(subset=["node_cpus"])
+    if speedups.empty:
+        raise missing_data_error(run, "what nodes with a CPU budget of their own do", "under the budget `limited` does")
+    return tolerance_bounds(float(speedups.sort_values("nodes")["ratio"].iloc[-1]), 0.1)
+
+
+def _pooled_p99_bounds(run: Run) -> tuple[float, float]:
+    return tolerance_bounds(float(honesty.averaged(run, OPEN)["pooled_ms"].iloc[0]), 0.02)
+
+
+def _count_false_alarms(run: Run) -> tuple[float, float]:
+    comparisons = honesty.self_comparisons(run)
+    if comparisons.empty:
+        raise missing_data_error(run, "a comparison of a server with itself")
+    alarms = float(comparisons["differs"].sum())
+    return alarms, alarms
+
+
+def _format_change(share: float) -> str:
+    return f"{100 * share:+.1f} %".replace("-", "−")
+
+
+def _format_interval(low: float, high: float) -> str:
+    return "none" if pd.isna(low) else f"{_format_change(low)} … {_format_change(high)}"
+
+
+def _change_worksheet(run: Run) -> Worksheet:
+    """Tabulate the same estimates as the lesson's chart, since plain means would not match the reported change."""
+    rows = [
+        [
+            row.label,
+            formatting.number(row.before),
+            formatting.number(row.value),
+            "none" if row.change is None else _format_change(row.change),
+            "none" if row.low is None or row.high is None else _format_interval(row.low, row.high),
+        ]
+        for row in arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[:1]
+    ]
+    heads = ["query", "primary alone", "replicas", "change", "95 % confidence interval"]
+    return Worksheet("Requests per second.", heads, rows, {"ANSWER": _DIRECTIONS})
+
+
+def _pool_worksheet(run: Run) -> Worksheet:
+    headline = filter_rows(frames.headline(run), arm=PRIMARY_ONLY).iloc[:1]
+    busy = filter_rows(frames.utilisation(run), arm=PRIMARY_ONLY)["pool_busy"].iloc[:1]
+    counts = [f"{run.parameter(name, int):,}" for name in ("vus", "connections")]
+    rows = [[load, *counts, f"{100 * share:.0f} %"] for load, share in zip(headline["workload"], busy, strict=False)]
+    return Worksheet("The primary alone.", ["load", "users", "connections", "of them in use"], rows)
+
+
+def _budgets_worksheet(run: Run) -> Worksheet:
+    rows = [
+        [
+            "shared" if pd.isna(row.node_cpus) else "limited",
+            f"{row.nodes}",
+            f"{row.ratio:.2f}",
+            "" if pd.isna(row.low) else f"{row.low:.2f} … {row.high:.2f}",
+        ]
+        for row in iter_rows(cpu_budget.speedup(run))
+    ]
+    caption = "Requests per second, as a ratio to the primary alone under the same budget."
+    return Worksheet(caption, ["budget", "nodes", "ratio", "95 % confidence interval"], rows, {"BUDGET": _BUDGETS})
+
+
+def _limited_cpu_worksheet(run: Run) -> Worksheet:
+    limited = cpu_budget.speedup(run).dropna(subset=["node_cpus"])
+    rows = [[row.arm, f"{row.nodes}", f"{row.requests_per_s:,.0f}"] for row in iter_rows(limited)]
+    return Worksheet("Each node has a CPU budget of its own.", ["arm", "nodes", "requests/s"], rows)
+
+
+def _percentiles_worksheet(run: Run) -> Worksheet:
+    spans = honesty.averaged(run, OPEN)
+    rows = [
+        [OPEN, f"the mean of the p99s of each {row.span_s:g} s", f"{row.averaged_ms:,.2f}"] for row in iter_rows(spans)
+    ]
+    for row in iter_rows(filter_rows(frames.headline(run), arm=OPEN).iloc[:1]):
+        rows.append([OPEN, "all requests, from when they were due", f"{spans['pooled_ms'].iloc[0]:,.2f}"])
+        rows.append([OPEN, "all requests, from when they were sent", f"{row.service_p99_ms:,.2f}"])
+    return Worksheet("Each of these has been called the p99 of this load.", ["load", "worked out from", "ms"], rows)
+
+
+def _self_comparisons_worksheet(run: Run) -> Worksheet:
+    rows = [
+        [f"{number}", _format_change(row.relative), _format_interval(row.relative_low, row.relative_high)]
+        for number, row in enumerate(iter_rows(honesty.self_comparisons(run)), 1)
+    ]
+    return Worksheet("The same server on both sides.", ["comparison", "change", "95 % confidence interval"], rows)
+
+
+EXERCISES = (
+    RunExercise(
+        name="more-or-not",
+        task="Did the replicas serve more requests per second than the primary alone, or fewer? Answer unknown if this "
+        "run is inconclusive. If it has several queries, the first counts.",
+        experiment="read-scaling",
+        check=choice_check(
+            "the answer is `{}`",
+            lambda _: _DIRECTIONS,
+            _throughput_direction,
+            "The change has a confidence interval. What does it mean if zero lies inside it, or outside?",
+        ),
+        answer=("ANSWER",),
+        worksheet=_change_worksheet,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="Do not look at the change alone. The confidence interval contains all changes that are consistent "
+            "with the measurements.",
+            explanation="Rounds differ by chance, so a run gives a confidence interval for the change, not a single "
+            "value. Only if the whole interval lies on one side of zero does the run show a gain or a loss. If zero is "
+            "inside, the answer is not that both are equal, but that this run is inconclusive.",
+            solution="The whole interval above 0 %: more. The whole interval below 0 %: fewer. Zero inside it: "
+            "unknown.",
+        ),
+    ),
+    RunExercise(
+        name="find-the-queue",
+        task="There are more users than connections. On the primary alone, for what percentage of its time "
+        "does a request wait for a connection? If the run has several queries, the first counts.",
+        experiment="read-scaling",
+        check=number_check(
+            "a request waits for {} % of its latency",
+            _pool_wait_bounds,
+            "As many requests are in flight as there are users, and as many queries as there are connections.",
+        ),
+        answer=("PERCENT",),
+        worksheet=_pool_worksheet,
+        guide=Guide(
+            difficulty="medium",
+            minutes=3,
+            hint="At any moment, each user either has a connection or waits for one. What share of the users waits?",
+            explanation="Users who never pause always have one request in flight, and only as many of those run as "
+            "there are connections. All the others wait, and by Little's law the share of requests that wait is also "
+            "the share of its time that a request waits. So most of this latency is a queue in the client, which no "
+            "statistic of the server shows.",
+            solution="100 × (1 − connections ÷ users), if the connections are always in use. With 200 users and 16 "
+            "connections that is 92 %.",
+        ),
+    ),
+    RunExercise(
+        name="choose-the-budget",
+        task="Under which CPU budget did the largest cluster serve clearly more requests than the primary alone? "
+        "Answer "
+        f"{', '.join(_BUDGETS[:-1])} or {_BUDGETS[-1]}.",
+        experiment="cpu-budget",
+        check=choice_check(
+            "the answer is `{}`",
+            lambda _: _BUDGETS,
+            _helpful_budget,
+            "Look at the ratio to the primary alone under each budget. Is all of its confidence interval above 1?",
+        ),
+        answer=("BUDGET",),
+        worksheet=_budgets_worksheet,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="A ratio of 1 means no change. For each budget, look at the line with the most nodes.",
+            explanation="A replica adds a server process, not a processor. Where all nodes share the same cores they "
+            "divide what the primary had alone, and they can gain only if it left some idle. With a CPU budget for "
+            "each node, as with a machine for each, every replica brings capacity of its own.",
+            solution="For each budget take the line with the most nodes. That budget helped if the lower end of "
+            "its interval is above 1.",
+        ),
+    ),
+    RunExercise(
+        name="count-the-nodes",
+        task="Each node has a CPU budget of its own. How many times as many requests as the primary alone did the "
+        "largest cluster serve? Work it out from the requests per second; within a tenth is right.",
+        experiment="cpu-budget",
+        check=number_check(
+            "the largest cluster served {} times as many requests",
+            _speedup_bounds,
+            "Compare the two arms under the budget `limited`, not with what they do when they share the machine.",
+        ),
+        answer=("TIMES",),
+        worksheet=_limited_cpu_worksheet,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="Divide the requests per second of the line with the most nodes by those of the primary alone.",
+            explanation="If the server's CPU is the limit and reads are spread evenly, n equal nodes serve up to n "
+            "times as many requests. They serve fewer as soon as something that they share becomes the limit, such as "
+            "the client or the network. Writes do not scale in this way, because every replica has to replay all of "
+            "them.",
+            solution="Requests per second with the most nodes ÷ requests per second of the primary alone, both "
+            "with a budget for each node.",
+        ),
+    ),
+    RunExercise(
+        name="p99-of-a-stall",
+        task="Requests arrived at a constant rate, and the server stalled meanwhile. What was the p99 latency of all "
+        "of them, in milliseconds? Within 2 % is right.",
+        experiment="measuring-honestly",
+        check=number_check(
+            "the p99 latency is {} ms",
+            _pooled_p99_bounds,
+            "It is not the mean of the p99s of shorter spans, and it counts from when a request was due.",
+        ),
+        answer=("MS",),
+        worksheet=_percentiles_worksheet,
+        guide=Guide(
+            difficulty="medium",
+            minutes=3,
+            hint="A p99 is the latency that one in a hundred of all requests exceeds. Which line is worked out "
+            "in that way, and counts the requests that were due during the stall?",
+            explanation="A percentile belongs to a set of requests, and the mean of the percentiles of its parts is "
+            "not the percentile of the whole. A stall falls into few spans, so averaging over spans thins it out. A "
+            "closed loop hides it in another way: its users send nothing while they wait, so the requests that would "
+            "have suffered are never made.",
+            solution="Take the load that arrives at a constant rate, put all of its requests together, each timed from "
+            "when it was due, and read the 99th percentile of those.",
+        ),
+    ),
+    RunExercise(
+        name="count-the-false-alarms",
+        task="A server was compared with itself, many times. How many of these comparisons found a difference?",
+        experiment="measuring-honestly",
+        check=number_check(
+            "{} comparisons found a difference",
+            _count_false_alarms,
+            "A comparison finds a difference if zero lies outside its confidence interval.",
+        ),
+        answer=("COMPARISONS",),
+        worksheet=_self_comparisons_worksheet,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="Count the intervals whose two ends have the same sign.",
+            explanation="Both sides were the same server, so every difference that was found is a false alarm. A 95 % "
+            "confidence interval misses the true value about once in twenty times, so a few are to be expected, and "
+            "none in a short series is no surprise. Whoever tries twenty settings and reports the one that differed "
+            "has probably found such an alarm.",
+            solution="Count the comparisons whose interval lies wholly above zero or wholly below it.",
+        ),
+    ),
+)

@@ -1,0 +1,150 @@
+"""Exercises on broken replicas: one has paused WAL replay, and one has lost its replication slot."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+
+from labkit._internal.remedies import advice
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.course.exercises.on_servers.exercise import (
+    RELOAD_DELAY_S,
+    Exercise,
+    ExerciseRows,
+    becomes_true,
+    count_rows,
+    is_streaming_from,
+    parse_node_and_rows,
+)
+from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.errors import ClusterError
+
+
+def _pause_replay(cluster: Cluster) -> None:
+    """Pause WAL replay on a random replica, then insert a random number of rows."""
+    rows = ExerciseRows(100 + secrets.randbelow(900))
+    with cluster.primary().session() as primary:
+        rows.create(primary)
+        rows.write(primary, 0, 50)
+        cluster.wait_for_catchup(20)
+        stale = secrets.choice(cluster.replicas())
+        with stale.session() as replica:
+            replica.execute("SELECT pg_wal_replay_pause()")
+        rows.write(primary, 50, len(rows.words))
+    cluster.without(stale.name).wait_for_catchup(20)
+
+
+def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]:
+    named, missing = parse_node_and_rows(cluster, answer)
+    on_primary = count_rows(cluster.primary())
+    behind = {node.name: on_primary - count_rows(node) for node in cluster.replicas()}
+    if not any(behind.values()):
+        raise ClusterError("no replica is stale any more", remedy=advice("begin the exercise again"))
+    return [
+        RubricPoint(
+            f"{named} is stale",
+            behind.get(named, 0) > 0,
+            "Ask each server how many rows it has, or compare how far each replica has replayed.",
+            f"{named} is not the stale replica",
+        ),
+        RubricPoint(
+            f"{missing} rows are missing there",
+            missing in {rows for rows in behind.values() if rows},
+            "Count the rows of the table `exercise` on the primary and on the stale replica.",
+            f"the number of missing rows is not {missing}",
+        ),
+    ]
+
+
+def _drop_slot(cluster: Cluster) -> None:
+    """Drop a stopped replica's slot, as an administrator might who sees it retaining WAL."""
+    replica = secrets.choice(cluster.replicas())
+    replica.control.stop()
+    with cluster.primary().session() as primary:
+        sql.drop_slot(primary, replica.name)
+    replica.control.start()
+    replica.wait_ready()
+
+
+# A temporary slot is dropped with its connection, so it retains no WAL while the replica is down.
+_COUNT_ACTIVE_SLOTS = "SELECT count(*) FROM pg_replication_slots WHERE active AND NOT temporary"
+
+
+def _check_slots(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
+    primary = cluster.primary()
+    replicas = [node for node in cluster.nodes if node is not primary]
+    streaming = [node.name for node in replicas if node.control.running() and is_streaming_from(node, primary)]
+    with primary.session() as connection:
+
+        def through_slots() -> bool:
+            used = connection.execute(_COUNT_ACTIVE_SLOTS).fetchone()
+            return used is not None and used[0] >= len(replicas)
+
+        # After primary_slot_name is set, the replica streams without the slot for a moment.
+        uses_slots = becomes_true(through_slots, RELOAD_DELAY_S)
+    return [
+        RubricPoint(
+            "every replica streams from the primary",
+            len(streaming) == len(replicas),
+            "The end of a replica's log says what it asks the primary for, and what it is told.",
+            "a replica does not stream from the primary",
+        ),
+        RubricPoint(
+            "the primary keeps for each of them the WAL that it still needs",
+            uses_slots,
+            "A replica that is down for an hour would come back to a primary without the WAL of that hour. What makes "
+            "the primary keep it?",
+            "the primary does not keep WAL for every replica",
+        ),
+    ]
+
+
+FIND_THE_STALE_REPLICA = Exercise(
+    name="find-the-stale-replica",
+    lesson="06_streaming_replication.ipynb",
+    task="Both replicas stream, and both have received everything. Yet readers of one of them do not see the newest "
+    "rows of the table `exercise`. Which replica is it, and how many rows are missing there?",
+    prepare=_pause_replay,
+    check=_check_stale_replica,
+    answer=("NODE", "ROWS"),
+    first_sql="SELECT application_name, state, flush_lsn FROM pg_stat_replication;",
+    guide=Guide(
+        difficulty="easy",
+        minutes=3,
+        hint="Ask all three servers the same question: `SELECT count(*) FROM exercise;`.",
+        explanation="A replica first receives WAL and then replays it, and queries see only what was replayed. Here "
+        "replay was paused, so the replica went on receiving, and the primary went on calling it `streaming`. To know "
+        "what readers see, watch `replay_lsn` in `pg_stat_replication`, not the state.",
+        solution="-- On the primary; the stale replica has the lower replay_lsn:\n"
+        "SELECT application_name, flush_lsn, replay_lsn FROM pg_stat_replication;\n"
+        "-- On the primary and on that replica; subtract:\n"
+        "SELECT count(*) FROM exercise;",
+    ),
+)
+BRING_A_REPLICA_BACK = Exercise(
+    name="bring-a-replica-back",
+    lesson="06_streaming_replication.ipynb",
+    task="A replica was down, and somebody tidied up on the primary meanwhile. The replica runs again and serves "
+    "reads, but it does not follow the primary any more. Make it follow again, as safely as before.",
+    prepare=_drop_slot,
+    check=_check_slots,
+    caution="The slot of a replica that never comes back keeps WAL until the primary's disk is full, unless "
+    "max_slot_wal_keep_size sets a limit.",
+    first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
+    guide=Guide(
+        difficulty="medium",
+        minutes=5,
+        hint="Find the replica that is missing in `pg_stat_replication`, and read the end of its log. Then "
+        "look at `pg_replication_slots` on the primary.",
+        explanation="The replica asks for the slot that its `primary_slot_name` names, and is refused as long as the "
+        "primary has no such slot. A slot makes the primary keep the WAL that a replica has not received yet, so "
+        "clearing the setting would bring back the streaming but not the safety. A new slot cannot bring back WAL "
+        "that is gone: this repair worked because the primary still had it, and otherwise the replica needs an "
+        "archive or a new base backup.",
+        solution="-- On the primary; one slot is missing:\n"
+        "SELECT slot_name, active FROM pg_replication_slots;\n"
+        "SELECT pg_create_physical_replication_slot('pg2');  -- or pg3, as that replica's log says\n"
+        "-- The replica tries again by itself.",
+    ),
+)

@@ -1,0 +1,90 @@
+"""A temporary cluster for an exercise in a notebook, and psql sessions on its servers.
+
+The servers stop when this process ends, even if it is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import tempfile
+import threading
+from collections.abc import Iterator
+
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from labkit.clusters import providers
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.declarations import EMBEDDED
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import binaries
+from labkit.course.exercises.on_servers.exercise import REPLICAS, Exercise
+from labkit.ha import leases
+
+PSQL_TIMEOUT_S = 10.0
+_CANCEL_GRACE_S = 3.0
+_MAX_OUTPUT_BYTES = 20_000
+
+
+@contextlib.contextmanager
+def exercise_cluster(exercise: Exercise) -> Iterator[Cluster]:
+    """Yield a new temporary cluster that is prepared for the exercise. Raises ClusterError."""
+    name = leases.unique_name()
+    with leases.reserve_temporary(EMBEDDED.name, name):
+        cluster = providers.get_provider(EMBEDDED.name).up(ClusterSpec(name, REPLICAS))
+        cluster.wait_streaming()
+        exercise.begin(cluster)
+        yield cluster
+
+
+def run_psql(node: Node, typed: str, patience_s: float = PSQL_TIMEOUT_S) -> str:
+    """Run the input in psql and return its output, errors included. Cancel it after `patience_s`, as Ctrl-C would."""
+    if not node.control.running():
+        return "The server is not running."
+    keywords = conninfo_to_dict(node.own_conninfo(application_name="psql"))
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
+    environment |= {"PGPASSWORD": str(keywords.pop("password")), "PGCLIENTENCODING": "UTF8"}  # hidden from `ps`
+    # Without FETCH_COUNT, psql would buffer all rows of a huge result.
+    options = ["-Xw", "--set=ON_ERROR_STOP=1", "--set=FETCH_COUNT=1000", "--dbname", make_conninfo("", **keywords)]
+    with tempfile.TemporaryFile() as lines:
+        lines.write(typed.encode(errors="replace"))
+        lines.seek(0)
+        with subprocess.Popen(
+            [binaries.find_psql_at_least(16), *options],
+            env=environment,
+            stdin=lines,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        ) as process:
+            return _read_output(process, patience_s)
+
+
+def _read_output(process: subprocess.Popen[bytes], timeout_s: float) -> str:
+    finished, timed_out = threading.Event(), threading.Event()
+
+    def send(number: signal.Signals) -> None:
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has ended
+            os.killpg(process.pid, number)
+
+    def watch() -> None:
+        if not finished.wait(timeout_s):
+            timed_out.set()
+            send(signal.SIGINT)
+            finished.wait(_CANCEL_GRACE_S)
+        send(signal.SIGKILL)
+
+    watcher = threading.Thread(target=watch)
+    watcher.start()
+    assert process.stdout is not None
+    try:
+        output = process.stdout.read(_MAX_OUTPUT_BYTES)
+    finally:
+        finished.set()
+        watcher.join()
+    notes = [f"Cancelled after {timeout_s:g} s."] * timed_out.is_set()
+    notes += ["The rest is left out."] * (len(output) == _MAX_OUTPUT_BYTES)
+    return "\n".join([output.decode(errors="replace").rstrip(), *notes]).strip("\n")

@@ -1,0 +1,44 @@
+"""The points on which a solution is graded, and the hint and explanation that accompany an exercise."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+Difficulty = Literal["easy", "medium", "hard"]
+
+
+@dataclass(frozen=True)
+class RubricPoint:
+    """One graded requirement of an exercise, and whether the solution meets it.
+
+    The student sees `what` if the requirement is met, and `otherwise` if not. Each is true when it is shown, so neither
+    can be mistaken for a correction. `hint` consists of full sentences and never reveals the answer.
+    """
+
+    what: str
+    right: bool
+    hint: str
+    otherwise: str
+
+    @property
+    def feedback(self) -> str:
+        return f"Right: {self.what}." if self.right else f"Not yet: {self.otherwise}."
+
+
+@dataclass(frozen=True, kw_only=True)
+class Guide:
+    """Teaching notes for an exercise.
+
+    `hint` is shown on request. `explanation` (three sentences) and `solution` are shown once the exercise is solved.
+    """
+
+    difficulty: Difficulty
+    minutes: int
+    hint: str
+    explanation: str
+    solution: str
+
+    @property
+    def tag(self) -> str:
+        return f"{self.difficulty}, {self.minutes} min"

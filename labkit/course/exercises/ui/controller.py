@@ -1,0 +1,250 @@
+"""The controller of a lesson's exercise card: it handles clicks and builds the view, independently of any widget."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from labkit._internal import paths
+from labkit._internal.error_text import escape_controls
+from labkit.course.exercises.on_runs.grading import ParameterField
+from labkit.course.exercises.on_servers.exercise import Exercise
+from labkit.course.exercises.rubric import RubricPoint
+from labkit.course.exercises.ui import registry, submissions
+from labkit.course.exercises.ui.view import CardView, FeedbackLine, InputField, SolvedPanel, TaskTab
+from labkit.course.exercises.ui.workspaces import ClusterWorkspace, RunWorkspace
+from labkit.errors import BadInput, LabkitError
+from labkit.results.store import Run
+
+_LABELS = {"NODE": "Server", "MS": "Milliseconds", "RATE": "Requests per second", "MODE/LEVEL": "Mode and level"}
+_LABELS |= {"RUNS_A": "Runs of side A", "RUNS_B": "Runs of side B"}
+_WIDE_FIELDS = ("CONNECTION_STRING", "RUNS_A", "RUNS_B")
+_STATUS_BY_VERB = {
+    "open": "Reading the run",
+    "sample": "Reading the sample",
+    "start": "Creating three servers and setting the task (about 5 s)",
+    "end": "Deleting the servers",
+    "sql": "Waiting for the result (10 s at most for each server)",
+    "log": "Reading the log",
+    "make": "Making a short run on real servers (a minute or two)",
+    "check": "Checking",
+}
+_SERVER_CHECK_STATUS = (
+    "Checking: it tries your solution on the servers, and may stop or freeze one meanwhile (up to 20 s)"
+)
+
+
+@dataclass(frozen=True)
+class Click:
+    """A button click. `target` names an exercise or a server, and `filled` maps field names to their contents."""
+
+    verb: str
+    target: str = ""
+    filled: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass
+class _ExerciseState:
+    """The state of one exercise in the card."""
+
+    work: ClusterWorkspace | RunWorkspace
+    points: Sequence[RubricPoint] = ()
+    wants_hint: bool = False
+    problem: str = ""
+
+    @property
+    def is_right(self) -> bool:
+        return bool(self.points) and all(point.right for point in self.points)
+
+
+class CardController:
+    """The state and actions of one lesson's exercises. `show` receives each new view, in the thread of `click`."""
+
+    def __init__(self, notebook: str, run: Run | None, show: Callable[[CardView], None]) -> None:
+        self._pages = {
+            task.name: _ExerciseState(ClusterWorkspace(task) if isinstance(task, Exercise) else RunWorkspace(task, run))
+            for task in registry.lesson_exercises(notebook)
+        }
+        solved = submissions.solved_exercises()
+        self._name = min(self._pages, key=lambda name: name in solved)
+        self._show, self._status, self._running_verb = show, "", ""
+        self._busy, self._view_lock = threading.Lock(), threading.Lock()
+
+    def click(self, click: Click) -> None:
+        """Handle a click, and return when its action has finished.
+
+        While an action is running, only Hint and Stop are accepted. While a tab is opening, other clicks wait for it.
+        """
+        page = self._pages[self._name]
+        if click.verb == "hint":
+            page.wants_hint = True
+        elif click.verb == "stop" and isinstance(page.work, RunWorkspace):
+            page.work.stop()
+        elif click.verb in _STATUS_BY_VERB and self._busy.acquire(blocking=self._running_verb == "open"):
+            try:
+                if click.verb == "open" and click.target in self._pages:
+                    self._name = click.target
+                self._run_action(self._pages[self._name], click)
+            finally:
+                self._status = self._running_verb = ""
+                self._busy.release()
+                self._set_status("")
+            return
+        self._set_status(self._status)
+
+    def _run_action(self, page: _ExerciseState, click: Click) -> None:
+        page.problem, self._running_verb = "", click.verb
+        self._set_status(
+            _SERVER_CHECK_STATUS
+            if click.verb == "check" and isinstance(page.work, ClusterWorkspace)
+            else _STATUS_BY_VERB[click.verb]
+        )
+        try:
+            self._dispatch(page, click)
+        except (LabkitError, OSError) as error:
+            page.problem = _as_sentence(str(error))
+        except Exception as error:
+            page.problem = f"This is a bug in labkit: {error!r}"  # no cell shows a thread's traceback
+            raise
+
+    def _dispatch(self, page: _ExerciseState, click: Click) -> None:
+        match click.verb, page.work:
+            case "open", RunWorkspace() as work:
+                work.find_run()
+            case "sample", RunWorkspace(sample=Run() as sample) as work:
+                work.use_run(sample)
+            case "make", RunWorkspace() as work:
+                page.points = ()
+                work.record_run(
+                    click.filled,
+                    lambda line: self._set_status(f"{_STATUS_BY_VERB['make']}. {_as_sentence(line, end='')}"),
+                )
+                if not work.task.answer:
+                    self._check(page, {})
+            case "start", ClusterWorkspace() as work:
+                page.points = ()
+                work.start()
+            case "end", ClusterWorkspace(is_started=True) as work:
+                work.end()
+            case "sql", ClusterWorkspace() as work:
+                work.run_sql(click.target, click.filled.get("sql", ""))
+            case "log", ClusterWorkspace() as work:
+                work.read_log(click.target)
+            case "check", _:
+                self._check(page, click.filled)
+
+    def _check(self, page: _ExerciseState, filled: Mapping[str, str]) -> None:
+        task, page.points, page.wants_hint = page.work.task, (), False
+        answer = [filled.get(name, "").strip() for name in task.answer]
+        if missing := [_field_label(name).lower() for name, word in zip(task.answer, answer, strict=True) if not word]:
+            raise BadInput(f"give your answer first: {' and '.join(missing)}")
+        attempt, page.points = page.work.check(answer)
+        try:
+            paths.data().mkdir(parents=True, exist_ok=True)
+            submissions.append_submission(task.name, attempt, solved=page.is_right)
+        except (OSError, BadInput) as error:  # the grade is still shown
+            page.problem = _as_sentence(f"your progress could not be saved: {error}")
+
+    def _set_status(self, status: str) -> None:
+        with self._view_lock:
+            self._status = status
+            self._show(self.view())
+
+    def view(self) -> CardView:
+        page = self._pages[self._name]
+        work, task = page.work, page.work.task
+        solved = submissions.solved_exercises() | {name for name, tab_page in self._pages.items() if tab_page.is_right}
+        servers = work.servers() if isinstance(work, ClusterWorkspace) else []
+        worksheet = work.worksheet if isinstance(work, RunWorkspace) else None
+        choices = worksheet.choices if worksheet else {"NODE": [server.name for server in servers]}
+        offers = self._available_actions(work)
+        missed = [point.hint for point in page.points if not point.right]
+        return CardView(
+            tally=f"{registry.format_progress(solved)} solved in all lessons",
+            tabs=[_build_tab(tab_page.work.task, name in solved) for name, tab_page in self._pages.items()],
+            name=task.name,
+            task=task.task,
+            offers=offers,
+            about=_describe_workspace(work),
+            servers=servers,
+            first_sql=task.first_sql if isinstance(task, Exercise) else "",
+            printed=work.printed if isinstance(work, ClusterWorkspace) and servers else [],
+            worksheet=worksheet,
+            blanks=[_parameter_field(blank) for blank in work.task.blanks] if isinstance(work, RunWorkspace) else [],
+            answers=[_answer_field(name, choices.get(name, ())) for name in task.answer if "check" in offers],
+            waiting=self._status,
+            is_busy=self._running_verb not in ("", "open"),
+            problem=page.problem,
+            remarks=[FeedbackLine(point.right, point.feedback) for point in page.points],
+            hints=list(dict.fromkeys([*missed, task.guide.hint])) if page.wants_hint else [],
+            reward=_build_solved_panel(task, solved)
+            if page.is_right or (task.name in solved and not page.points)
+            else None,
+        )
+
+    def _available_actions(self, work: ClusterWorkspace | RunWorkspace) -> dict[str, str]:
+        """Return the available actions with their button labels."""
+        if isinstance(work, ClusterWorkspace):
+            begun = {"check": "Check", "start": "Start again", "end": "Delete the servers"}
+            return begun if work.is_started else {"start": "Start"}
+        offers = {"stop": "Stop"} if self._running_verb == "make" else {}
+        if not work.task.answer:
+            return offers | {"make": "Run and check", "check": "Check my earlier runs" if work.run is None else "Check"}
+        if work.run is not None:
+            return offers | {"check": "Check"} | ({"make": "Make another run"} if work.task.of_several_runs else {})
+        if not work.has_searched:
+            return offers
+        return offers | {"make": "Make a run"} | ({"sample": "Use the recorded sample"} if work.sample else {})
+
+
+def _describe_workspace(work: ClusterWorkspace | RunWorkspace) -> str:
+    if isinstance(work, ClusterWorkspace):
+        if work.is_started:
+            return "These servers are yours to break. They are deleted when the kernel ends."
+        other = f" Those of {work.replaced_exercise} are deleted." if work.replaced_exercise else ""
+        return f"Start makes three servers for this task, in about 5 s.{other}"
+    if work.run is not None:
+        is_sample = work.run.path.is_relative_to(paths.sample_runs())
+        return f"From {'the recorded sample' if is_sample else 'your run'} {work.run.id}."
+    if not work.has_searched:
+        return ""
+    if work.unsuitable_reason:
+        return f"This task needs another run: {work.unsuitable_reason}."
+    return "This task needs a short run, which takes a minute or two."
+
+
+def _as_sentence(text: str, end: str = ".") -> str:
+    """Format a message as a sentence, but do not capitalise a leading identifier."""
+    text = escape_controls(text).rstrip()
+    is_name = any(character.isdigit() or character == "_" for character in text.partition(" ")[0])
+    return (text if is_name else text[:1].upper() + text[1:]) + end * (text[-1:] not in ".?" and "\n" not in text)
+
+
+def _field_label(name: str) -> str:
+    return _LABELS.get(name) or name.replace("_", " ").capitalize()
+
+
+def _answer_field(name: str, choices: Sequence[str]) -> InputField:
+    return InputField(
+        name, _field_label(name), "one" if choices else "wide" if name in _WIDE_FIELDS else "line", choices
+    )
+
+
+def _parameter_field(blank: ParameterField) -> InputField:
+    kind = "several" if blank.choices else "text" if blank.file else "line"
+    return InputField(blank.parameter, blank.label, kind, blank.choices, blank.first)
+
+
+def _build_tab(task: registry.Task, is_solved: bool) -> TaskTab:
+    return TaskTab(task.name, registry.format_title(task), task.guide.difficulty, task.guide.minutes, is_solved)
+
+
+def _build_solved_panel(task: registry.Task, solved: set[str]) -> SolvedPanel:
+    is_code = registry.is_solved_by_code(task)
+    name, words, lesson = "", "You have solved them all.", ""
+    if following := registry.next_unsolved(task, solved):
+        name, words = following.name, f"Next: {registry.format_title(following)} ({following.guide.tag})"
+        if following.lesson != task.lesson:
+            words, lesson = f"{words}, in lesson {following.lesson[:2]}", following.lesson
+    return SolvedPanel(task.guide.explanation, task.caution, task.guide.solution, is_code, name, words, lesson)

@@ -1,0 +1,75 @@
+"""The registry of all exercises, in course order."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection, Mapping
+from functools import cache
+from typing import TYPE_CHECKING, TypeAlias, get_args
+
+from labkit.course.exercises.on_servers import EXERCISES
+from labkit.course.exercises.on_servers.exercise import Exercise
+from labkit.course.exercises.rubric import Difficulty
+from labkit.errors import BadInput
+
+if TYPE_CHECKING:
+    from labkit.course.exercises.on_runs.grading import RunExercise
+
+Task: TypeAlias = "Exercise | RunExercise"
+
+
+@cache
+def all_exercises() -> Mapping[str, Task]:
+    """Return all exercises by name, ordered by lesson and difficulty. Those with `repeats` come last in a lesson."""
+    from labkit.course.exercises.on_runs import RUN_EXERCISES  # imported here because it loads pandas
+
+    def sort_key(task: Task) -> tuple[str, bool, int, int]:
+        repeats = not isinstance(task, Exercise) and task.repeats
+        return task.lesson, repeats, get_args(Difficulty).index(task.guide.difficulty), task.guide.minutes
+
+    exercises: list[Task] = [*EXERCISES.values(), *RUN_EXERCISES.values()]
+    return {task.name: task for task in sorted(exercises, key=sort_key)}
+
+
+def get_exercise(name: str) -> Task:
+    """Return the exercise with this name. Raises BadInput with a close match or the list of names."""
+    if name in EXERCISES:
+        return EXERCISES[name]
+    if name in all_exercises():
+        return all_exercises()[name]
+    near = difflib.get_close_matches(name, all_exercises(), n=1)
+    hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(all_exercises())}"
+    raise BadInput(f"unknown exercise {name!r}; {hint}")
+
+
+def lesson_exercises(notebook: str) -> list[Task]:
+    return [task for task in all_exercises().values() if task.lesson == notebook]
+
+
+def next_unsolved(task: Task, solved: Collection[str]) -> Task | None:
+    """Return the next unsolved exercise: from the same lesson, else from a later one, else from an earlier one."""
+    unsolved = [other for other in all_exercises().values() if other.name != task.name and other.name not in solved]
+    return min(unsolved, key=lambda other: (other.lesson < task.lesson, other.lesson), default=None)
+
+
+def format_title(task: Task) -> str:
+    return task.name.replace("-", " ").capitalize().replace("P99", "p99")
+
+
+def is_solved_by_code(task: Task) -> bool:
+    """Return whether the model solution is code rather than prose."""
+    return isinstance(task, Exercise) or any(blank.file for blank in task.blanks)
+
+
+def format_progress(solved: Collection[str]) -> str:
+    """Format the student's progress, such as `6 of 34`."""
+    return f"{len(all_exercises().keys() & solved)} of {len(all_exercises())}"
+
+
+def format_listing(tasks: Collection[Task], solved: Collection[str]) -> list[str]:
+    """Format one line per exercise for the terminal."""
+    return [
+        f"{task.name:<24} {task.lesson.removesuffix('.ipynb'):<30} {task.guide.difficulty:<6} "
+        f"{task.guide.minutes:>2} min  {'solved' * (task.name in solved)}".rstrip()
+        for task in tasks
+    ]

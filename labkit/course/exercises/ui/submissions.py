@@ -1,0 +1,78 @@
+"""The log of graded submissions: checks.jsonl in the data folder, with one line per submission.
+
+A teacher can regrade the last submission, and the lines with `solved` are the student's progress. Each line is appended
+in a single write, so concurrent processes lose nothing and corruption affects only the damaged lines.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from labkit._internal import files, paths
+from labkit._internal.remedies import advice
+from labkit.errors import BadInput
+
+DEFAULT_CLUSTER = "exercise"
+_MAX_LINES = 100_000
+
+
+@dataclass(frozen=True)
+class Submission:
+    """A student's answer, and the cluster or run that it is graded against. Without `run`, labkit chooses one.
+
+    `cluster` is None for a notebook's temporary cluster, which is not available for regrading.
+    """
+
+    answer: Sequence[str]
+    cluster: str | None = DEFAULT_CLUSTER
+    run: str | None = None
+
+
+def log_path() -> Path:
+    """Return the path of the log. Raises BadInput if it is a special file such as a pipe, which could block."""
+    path = paths.data() / "checks.jsonl"
+    if path.exists() and not path.is_file():
+        raise BadInput(f"{path} is not a regular file", remedy=advice("remove it"))
+    return path
+
+
+def append_submission(exercise: str, attempt: Submission, *, solved: bool) -> None:
+    """Append a submission to the log. Raises OSError, BadInput."""
+    with log_path().open("a+b", buffering=0) as log:
+        is_torn = log.tell() and os.pread(log.fileno(), 1, log.tell() - 1) != b"\n"
+        line = json.dumps({"exercise": exercise} | asdict(attempt) | {"solved": solved})
+        log.write((f"\n{line}\n" if is_torn else f"{line}\n").encode())
+
+
+def last_submission(exercise: str) -> Submission | None:
+    """Return the exercise's latest submission that can be regraded. Raises OSError, BadInput."""
+    for line in _read_newest_first():
+        match line:
+            case {"exercise": of, "answer": list(words), "cluster": str(name), "run": str() | None as run}:
+                if of == exercise:
+                    return Submission([str(word) for word in words], name, run)
+    return None
+
+
+def solved_exercises() -> set[str]:
+    """Return the names of the exercises that were ever solved, or an empty set if the log is unreadable."""
+    names = set()
+    with contextlib.suppress(OSError, BadInput):
+        for line in _read_newest_first():
+            match line:
+                case {"exercise": str(name), "solved": True}:
+                    names.add(name)
+    return names
+
+
+def _read_newest_first() -> Iterator[object]:
+    for line in reversed(files.read_tail(log_path(), _MAX_LINES).splitlines()):
+        try:
+            yield json.loads(line)
+        except (ValueError, RecursionError):  # a crash or a full disk leaves part of a line
+            continue

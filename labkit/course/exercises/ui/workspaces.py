@@ -1,0 +1,185 @@
+"""The resources with which a student works on one exercise in a notebook: a temporary cluster or a recorded run."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+from labkit._internal import background_tasks, paths
+from labkit.clusters.cluster import Cluster
+from labkit.course.exercises.on_runs.grading import RunExercise, Worksheet, require_sealed_parameters
+from labkit.course.exercises.on_servers import psql_console
+from labkit.course.exercises.on_servers.exercise import Exercise
+from labkit.course.exercises.rubric import RubricPoint
+from labkit.course.exercises.ui import run_process
+from labkit.course.exercises.ui.submissions import Submission
+from labkit.course.exercises.ui.view import ConsoleOutput, ServerStatus
+from labkit.course.runtime.lesson_spec import load_lesson
+from labkit.errors import BadInput, RunError
+from labkit.results.store import Run, RunStore
+
+_LOG_LINES = 8
+
+
+@dataclass(frozen=True)
+class _ActiveCluster:
+    name: str
+    cluster: Cluster
+    cleanup: contextlib.ExitStack
+
+
+class ClusterWorkspace:
+    """The temporary cluster of an exercise on live servers.
+
+    A process has one such cluster at a time. It outlives the widget, because the widget's cell may be run again.
+    """
+
+    _active: ClassVar[_ActiveCluster | None] = None
+    _lock: ClassVar[threading.RLock] = threading.RLock()
+
+    def __init__(self, task: Exercise) -> None:
+        self.task = task
+        self.printed: list[ConsoleOutput] = []
+
+    @property
+    def is_started(self) -> bool:
+        return (active := ClusterWorkspace._active) is not None and active.name == self.task.name
+
+    @property
+    def replaced_exercise(self) -> str:
+        """The name of the other exercise whose cluster `start` would delete, or "" if there is none."""
+        return active.name if (active := ClusterWorkspace._active) and not self.is_started else ""
+
+    def start(self) -> None:
+        with self._lock, contextlib.ExitStack() as cleanup:
+            self.end()
+            self.printed = []
+            cluster = cleanup.enter_context(psql_console.exercise_cluster(self.task))
+            ClusterWorkspace._active = _ActiveCluster(self.task.name, cluster, cleanup.pop_all())
+
+    @classmethod
+    def end(cls) -> None:
+        with cls._lock:
+            active, cls._active = cls._active, None
+            if active is not None:
+                active.cleanup.close()
+
+    def servers(self) -> list[ServerStatus]:
+        nodes = active.cluster.nodes if (active := ClusterWorkspace._active) and active.name == self.task.name else ()
+        return [ServerStatus(node.name, node.port, node.control.running()) for node in nodes]
+
+    def run_sql(self, server: str, typed: str) -> None:
+        """Run the input in psql on the named server, or on every running server if `server` is empty."""
+        if not typed.strip():
+            raise BadInput("type a statement first")
+        with self._lock:
+            running = [node for node in self._cluster().nodes if node.control.running()]
+            nodes = [self._cluster().node(server)] if server else running
+            self.printed = [ConsoleOutput(node.name, psql_console.run_psql(node, typed)) for node in nodes]
+
+    def read_log(self, server: str) -> None:
+        self.printed = [
+            ConsoleOutput(f"the log of {server}", self._cluster().node(server).control.log_tail(_LOG_LINES))
+        ]
+
+    def check(self, answer: Sequence[str]) -> tuple[Submission, list[RubricPoint]]:
+        with self._lock:
+            return Submission(answer, cluster=None), self.task.check(self._cluster(), answer)
+
+    def _cluster(self) -> Cluster:
+        if (active := ClusterWorkspace._active) is None or active.name != self.task.name:
+            raise BadInput("the servers of this exercise are gone; start it again")
+        return active.cluster
+
+
+atexit.register(ClusterWorkspace.end)
+
+
+class RunWorkspace:
+    """The run against which an answer is graded, and its worksheet. `unsuitable_reason` explains a missing run."""
+
+    def __init__(self, task: RunExercise, lesson_run: Run | None) -> None:
+        self.task = task
+        self.run: Run | None = None
+        self.worksheet: Worksheet | None = None
+        self.unsuitable_reason, self.has_searched = "", False
+        self.sample: Run | None = None
+        """A bundled sample run that the student may use instead."""
+        self._lesson_run = (
+            lesson_run if lesson_run and lesson_run.experiment == task.experiment and not task.of_several_runs else None
+        )
+        self._process: run_process.RunProcess | None = None
+
+    def find_run(self) -> None:
+        """Select the lesson's run if it suits the exercise, and otherwise the student's newest suitable run."""
+        try:
+            if self.task.worksheet is not None and self.run is None:
+                self._select_run()
+        finally:
+            self.has_searched = True
+
+    def _select_run(self) -> None:
+        if self._lesson_run is not None:
+            with contextlib.suppress(RunError):
+                self.use_run(self._lesson_run)
+                return
+        if own := self._newest_suitable(RunStore(paths.runs())):
+            self.use_run(own)
+        elif not self.task.of_several_runs:
+            reason = self.unsuitable_reason  # keep the reason for the student's run, not a sample's
+            self.sample = self._newest_suitable(RunStore(paths.sample_runs()), load_lesson(self.task.lesson).sample)
+            self.unsuitable_reason = reason
+
+    def use_run(self, run: Run) -> None:
+        """Select `run` for grading. Raises RunError if it does not suit the exercise."""
+        self.worksheet, self.run = self._build_worksheet(run), run
+        self.unsuitable_reason, self.sample = "", None
+
+    def record_run(self, filled: Mapping[str, str], on_progress: Callable[[str], None]) -> None:
+        self._process = run_process.RunProcess()
+        with run_process.run_parameters(self.task, filled) as values:
+            background_tasks.stop_all()
+            self.use_run(self._process.make(self.task.experiment, values, on_progress))
+
+    def stop(self) -> None:
+        if self._process is not None:
+            self._process.stop()
+
+    def check(self, answer: Sequence[str]) -> tuple[Submission, list[RubricPoint]]:
+        if self.run is not None:
+            run, points = self.run, self.task.check(self.run, answer)
+        elif (store := RunStore(paths.runs())).ids(self.task.experiment):
+            run, points = self.task.grade_own_runs(store, answer)
+        else:
+            raise BadInput("there is no run of yours to check; make one first")
+        return Submission(answer, run=str(run.path)), points
+
+    def _newest_suitable(self, store: RunStore, preferred: str = "") -> Run | None:
+        """Return the newest suitable run in the store, preferring those with `preferred` in their name."""
+        for name in sorted(store.ids(self.task.experiment), key=lambda name: preferred in name)[::-1]:
+            with contextlib.suppress(RunError):
+                require_sealed_parameters(run := store.open(name))
+                self._build_worksheet(run)
+                return run
+        return None
+
+    def _build_worksheet(self, run: Run) -> Worksheet | None:
+        """Build the worksheet, and check with dummy answers that the run can be graded. Raises RunError if not."""
+        task = self.task
+        if task.worksheet is None:
+            return None
+        try:
+            if not task.of_several_runs:  # any answer will do, since a check validates the run first
+                with contextlib.suppress(BadInput):
+                    task.check(run, ["1"] * len(task.answer))
+            worksheet = task.worksheet(run)
+            if worksheet.choices:
+                task.check(run, [next(iter(worksheet.choices.get(name, ())), "1") for name in task.answer])
+        except RunError as error:
+            self.unsuitable_reason = self.unsuitable_reason or error.reason
+            raise
+        return worksheet

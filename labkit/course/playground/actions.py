@@ -1,0 +1,214 @@
+"""The actions that a user can apply to a server: their labels and preconditions. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from labkit.analysis.animation import Icon
+from labkit.course.playground.cluster_state import ClusterState, ServerState
+
+
+@dataclass(frozen=True)
+class ActionSpec:
+    """The definition of an action. In its texts, `{}` stands for the server's name.
+
+    `why_not` returns the reason why the action is unavailable, or an empty string. `wide` marks repair actions, which
+    get a full-width button.
+    """
+
+    name: str
+    words: str
+    sign: Icon
+    under_way: str
+    done: str
+    explanation: str
+    why_not: Callable[[ClusterState, ServerState], str]
+    wide: bool = False
+
+
+def _why_not_kill(_: ClusterState, server: ServerState) -> str:
+    return "{} is dead already." if server.state == "dead" else ""
+
+
+def _refuse_unless_up(_: ClusterState, server: ServerState) -> str:
+    return "" if server.state == "up" else f"{{}} is {server.state} at the moment."
+
+
+def _why_not_cut(now: ClusterState, server: ServerState) -> str:
+    return _refuse_unless_up(now, server) or ("{} is partitioned already." if server.cut else "")
+
+
+def _why_not_thaw(_: ClusterState, server: ServerState) -> str:
+    return "" if server.state == "frozen" else "{} is not frozen."
+
+
+def _why_not_reconnect(_: ClusterState, server: ServerState) -> str:
+    return "{} is dead. Start it first." if server.state == "dead" else "" if server.cut else "{} is not partitioned."
+
+
+def _why_not_start(now: ClusterState, server: ServerState) -> str:
+    if server.state != "dead":
+        return "{} is already running."
+    if server.astray and not _why_not_rejoin(now, server):
+        return f"{{}} would not follow {now.primary.name}. Make it a replica."
+    return ""
+
+
+def _why_not_promote(now: ClusterState, server: ServerState) -> str:
+    if now.manager:
+        return f"{now.manager} decides who takes over."
+    if server in now.primaries:
+        return "{} is the primary already." if server.leads else "{} was fenced. Let another server take over."
+    if now.is_split_brain:
+        return "There are two primaries. Make one of them a replica first."
+    if now.reachable_primaries or now.primary.state == "starting":
+        return f"{now.primary.name} is the primary, and it is alive. Nobody needs to take over."
+    return "" if server.is_reachable else f"{{}} is {server.unreachable_reason}, so it cannot take over."
+
+
+def _why_not_promote_unfenced(now: ClusterState, server: ServerState) -> str:
+    return _why_not_promote(now, server) or ("" if now.primary.leads else f"{now.primary.name} is fenced already.")
+
+
+def _why_not_rejoin(now: ClusterState, server: ServerState) -> str:
+    if now.manager:
+        return f"{now.manager} rejoins it as a replica."
+    if not [primary for primary in now.reachable_primaries if primary != server]:
+        return (
+            "{} is the only primary."
+            if server in now.reachable_primaries
+            else "There is no primary that {} could follow."
+        )
+    if any(primary.leads and primary.state == "up" and primary.cut for primary in now.primaries if primary != server):
+        return "There are two primaries. Make one of them a replica first."
+    if server.leads:
+        return ""
+    if now.is_split_brain:
+        return "There are two primaries. Make one of them a replica first."
+    return "" if server.astray else "{} is a replica already."
+
+
+ACTIONS = {
+    action.name: action
+    for action in (
+        ActionSpec(
+            "promote",
+            "{} takes over",
+            "crown",
+            "{} takes over",
+            "{} was told to take over",
+            "The old primary is fenced, so that it stays down. Then pg_promote() promotes this replica.",
+            _why_not_promote,
+            wide=True,
+        ),
+        ActionSpec(
+            "start",
+            "Start it again",
+            "start",
+            "Starting {}",
+            "{} was started",
+            "The server starts in its previous role and recovers from its WAL.",
+            _why_not_start,
+            wide=True,
+        ),
+        ActionSpec(
+            "rejoin",
+            "Make it a replica",
+            "copy",
+            "Making {} a replica",
+            "{} was made a replica",
+            "The server is rewound (pg_rewind) and follows the primary. Its unreplicated orders are discarded.",
+            _why_not_rejoin,
+            wide=True,
+        ),
+        ActionSpec(
+            "thaw",
+            "Thaw it",
+            "start",
+            "Thawing {}",
+            "{} was thawed",
+            "SIGCONT: the server's processes resume.",
+            _why_not_thaw,
+            wide=True,
+        ),
+        ActionSpec(
+            "reconnect",
+            "Reconnect it",
+            "start",
+            "Reconnecting {}",
+            "{} was reconnected",
+            "The network partition ends: the other servers reach this one again.",
+            _why_not_reconnect,
+            wide=True,
+        ),
+        ActionSpec(
+            "unplug",
+            "Pull the plug",
+            "plug",
+            "Pulling the plug of {}",
+            "The plug of {} was pulled",
+            "The server dies, and the WAL that is still in flight is lost.",
+            _why_not_kill,
+        ),
+        ActionSpec(
+            "kill",
+            "kill -9",
+            "kill",
+            "Killing {}",
+            "{} was killed",
+            "SIGKILL: PostgreSQL dies but the machine stays up, so WAL that was already sent still arrives.",
+            _why_not_kill,
+        ),
+        ActionSpec(
+            "freeze",
+            "freeze",
+            "freeze",
+            "Freezing {}",
+            "{} was frozen",
+            "SIGSTOP: the server hangs. Connections stay open, but get no response.",
+            _refuse_unless_up,
+        ),
+        ActionSpec(
+            "cut",
+            "cut off",
+            "cut",
+            "Cutting {} off",
+            "{} was cut off",
+            "A network partition separates this server from the others. Customers and readers still reach it.",
+            _why_not_cut,
+        ),
+        ActionSpec(
+            "promote_unfenced",
+            "take over, no fence",
+            "fence",
+            "{} takes over without fencing",
+            "{} was told to take over without fencing",
+            "pg_promote() promotes this replica, and the old primary is not fenced. The result is split brain.",
+            _why_not_promote_unfenced,
+        ),
+    )
+}
+
+
+def refusal_reason(now: ClusterState, verb: str, server: str) -> str:
+    """Return the reason why the action is unavailable for the server, or an empty string."""
+    return ACTIONS[verb].why_not(now, now.server(server)).format(server)
+
+
+def switch_refusal_reason(now: ClusterState, switch: str) -> str:
+    """Return the reason why the switch cannot be set, or an empty string.
+
+    An HA manager passes settings through its DCS, so it cannot reconfigure a frozen or partitioned primary.
+    """
+    unreachable = [
+        primary for primary in now.primaries if primary.leads and primary.state != "dead" and primary.unreachable_reason
+    ]
+    if now.manager and unreachable and switch in ("confirm", "stored"):
+        return f"{unreachable[0].name} is {unreachable[0].unreachable_reason}, so {now.manager} cannot reconfigure it."
+    return ""
+
+
+def available_actions(now: ClusterState, server: str) -> list[ActionSpec]:
+    """Return the actions that are currently available for the server."""
+    return [action for action in ACTIONS.values() if not refusal_reason(now, action.name, server)]

@@ -1,0 +1,163 @@
+"""Fault injection and repair for the playground's servers. The `patroni` module has the variant with Patroni."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import Literal
+
+import psutil
+
+from labkit._internal.progress import log
+from labkit._internal.replication import Replication
+from labkit.analysis.animation import LeaderLease
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.relays.control import Relays
+from labkit.clusters.system import processes
+from labkit.errors import ClusterError
+from labkit.ha.temporary import factory
+from labkit.ha.temporary.cluster import TemporaryCluster
+
+SERVER_SETTINGS = {
+    "wal_retrieve_retry_interval": "250ms",  # not lower: a replica may retry a dead primary for an hour
+    "wal_keep_size": "64MB",
+    "min_wal_size": "32MB",
+    "max_wal_size": "64MB",
+    "max_slot_wal_keep_size": "512MB",
+    "max_connections": "60",
+    "log_replication_commands": "off",
+}
+"""Settings that limit resource use, so that the playground can run for hours on a laptop."""
+_MAX_LOG_BYTES = 4 * 2**20
+
+
+class ClusterControl:
+    """Controls three embedded servers that replicate through TCP relays.
+
+    Actions run one at a time, and raise ClusterError or WaitTimeout.
+    """
+
+    manager = ""
+    """The name of the HA manager that promotes and rejoins servers; empty if the user does."""
+
+    def __init__(self, cluster: Cluster, links: Relays) -> None:
+        self.cluster, self.links = cluster, links
+        self._delay_ms: dict[str, float] = {}
+
+    # --- non-blocking methods, safe to call while an action runs ----------------------------------------------------
+
+    def postmaster_status(self, node: Node) -> tuple[Literal["up", "dead", "frozen"], int | None]:
+        """Return the state and the PID of the node's postmaster."""
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if postmaster := processes.find_postmaster(server_of(node).data_directory):
+                return "frozen" if postmaster.status() == psutil.STATUS_STOPPED else "up", postmaster.pid
+        return "dead", None
+
+    def is_fenced(self, node: Node) -> bool:
+        """Return whether a former primary is prevented from restarting as a second primary."""
+        return bool(self.manager) or not server_of(node).starts_as_primary
+
+    def lease(self) -> LeaderLease | None:
+        """Return the HA manager's leader lease, or None without a manager."""
+        return None
+
+    def trim_logs(self) -> None:
+        """Truncate large log files. A replica that cannot follow its primary logs several errors a second."""
+        for path in (*self.links.folder.glob("*.log"), *self.links.folder.glob("*/*.log")):
+            with contextlib.suppress(OSError), path.open("r+b") as file:
+                if path.stat().st_size > _MAX_LOG_BYTES:
+                    file.truncate(0)
+
+    # --- actions ----------------------------------------------------------------------------------------------------
+
+    def unplug(self, node: Node) -> None:
+        """Simulate a power failure: kill the server and drop the WAL that is in flight on its links."""
+        if any(self._delay_ms.values()):  # cut first, or the delayed WAL would arrive while the processes are killed
+            self.cut(node)
+            self.kill(node)
+        else:  # kill first, or the server would acknowledge more orders between the cut and the kill
+            self.kill(node)
+            self.cut(node)
+
+    def kill(self, node: Node) -> None:
+        node.kill()
+
+    def freeze(self, node: Node) -> None:
+        node.freeze()
+
+    def thaw(self, node: Node) -> None:
+        node.resume()
+
+    def cut(self, node: Node) -> None:
+        self.links.partition(node.name)
+
+    def reconnect(self, node: Node) -> None:
+        self.links.reconnect(node.name)
+
+    def start(self, node: Node) -> None:
+        """Reconnect the server to the network and start it."""
+        self.reconnect(node)
+        node.start()
+
+    def promote(self, node: Node, old: Node, *, fence: bool, on_promoted: Callable[[Node], None]) -> None:
+        del old, fence, on_promoted
+        raise ClusterError(f"{self.manager} decides who takes over", node=node.name)
+
+    def rejoin(self, node: Node) -> None:
+        raise ClusterError(f"{self.manager} rejoins it as a replica", node=node.name)
+
+    def set_sync_replication(self, replication: Replication, primaries: Sequence[Node]) -> None:
+        """Apply the synchronous replication setting to the responsive `primaries`, even with no replica connected."""
+        del primaries
+        self.cluster.synchronous(replication.mode, replication.k, replication.level, wait=False)
+
+    def set_replica_delay(self, delay_ms: float, primary: str) -> None:
+        """Set the network delay of the replicas. The primary's link gets none, so that pg_rewind from it is fast."""
+        for node in self.cluster.nodes:
+            wanted = 0.0 if node.name == primary else delay_ms
+            if self._delay_ms.get(node.name, 0.0) != wanted:
+                self.links.delay(node.name, wanted)
+                self._delay_ms[node.name] = wanted
+
+    def kill_all(self) -> None:
+        """Kill all servers and their helper processes, so that a running action fails immediately."""
+        processes.kill_in_folder(self.links.folder)
+
+
+class UnmanagedControl(ClusterControl):
+    """Controls a cluster without an HA manager, where the user promotes and rejoins servers."""
+
+    cluster: TemporaryCluster
+
+    def promote(self, node: Node, old: Node, *, fence: bool, on_promoted: Callable[[Node], None]) -> None:
+        def is_from_other_thread(record: logging.LogRecord) -> bool:
+            return record.thread != thread
+
+        # Suppress the failover's warning about lost commits. It also counts unacknowledged ones, so its number would
+        # differ from the one on the page.
+        thread = threading.get_ident()
+        log.addFilter(is_from_other_thread)
+        try:
+            self.cluster.failover(node, accept_data_loss=True, old=old, fence=fence, on_promoted=on_promoted)
+        finally:
+            log.removeFilter(is_from_other_thread)
+
+    def rejoin(self, node: Node) -> None:
+        self.links.heal(node.name)
+        self._delay_ms.pop(node.name, None)
+        self.cluster.rejoin(node)
+
+
+ControlFactory = Callable[[], AbstractContextManager[ClusterControl]]
+
+
+@contextlib.contextmanager
+def unmanaged_cluster() -> Iterator[ClusterControl]:
+    """Create a temporary cluster without an HA manager. Raises the same errors as `labkit.cluster()`."""
+    with factory.cluster(2, settings=SERVER_SETTINGS) as cluster:
+        yield UnmanagedControl(cluster, cluster.relays)

@@ -1,0 +1,153 @@
+"""A snapshot of the playground's cluster, from which actions, narration and quests are derived. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from labkit.analysis.animation import AuditListing, ReaderStats, WriterStats
+from labkit.course.playground.orders import WRITERS
+
+_MAX_ORDERS_IN_FLIGHT = 150
+"""The most orders that a replica on another continent may lack and still count as caught up."""
+
+
+@dataclass(frozen=True)
+class ServerState:
+    """The state of one server.
+
+    Attributes:
+        cut: the server is partitioned from the other servers.
+        leads: the server is a primary, or would start as one.
+        follows: the server that its primary_conninfo points to.
+        astray: the server will not follow the primary until it is rejoined.
+        has, lacks: the number of acknowledged orders that the server has, and that it is missing.
+        alone: the number of orders that this primary has and another primary lacks.
+    """
+
+    name: str
+    state: Literal["up", "dead", "frozen", "starting"] = "starting"
+    cut: bool = False
+    leads: bool = False
+    follows: str | None = None
+    streams: bool = False
+    astray: bool = False
+    timeline: int | None = None
+    wal_lsn: int | None = None
+    replayed_lsn: int | None = None
+    pid: int | None = None
+    has: int = 0
+    lacks: int = 0
+    alone: int = 0
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the server is up and the other servers can reach it."""
+        return self.state == "up" and not self.cut
+
+    @property
+    def unreachable_reason(self) -> str:
+        """Why the server is unreachable, worded to follow "pg1 is". Empty if it is reachable."""
+        return self.state if self.state != "up" else "partitioned" if self.cut else ""
+
+
+@dataclass(frozen=True)
+class AuditResult:
+    """The audit of the only primary after a promotion, a restart or the end of a split brain.
+
+    `switches` has the values from when the previous primary last served. `lost` is None until the audit has finished.
+    """
+
+    after: Literal["promotion", "restart", "split"]
+    primary: str
+    switches: Mapping[str, str]
+    old_died: bool = False
+    took_s: float = 0.0
+    lost: int | None = None
+    listings: tuple[AuditListing, ...] = ()
+
+
+@dataclass(frozen=True)
+class ClusterState:
+    """The state of the cluster and its clients at one moment.
+
+    Attributes:
+        posts: all servers.
+        primaries: the primaries, newest last. If there is none, the most recent one.
+        reckoning: the latest audit.
+        news: no action was applied to a server since that audit began.
+        full: the writers are paused because the table has reached its size limit.
+        returning: the name of the server that is being rejoined as a replica.
+        vacant_s: how long the HA manager's leader lease has had no holder.
+    """
+
+    time_s: float
+    posts: tuple[ServerState, ...]
+    primaries: tuple[ServerState, ...]
+    switches: Mapping[str, str]
+    writers: WriterStats
+    readers: ReaderStats
+    manager: str = ""
+    reckoning: AuditResult | None = None
+    news: bool = False
+    listings: tuple[AuditListing, ...] = ()
+    full: bool = False
+    returning: str = ""
+    vacant_s: float = 0.0
+
+    def server(self, name: str) -> ServerState:
+        return next(server for server in self.posts if server.name == name)
+
+    @property
+    def primary(self) -> ServerState:
+        """The newest reachable primary or, if none is reachable, the newest primary."""
+        return self.reachable_primaries[-1] if self.reachable_primaries else self.primaries[-1]
+
+    @property
+    def reachable_primaries(self) -> list[ServerState]:
+        """The primaries that replicas can reach."""
+        return [server for server in self.primaries if server.leads and server.is_reachable]
+
+    @property
+    def replicas(self) -> list[ServerState]:
+        return [server for server in self.posts if server not in self.primaries]
+
+    @property
+    def is_split_brain(self) -> bool:
+        return len(self.primaries) > 1
+
+    @property
+    def promotion_candidates(self) -> list[ServerState]:
+        """The replicas that could be promoted now, starting with the one that would lose the fewest orders."""
+        if self.reachable_primaries or self.is_split_brain or self.primary.state == "starting":
+            return []
+        reachable = [server for server in self.replicas if server.is_reachable]
+        return sorted(reachable, key=lambda server: (server.lacks, -(server.timeline or 0), -(server.wal_lsn or 0)))
+
+    @property
+    def streaming_replicas(self) -> list[ServerState]:
+        """The replicas that are streaming WAL from the primary."""
+        streaming = [server for server in self.replicas if server.streams and server.follows == self.primary.name]
+        return [
+            server for server in streaming if server.is_reachable and not server.astray and self.reachable_primaries
+        ]
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether one primary is taking orders and both replicas are caught up."""
+        caught_up = [server for server in self.streaming_replicas if server.lacks <= _MAX_ORDERS_IN_FLIGHT]
+        return not self.returning and len(caught_up) == len(self.posts) - 1 and self.writers.per_s > 0
+
+    @property
+    def is_synchronous(self) -> bool:
+        return self.switches["confirm"] != "primary"
+
+    @property
+    def all_commits_blocked(self) -> bool:
+        """Whether the primary is up but every commit is blocked waiting for a synchronous replica."""
+        unavailable = [bool(server.unreachable_reason or server.astray) for server in self.replicas]
+        lacks_replica = self.primary.cut or (
+            any(unavailable) if self.switches["confirm"] == "first" else all(unavailable)
+        )
+        return self.is_synchronous and lacks_replica and self.primary.state == "up" and self.writers.waiting == WRITERS

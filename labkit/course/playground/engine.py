@@ -1,0 +1,322 @@
+"""The playground's engine: runs a temporary cluster under load, builds ten frames a second and executes actions.
+
+with PlaygroundEngine() as engine:
+    engine.act("unplug", "pg1")
+    since, frames = engine.frames(0, wait_s=1.0)
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Self
+
+import psycopg
+
+from labkit._internal import interrupts
+from labkit._internal.progress import log
+from labkit.analysis.animation import ActionStatus, EventMark, Frame, bad
+from labkit.clusters.node import Node, role_or_none
+from labkit.course.playground import actions, frame_builder
+from labkit.course.playground.cluster_control import ControlFactory, unmanaged_cluster
+from labkit.course.playground.cluster_state import ClusterState
+from labkit.course.playground.monitor import ClusterMonitor, RunningAction
+from labkit.course.playground.orders import Customers
+from labkit.course.playground.quests import QuestBoard
+from labkit.course.playground.settings import DELAY_MS, SWITCHES, Settings, selected_replication
+from labkit.errors import ClusterError, LabkitError
+
+FRAME_INTERVAL_S = 0.1
+KEPT_FRAMES = 3000
+"""Five minutes of frames, which is the history that the animation shows."""
+_MAX_CLOCK_STEP_S = 1.0  # so that the clock skips the time that a laptop was suspended
+_SHOW_REFUSAL_S = 5.0
+_POLL_AFTER_ACTION_TIMEOUT_S = 2.0
+_LOG_TRIM_INTERVAL_S = 30.0
+_FIRST_FRAME_TIMEOUT_S = 30.0
+_SHUTDOWN_TIMEOUT_S = 10.0
+_SWITCHES = {switch.name: switch for switch in SWITCHES}
+_RECONFIGURING_ACTIONS = ("start", "thaw", "promote", "promote_unfenced", "rejoin")
+"""Actions after which a server's settings may differ from the switches, and must be applied again."""
+
+
+class PlaygroundEngine:
+    """A running playground, as a single-use context manager. `waiting` is called with each start-up step.
+
+    Entering raises ClusterError, LoadError, ProviderUnavailable. `frames` and `act` may be called from any thread.
+
+    Attributes:
+        situation: the cluster state of the newest frame.
+        failure: the exception that stopped the monitoring thread, if any. The last frame reports it.
+    """
+
+    situation: ClusterState
+
+    def __init__(
+        self,
+        settings: Settings | None = None,
+        machines: ControlFactory = unmanaged_cluster,
+        waiting: Callable[[str], object] = log.info,
+    ) -> None:
+        self._settings, self._create_cluster, self._waiting = settings or Settings(), machines, waiting
+        self._switches: Mapping[str, str] = dict(self._settings.switches)
+        self.failure: Exception | None = None
+        self._changed = threading.Condition()
+        self._frames: deque[Frame] = deque(maxlen=KEPT_FRAMES)
+        self._frame_count = 0
+        self._wake, self._closing = threading.Event(), threading.Event()
+        self._action: RunningAction | None = None
+        self._action_is_done = self._holds_writers = False
+        self._outdated_primaries: frozenset[str] = frozenset()
+        """Primaries that were dead or frozen when a switch changed. They get no orders until they have the new setting.
+        """
+        self._action_done_s: float | None = None
+        self._lease_last_held_s = 0.0
+        self._worker: threading.Thread | None = None
+        self._refusal: tuple[float, ActionStatus] | None = None
+        self._marks: list[EventMark] = []
+        self._cleanup = contextlib.ExitStack()
+
+    def __enter__(self) -> Self:
+        with contextlib.ExitStack() as cleanup:
+            self._waiting("creating three servers")
+            self.machines = machines = cleanup.enter_context(self._create_cluster())
+            self._waiting("opening the shop")
+            self._customers = cleanup.enter_context(
+                contextlib.closing(Customers(machines.cluster, machines.links.folder))
+            )
+            self._apply_switches(self._switches, self._customers.to[0])
+            self._monitor = cleanup.enter_context(contextlib.closing(ClusterMonitor(machines, self._customers)))
+            self._quests = QuestBoard(self._settings.quests, managed=bool(machines.manager))
+            self._watcher = threading.Thread(target=self._monitor_loop, name="labkit-stage", daemon=True)
+            self._watcher.start()
+            cleanup.callback(self._stop)
+            if not self.frames(0, _FIRST_FRAME_TIMEOUT_S)[1] or self.failure:
+                raise self.failure or ClusterError(f"the servers did not respond within {_FIRST_FRAME_TIMEOUT_S:g} s")
+            self._cleanup = cleanup.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with interrupts.defer_sigterm():
+            self._cleanup.close()
+
+    def frames(self, since: int = 0, wait_s: float = 0.0) -> tuple[int, list[Frame]]:
+        """Return the next value for `since`, and the stored frames from number `since` on.
+
+        If there is no such frame yet, wait up to `wait_s` for one.
+        """
+        with self._changed:
+            self._changed.wait_for(lambda: self._frame_count > since or self._closing.is_set(), wait_s)
+            newest = itertools.islice(reversed(self._frames), max(0, self._frame_count - since))
+            return self._frame_count, list(newest)[::-1]
+
+    def act(self, verb: str, target: str) -> str:
+        """Start an action on a server, or set a switch, in the background.
+
+        Return the reason if the request is refused, otherwise an empty string.
+        """
+        with self._changed:
+            if refusal := self._refusal_reason(verb, target):
+                if self._action is None and self._frame_count:
+                    self._refusal = self.situation.time_s, ActionStatus(refusal, refused=True)
+                return refusal
+            self._action, self._refusal = RunningAction(verb, target, self.situation.time_s), None
+            self._holds_writers = verb.startswith("promote")
+            self._worker = threading.Thread(
+                target=self._run_in_worker, args=(self._action, self.situation), name="labkit-verb", daemon=True
+            )
+            self._worker.start()
+        self._wake.set()
+        return ""
+
+    # --- actions ----------------------------------------------------------------------------------------------------
+
+    def _refusal_reason(self, verb: str, target: str) -> str:
+        if self._closing.is_set() or self.failure or not self._frame_count:
+            return "The playground is not running."
+        if verb not in actions.ACTIONS and verb not in _SWITCHES:
+            return "There is no such button."
+        known = _SWITCHES[verb].values if verb in _SWITCHES else [server.name for server in self.situation.posts]
+        if target not in known:
+            return f"The argument must be one of {', '.join(known)}."
+        if self._action is not None:
+            return f"One thing at a time. {_action_status(self._action).words}."
+        if verb in _SWITCHES:
+            return actions.switch_refusal_reason(self.situation, verb)
+        return actions.refusal_reason(self.situation, verb, target)
+
+    def _run_in_worker(self, action: RunningAction, now: ClusterState) -> None:
+        failed = None
+        try:
+            if action.verb in _SWITCHES:
+                self._set_switch(action.verb, action.target, now)
+            else:
+                self._run_action(action, now)
+        except (LabkitError, psycopg.Error, OSError) as error:
+            log.info("%s %s: %s", action.verb, action.target, error)
+            reason = error.reason if isinstance(error, LabkitError) else str(error)
+            failed = ActionStatus(f"That did not work: {reason.strip().splitlines()[0]}.", refused=True)
+        finally:
+            with self._changed:
+                self._action_is_done, self._holds_writers = True, False
+                self._refusal = (self.situation.time_s, failed) if failed else None
+            self._wake.set()
+
+    def _set_switch(self, switch: str, value: str, now: ClusterState) -> None:
+        wanted = {**self._switches, switch: value}
+        if switch == "distance":
+            self.machines.set_replica_delay(DELAY_MS[value], now.primary.name)
+        elif switch != "readers":
+            self._apply_sync_replication(wanted)
+            if not now.manager and selected_replication(wanted) != selected_replication(self._switches):
+                self._outdated_primaries |= {
+                    server.name for server in now.primaries if server.state in ("dead", "frozen")
+                }
+        self._switches = wanted
+        spec = _SWITCHES[switch]
+        self._add_mark(EventMark(now.time_s, "switch", f"{spec.label.capitalize()} {spec.values[value]}"))
+
+    def _run_action(self, action: RunningAction, now: ClusterState) -> None:
+        machines, spec = self.machines, actions.ACTIONS[action.verb]
+        node, primary = machines.cluster.node(action.target), now.primary.name
+
+        def promoted(new: Node) -> None:
+            nonlocal primary
+            primary = new.name
+            self._apply_sync_replication(
+                self._switches
+            )  # the failover relaxes synchronous replication if no replica follows
+            # The failover relaxes it again if the replica then fails to follow, so keep holding the writers. No order
+            # could be acknowledged before the replica follows anyway.
+            self._holds_writers = now.is_synchronous
+            self._wake.set()
+
+        self._add_mark(EventMark(now.time_s, spec.sign, spec.done.format(node.name)))
+        try:
+            if spec.name.startswith("promote"):
+                old = machines.cluster.node(primary)
+                machines.promote(node, old, fence=spec.name == "promote", on_promoted=promoted)
+            elif spec.name == "rejoin":
+                primary = next(server.name for server in now.reachable_primaries if server.name != node.name)
+                machines.set_replica_delay(DELAY_MS[self._switches["distance"]], primary)
+                machines.rejoin(node)
+            else:
+                getattr(machines, spec.name)(node)
+        finally:
+            if spec.name in _RECONFIGURING_ACTIONS and not self._closing.is_set():
+                try:
+                    self._apply_switches(self._switches, primary)
+                finally:
+                    self._outdated_primaries -= {node.name}
+
+    def _apply_switches(self, switches: Mapping[str, str], primary: str) -> None:
+        self.machines.set_replica_delay(DELAY_MS[switches["distance"]], primary)
+        self._apply_sync_replication(switches)
+
+    def _apply_sync_replication(self, switches: Mapping[str, str]) -> None:
+        primaries = [node for node in self.machines.cluster.nodes if self._is_running_primary(node)]
+        self.machines.set_sync_replication(selected_replication(switches), primaries)
+
+    def _is_running_primary(self, node: Node) -> bool:
+        return self.machines.postmaster_status(node)[0] == "up" and role_or_none(node) == "primary"
+
+    def _add_mark(self, mark: EventMark) -> None:
+        with self._changed:
+            self._marks.append(mark)
+
+    # --- frames -----------------------------------------------------------------------------------------------------
+
+    def _monitor_loop(self) -> None:
+        time_s, trimmed_s, before = 0.0, 0.0, time.monotonic()
+        try:
+            while not self._closing.is_set():
+                self._wake.clear()
+                began = time.monotonic()
+                time_s, before = time_s + min(max(began - before, 0.002), _MAX_CLOCK_STEP_S), began
+                self._make_frame(time_s)
+                if time_s - trimmed_s > _LOG_TRIM_INTERVAL_S:
+                    trimmed_s = time_s
+                    self.machines.trim_logs()
+                self._wake.wait(began + FRAME_INTERVAL_S - time.monotonic())
+        except Exception as error:  # report any error on the page and in `failure`
+            if not self._closing.is_set():
+                self.failure = error
+                log.error("the playground has stopped", exc_info=not isinstance(error, LabkitError))
+                with self._changed:
+                    self._append_frame(
+                        Frame(time_s, (bad("The playground has stopped."),), (str(error).partition("\n")[0],))
+                    )
+
+    def _make_frame(self, time_s: float) -> None:
+        with self._changed:  # show an action as finished only after a poll that began after its end
+            action, is_done, switches = self._action, self._action_is_done, self._switches
+        now = self._monitor.poll(
+            time_s, switches, action, reroute=not self._holds_writers, excluded=self._outdated_primaries
+        )
+        lease = self.machines.lease()
+        if lease is None or lease.holder:
+            self._lease_last_held_s = time_s
+        now = replace(now, vacant_s=time_s - self._lease_last_held_s)
+        if not self._frame_count and not now.is_healthy:
+            return
+        if is_done:
+            self._action_done_s = self._action_done_s or time_s
+            is_done = (
+                self._monitor.has_polled_all_since(self._action_done_s)
+                or time_s - self._action_done_s > _POLL_AFTER_ACTION_TIMEOUT_S
+            )
+        self._quests.update(now)
+        frame = replace(
+            frame_builder.build_frame(now, self._quests.next_step(now), is_safe=self._quests.is_safe),
+            quests=self._quests.shown,
+            lease=lease,
+        )
+        with self._changed:
+            if is_done:
+                self._action, self._action_is_done, self._action_done_s = None, False, None
+            if self._refusal and time_s - self._refusal[0] > _SHOW_REFUSAL_S:
+                self._refusal = None
+            marks, self._marks = (*self._marks, *self._manager_promotion_marks(now)), []
+            self.situation = now
+            doing = _action_status(self._action) if self._action else self._refusal[1] if self._refusal else None
+            self._append_frame(replace(frame, marks=marks, doing=doing))
+
+    def _manager_promotion_marks(self, now: ClusterState) -> list[EventMark]:
+        """Return an event mark if the HA manager has just promoted a server, since no click has added one."""
+        if (
+            now.manager
+            and self._frame_count
+            and now.reachable_primaries
+            and now.primary.name != self.situation.primary.name
+        ):
+            return [EventMark(now.time_s, "crown", f"{now.manager} promoted {now.primary.name}")]
+        return []
+
+    def _append_frame(self, frame: Frame) -> None:
+        self._frames.append(frame)
+        self._frame_count += 1
+        self._changed.notify_all()
+
+    def _stop(self) -> None:
+        with self._changed:
+            self._closing.set()
+            self._changed.notify_all()
+        self._wake.set()
+        self._watcher.join(_SHUTDOWN_TIMEOUT_S)
+        deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_S
+        self.machines.kill_all()
+        # Kill repeatedly: a running action may be about to start a server, which must not outlive its directory.
+        while self._worker and self._worker.is_alive() and time.monotonic() < deadline:
+            self._worker.join(0.05)
+            self.machines.kill_all()
+
+
+def _action_status(action: RunningAction) -> ActionStatus:
+    if action.verb in _SWITCHES:
+        return ActionStatus("Setting the switch")
+    return ActionStatus(actions.ACTIONS[action.verb].under_way.format(action.target), action.target)

@@ -1,0 +1,141 @@
+"""Converts a ClusterState into a frame of the cluster animation. Does no I/O."""
+
+from __future__ import annotations
+
+from functools import cache
+
+from labkit.analysis.animation import (
+    ActionButton,
+    Frame,
+    Icon,
+    PotentialLoss,
+    RichText,
+    ServerView,
+    Switch,
+    SwitchOption,
+    Tone,
+    bad,
+    format_count,
+    format_loss,
+)
+from labkit.course.playground import actions, narration
+from labkit.course.playground.cluster_state import ClusterState, ServerState
+from labkit.course.playground.narration import NextStep
+from labkit.course.playground.settings import SWITCHES, selected_replication
+
+_TOOLTIPS = {
+    ("confirm", "primary"): "synchronous_standby_names = '': asynchronous replication.",
+    ("confirm", "any"): "synchronous_standby_names = 'ANY 1 (…)': quorum commit.",
+    ("confirm", "first"): "synchronous_standby_names = 'FIRST 1 (…)': the first connected replica in the list.",
+    ("stored", "memory"): "synchronous_commit = off, or remote_write with a synchronous replica.",
+    ("stored", "disk"): "synchronous_commit = on.",
+    ("stored", "visible"): "synchronous_commit = remote_apply with a synchronous replica, otherwise on.",
+    ("distance", "room"): "No network delay.",
+    ("distance", "country"): "A network delay of 8 ms each way.",
+    ("distance", "continent"): "A network delay of 100 ms each way.",
+    ("readers", "copies"): "Each reader queries a replica (hot_standby = on) for the last acknowledged order.",
+    ("readers", "primary"): "Each reader queries the primary for the last acknowledged order.",
+}
+_cached_button = cache(ActionButton)
+"""Cached so that the thousands of stored frames share their button objects."""
+
+
+def build_frame(now: ClusterState, step: NextStep, *, is_safe: bool = False) -> Frame:
+    """Build the frame that shows `now` and the hint for the next step.
+
+    `is_safe` means that every order has waited for a replica, so none is at risk even if no replica responds now.
+    """
+    losses = [server.lacks for server in now.replicas if server.state == "up"]
+    losses = losses or [0 if is_safe else server.lacks for server in now.replicas]
+    return Frame(
+        now.time_s,
+        narration.describe_state(now),
+        step.hint,
+        tuple(_build_server_view(now, server, step) for server in now.posts),
+        now.writers,
+        now.readers,
+        at_risk=min(server.alone for server in now.primaries) if now.is_split_brain else min(losses),
+        switches=_build_switches(tuple(now.switches.items()), step.click),
+        audit=now.listings,
+    )
+
+
+def _build_server_view(now: ClusterState, server: ServerState, step: NextStep) -> ServerView:
+    is_primary = server in now.primaries and (server.leads or server.state != "up")
+    source = now.server(server.follows) if server.follows and not is_primary else None
+    return ServerView(
+        server.name,
+        "primary" if is_primary else "replica",
+        "starting" if server.name == now.returning else server.state,  # a rewind starts and stops the server; hide that
+        cut_off=server.cut and server.state != "dead",
+        timeline=server.timeline,
+        wal_lsn=server.wal_lsn,
+        replayed_lsn=server.replayed_lsn,
+        pid=server.pid,
+        follows=source.name if source and not (server.astray and now.reachable_primaries) else None,
+        wire="cut" if source and (source.cut or server.cut) else "whole",
+        has=server.has,
+        lacks=server.lacks,
+        alone=server.alone,
+        price=PotentialLoss(server.lacks) if not is_primary and server.state == "up" else None,
+        holds=_describe_missing_orders(server),
+        caption="becomes a replica" if server.name == now.returning else "",
+        offers=() if server.name == now.returning else _build_buttons(now, server, step),
+    )
+
+
+def _describe_missing_orders(server: ServerState) -> RichText:
+    """Describe how many orders an unresponsive server lacks. The animation describes running servers itself."""
+    if server.state == "up" or not server.lacks:
+        return ()
+    if server.astray and not server.leads:
+        return (f"{format_count(server.lacks, 'order')} behind",)  # not red, which would suggest data loss
+    # "up to", because the replica may have received more orders between its last response and its failure.
+    return (
+        ("up to ", bad(format_count(server.lacks, "order")), " missing") if server.follows and not server.astray else ()
+    )
+
+
+def _build_buttons(now: ClusterState, server: ServerState, step: NextStep) -> tuple[ActionButton, ...]:
+    available = actions.available_actions(now, server.name)
+    has_repair_action = any(action.wide for action in available)
+    return tuple(
+        _build_button(now, server, action, step, is_aside=has_repair_action and not action.wide) for action in available
+    )
+
+
+def _build_button(
+    now: ClusterState, server: ServerState, action: actions.ActionSpec, step: NextStep, *, is_aside: bool
+) -> ActionButton:
+    label, urged = action.words.format(server.name), step.click == (action.name, server.name)
+    sign: Icon = action.sign
+    if action.name == "promote" or (action.name == "rejoin" and server.leads):
+        rows = server.lacks if action.name == "promote" else server.alone
+        note = format_loss(PotentialLoss(rows), "order")
+        return ActionButton(
+            action.name, label, sign, note, "bad" if rows else "good", action.wide, urged, action.explanation
+        )
+    tone: Tone = "bad" if action.name == "unplug" and server in now.primaries else "plain"
+    return _cached_button(
+        action.name, label, sign, "", tone, action.wide, urged, action.explanation, is_aside and not urged
+    )
+
+
+@cache
+def _build_switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] | None) -> tuple[Switch, ...]:
+    """Build the switches, followed by a caption with the PostgreSQL settings that they select."""
+    sync = selected_replication(dict(values))
+    caption = f"synchronous_standby_names = '{sync.standby_names(['…'])}', synchronous_commit = {sync.level}"
+    switches = tuple(
+        Switch(
+            switch.name,
+            switch.label,
+            tuple(
+                SwitchOption(value, label, click == (switch.name, value), _TOOLTIPS[switch.name, value])
+                for value, label in switch.values.items()
+            ),
+            dict(values)[switch.name],
+        )
+        for switch in SWITCHES
+    )
+    return (*switches, Switch("settings", caption, (), ""))  # a switch without options shows only its label

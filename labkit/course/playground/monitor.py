@@ -1,0 +1,370 @@
+"""The cluster monitor: polls the servers, tracks their orders, routes the writers and audits a new primary.
+
+The monitor relies on the observed state and not on the user's clicks, so it also notices when Patroni or another
+program kills or promotes a server.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass, replace
+
+from labkit.analysis.animation import AuditListing, ReaderStats, Tone, WriterStats
+from labkit.clusters.node import Node
+from labkit.course.playground import orders
+from labkit.course.playground.cluster_control import ClusterControl
+from labkit.course.playground.cluster_state import AuditResult, ClusterState, ServerState
+from labkit.course.playground.node_probe import NodeProbe, ProbeResult
+from labkit.course.playground.order_tracker import OrderTracker
+from labkit.course.playground.orders import Customers
+from labkit.errors import ClusterError
+from labkit.ha.failover import readback
+from labkit.ha.failover.liveness import enforce_timeout
+from labkit.results.checkers import audit
+from labkit.results.ledger import Keys
+
+KEPT_ORDERS = 20_000
+"""The table is pruned to this many orders once it has twice as many and every server has the older ones."""
+MAX_ORDERS = 400_000
+"""The writers pause at this many orders, which takes half an hour with a server down."""
+_POLL_TIMEOUT_S = 0.06
+_MAX_LATE_KEYS = 30
+_CONNECT_GRACE_S = 4.0  # a replica on another continent needs seven round trips to connect
+_READ_WINDOW_S = 1.5
+_MAX_LISTED_ORDERS = 40
+_AUDIT_TIMEOUT_S = 10.0
+
+
+@dataclass(frozen=True)
+class _AuditedKeys:
+    """The keys that an audit found. `recovered` orders were committed although the client got no response."""
+
+    present: Keys
+    lost: Keys
+    recovered: Keys
+
+
+def _audit_orders(primary: Node, confirmed: Keys, failed: Keys, unanswered: Keys) -> _AuditedKeys:
+    """Compare the clients' outcomes with the orders on the primary. Raises ClusterError, WaitTimeout."""
+    with (
+        primary.session(connect_timeout=2) as connection,
+        enforce_timeout(_AUDIT_TIMEOUT_S, {primary.name: connection}),
+    ):
+        present, _ = readback.read_rows(connection, orders.TABLE)
+    classes = audit.classify_keys(confirmed, failed, unanswered, present)
+    return _AuditedKeys(present, classes["lost"], classes["recovered"])
+
+
+def _build_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> AuditListing:
+    """Build the list of orders that the page shows. `number` is the total; only the first keys are listed."""
+    return AuditListing(title, number, tuple(orders.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS]), tone)
+
+
+def _delete_old_orders(primary: Node, floor: int) -> None:
+    """Delete the orders whose key is below `floor`. Raises ClusterError, WaitTimeout."""
+    with (
+        primary.session(connect_timeout=2) as connection,
+        enforce_timeout(_AUDIT_TIMEOUT_S, {primary.name: connection}),
+    ):
+        connection.execute("SET synchronous_commit = local")
+        connection.execute(f"DELETE FROM {orders.TABLE} WHERE key < %s", (floor,))
+
+
+@dataclass(frozen=True)
+class RunningAction:
+    """A server action or a switch change that is in progress."""
+
+    verb: str
+    target: str
+    began_s: float
+
+
+@dataclass
+class _PolledServer:
+    """The polling state of one server. `asked` is the poll in flight, and `post` the last known state."""
+
+    node: Node
+    lookout: NodeProbe
+    server: ServerState
+    asked: Future[ProbeResult | None] | None = None
+    asked_pid: int | None = None
+    asked_of: int = 0
+    """The bitset of orders that were acknowledged when the current poll began."""
+    counted: int = -1
+    """The value of `asked_of` for the last completed poll, which cannot have seen later orders."""
+    answered_pid: int | None = None
+    asked_s: float = 0.0
+    heard_s: float = 0.0
+    """The start time of the last completed poll."""
+    fed_s: float = 0.0
+    """The last time that the server was streaming WAL, or had a known reason not to."""
+
+
+class ClusterMonitor:
+    """Builds a ClusterState from polls of all servers. Not thread-safe."""
+
+    def __init__(self, control: ClusterControl, customers: Customers) -> None:
+        self._control, self._customers, nodes = control, customers, control.cluster.nodes
+        self._servers = {
+            node.name: _PolledServer(node, NodeProbe(node, nodes), ServerState(node.name)) for node in nodes
+        }
+        self._tracker = OrderTracker(self._servers)
+        self._pool = ThreadPoolExecutor(len(nodes) + 2, "labkit-look")
+        self._primaries = list(customers.to)
+        self._latest_primary = self._primaries[0]
+        self._reads: deque[tuple[float, str, bool]] = deque()
+        self._audit_result: AuditResult | None = None
+        self._audit_began_s = self._last_served_s = self._last_action_s = 0.0
+        self._last_served_switches: Mapping[str, str] = {}
+        self._sole_primary: tuple[str, int | None] | None = None
+        """The name and the PID of the primary, as of the last poll that found exactly one."""
+        self._was_split = self._audit_due = self._died = False
+        self._audit: Future[_AuditedKeys] | None = None
+        self._lost: list[int] = []
+        self._recovered: list[int] = []
+
+    def poll(
+        self,
+        time_s: float,
+        switches: Mapping[str, str],
+        action: RunningAction | None,
+        *,
+        reroute: bool,
+        excluded: Collection[str],
+    ) -> ClusterState:
+        """Poll the servers, waiting at most 60 ms, and return the cluster's state. Raises LoadError.
+
+        If `reroute` is true, also route the writers to the running primaries, except those in `excluded`.
+        """
+        for entry in self._customers.take_finished():
+            self._tracker.record_outcome(entry)
+        if action and action.target in self._servers:
+            self._last_action_s = action.began_s
+        self._poll_servers(time_s, action)
+        returning = action.target if action and action.verb == "rejoin" else ""
+        self._update_primaries(returning)
+        self._audit_if_due(time_s, switches, action)
+        posts = {name: self._assess_server(polled, time_s, action) for name, polled in self._servers.items()}
+        primaries = tuple(posts[name] for name in self._primaries or [self._latest_primary])
+        full = self._prune_orders(primaries)
+        if reroute:
+            open_for_orders = [] if full else [p.name for p in primaries if p.state == "up"] or [self._latest_primary]
+            self._customers.send_to([name for name in open_for_orders if name not in excluded])
+        customers = self._customers
+        return ClusterState(
+            time_s,
+            tuple(posts.values()),
+            primaries,
+            switches,
+            WriterStats(
+                customers.confirmed,
+                customers.orders_per_s,
+                customers.to,
+                customers.latency_ms,
+                customers.blocked_writers,
+            ),
+            self._reader_stats(time_s, switches, primaries),
+            self._control.manager,
+            self._audit_result,
+            self._audit_began_s >= self._last_action_s,
+            self._listings(),
+            full,
+            returning,
+        )
+
+    def has_polled_all_since(self, since_s: float) -> bool:
+        """Return whether every running server has responded to a poll that began at `since_s` or later."""
+        return all(
+            polled.heard_s >= since_s for polled in self._servers.values() if polled.server.state in ("up", "starting")
+        )
+
+    def close(self) -> None:
+        """Close the connections. Kill the servers first, so that no poll is blocked on one."""
+        self._pool.shutdown(cancel_futures=True)
+        for polled in self._servers.values():
+            polled.lookout.close()
+
+    # --- the servers ------------------------------------------------------------------------------------------------
+
+    def _poll_servers(self, time_s: float, action: RunningAction | None) -> None:
+        tracker, cut, new_polls = self._tracker, self._control.links.partitioned(), []
+        for name, polled in self._servers.items():
+            state, pid = self._control.postmaster_status(polled.node)
+            if state == "frozen" and name in cut and action and action.verb.startswith("promote"):
+                continue  # a failover temporarily freezes partitioned servers; do not show that
+            is_new = state == "up" and pid != polled.answered_pid
+            polled.server = replace(polled.server, state="starting" if is_new else state, pid=pid, cut=name in cut)
+            if state == "up" and polled.asked is None:
+                polled.asked = self._pool.submit(
+                    polled.lookout.poll, tracker.newest, tracker.floor, *tracker.keys_to_poll(name, _MAX_LATE_KEYS)
+                )
+                polled.asked_pid, polled.asked_of, polled.asked_s = pid, tracker.confirmed, time_s
+                new_polls.append(polled.asked)
+        wait(new_polls, _POLL_TIMEOUT_S)
+        for name, polled in self._servers.items():
+            if polled.asked is not None and polled.asked.done():
+                seen, polled.asked = polled.asked.result(), None
+                if seen is not None:
+                    self._record_poll(name, polled, seen, time_s)
+
+    def _record_poll(self, name: str, polled: _PolledServer, seen: ProbeResult, time_s: float) -> None:
+        """Record the result of one server's poll."""
+        tracker = self._tracker
+        since = tracker.on[name] & tracker.confirmed & ~polled.asked_of if seen.role == "primary" else 0
+        tracker.on[name] = tracker.to_bitset(seen.keys) | (since if seen.complete else tracker.on[name])
+        if polled.asked_pid != polled.server.pid:  # the server has died since the poll began
+            return
+        polled.counted, polled.answered_pid, polled.heard_s = polled.asked_of, polled.asked_pid, polled.asked_s
+        self._reads.append((time_s, name, seen.sees_newest))
+        polled.server = replace(
+            polled.server,
+            state="up" if polled.server.state == "starting" else polled.server.state,
+            leads=seen.role == "primary",
+            follows=seen.follows,
+            streams=seen.streams,
+            timeline=seen.timeline,
+            wal_lsn=seen.wal_lsn,
+            replayed_lsn=seen.replayed_lsn,
+        )
+
+    def _update_primaries(self, returning: str) -> None:
+        """Update the list of primaries. A former primary is dropped once it is rejoining, or down and fenced."""
+        for name, polled in self._servers.items():
+            if name == returning:
+                polled.server = replace(polled.server, leads=False)
+            if polled.server.leads and name not in self._primaries:
+                self._primaries.append(name)
+        for name in list(self._primaries):
+            polled = self._servers[name]
+            if len(self._primaries) > 1 and polled.server.state != "up" and self._control.is_fenced(polled.node):
+                polled.server = replace(polled.server, leads=False)
+            if not polled.server.leads:
+                self._primaries.remove(name)
+        self._latest_primary = self._primaries[-1] if self._primaries else self._latest_primary
+
+    def _assess_server(self, polled: _PolledServer, time_s: float, action: RunningAction | None) -> ServerState:
+        """Return the server's state, with its order counts and whether it can follow the primary."""
+        server, tracker, primary = polled.server, self._tracker, self._servers[self._latest_primary].server
+        primary_is_reachable = primary.leads and primary.is_reachable
+        streams = (
+            server.streams
+            and server.state == "up"
+            and server.timeline == self._servers[server.follows or server.name].server.timeline
+        )
+        if streams or action or not (primary_is_reachable and server.is_reachable):
+            polled.fed_s = time_s
+        astray = (
+            server.follows not in (self._primaries or [self._latest_primary])
+            or time_s - polled.fed_s > _CONNECT_GRACE_S
+        )
+        astray |= bool(tracker.on[server.name] & tracker.gone)
+        # A streaming replica may already have the orders acknowledged since its poll, so do not count them as missing.
+        among = polled.counted if streams and primary_is_reachable and server.is_reachable else -1
+        rivals = [name for name in self._primaries if name != server.name] if server.leads else []
+        return replace(
+            server,
+            streams=streams,
+            astray=astray
+            and not server.leads
+            and server.name != self._latest_primary
+            and not _will_be_repointed(server, action),
+            has=tracker.count_present(server.name),
+            lacks=tracker.count_missing(server.name, among),
+            alone=tracker.only_on(server.name, rivals).bit_count() if rivals else 0,
+        )
+
+    def _reader_stats(
+        self, time_s: float, switches: Mapping[str, str], primaries: tuple[ServerState, ...]
+    ) -> ReaderStats:
+        """Return which servers the readers query, and the share of their recent reads that were stale."""
+        while self._reads and self._reads[0][0] < time_s - _READ_WINDOW_S:
+            self._reads.popleft()
+        leading = {primary.name for primary in primaries}
+        wanted = [name for name in self._servers if (name in leading) == (switches["readers"] == "primary")]
+        asked = tuple(name for name in wanted if self._servers[name].server.state == "up")
+        saw = [seen for _, name, seen in self._reads if name in asked]
+        return ReaderStats(asked or tuple(wanted), saw.count(False) / len(saw) if saw else None)
+
+    # --- the audit --------------------------------------------------------------------------------------------------
+
+    def _audit_if_due(self, time_s: float, switches: Mapping[str, str], action: RunningAction | None) -> None:
+        """Audit the only primary after a promotion, a restart or a split brain, or if it lacks an order."""
+        polled = self._servers[self._latest_primary]
+        server, tracker = polled.server, self._tracker
+        self._was_split |= len(self._primaries) > 1
+        if len(self._primaries) != 1 or server.state != "up":
+            # being fenced does not count as dying
+            self._died |= server.state == "dead" and not (action and action.verb.startswith("promote"))
+            self._audit = None
+            self._audit_due = self._audit_result is not None and self._audit_result.lost is None
+            return
+        if self._sole_primary is not None and (self._was_split or self._sole_primary != (server.name, server.pid)):
+            old = self._servers[self._sole_primary[0]].server
+            began_s = action.began_s if action and action.verb.startswith("promote") else self._last_served_s
+            self._audit_result = AuditResult(
+                "split" if self._was_split else "restart" if old is server else "promotion",
+                server.name,
+                self._last_served_switches,
+                old_died=self._died,
+                took_s=time_s - began_s,
+            )
+            self._audit_began_s, self._lost, self._recovered = time_s, [], []
+            self._was_split, self._audit_due, self._audit = False, True, None
+        self._sole_primary, self._died = (server.name, server.pid), False
+        if not server.cut:
+            self._last_served_s, self._last_served_switches = time_s, switches
+        if self._audit is not None and self._audit.done():
+            done, self._audit = self._audit, None
+            with contextlib.suppress(ClusterError):  # the primary failed during the audit, which stays due
+                self._record_audit(server.name, done.result())
+        # Repeat the audit if needed: the old primary's last acknowledgements may reach the ledger after it began.
+        if (
+            self._audit is None
+            and self._audit_result
+            and (self._audit_due or tracker.count_missing(server.name, polled.counted))
+        ):
+            keys = (tracker.to_keys(bits) for bits in (tracker.surviving, tracker.failed, tracker.unanswered))
+            self._audit = self._pool.submit(_audit_orders, polled.node, *keys)
+
+    def _record_audit(self, primary: str, audited: _AuditedKeys) -> None:
+        assert self._audit_result is not None
+        self._tracker.apply_audit(primary, audited.lost, audited.present)
+        self._lost += audited.lost.tolist()
+        self._recovered += audited.recovered.tolist()
+        listings = (
+            _build_listing("Acknowledged, but gone", len(self._lost), self._lost[::-1]),
+            _build_listing("Committed, but never acknowledged", len(self._recovered), self._recovered, "plain"),
+        )
+        shown = tuple(listing for listing in listings if listing.count)[:1]
+        self._audit_result, self._audit_due = replace(self._audit_result, lost=len(self._lost), listings=shown), False
+
+    def _listings(self) -> tuple[AuditListing, ...]:
+        if len(self._primaries) > 1:
+            only = {name: self._tracker.only_on(name, set(self._primaries) - {name}) for name in self._primaries}
+            return tuple(
+                _build_listing(f"Only on {name}", bits.bit_count(), self._tracker.lowest_keys(bits, _MAX_LISTED_ORDERS))
+                for name, bits in only.items()
+            )
+        serves = self._primaries and self._servers[self._latest_primary].server.is_reachable
+        return self._audit_result.listings if self._audit_result and serves else ()
+
+    def _prune_orders(self, primaries: tuple[ServerState, ...]) -> bool:
+        """Delete old orders that every server has. Return whether the table still exceeds MAX_ORDERS."""
+        tracker = self._tracker
+        if tracker.key_span >= 2 * KEPT_ORDERS and len(primaries) == 1 and self._audit is None and not self._audit_due:
+            is_idle = all(polled.asked is None and polled.server.state == "up" for polled in self._servers.values())
+            keys = tracker.key_span - KEPT_ORDERS
+            if is_idle and not any(on & tracker.gone for on in tracker.on.values()) and tracker.raise_floor(keys):
+                for polled in self._servers.values():
+                    polled.counted >>= keys
+                # If this DELETE fails, the next one removes these orders too.
+                self._pool.submit(_delete_old_orders, self._servers[self._latest_primary].node, tracker.floor)
+        return tracker.key_span >= MAX_ORDERS
+
+
+def _will_be_repointed(server: ServerState, action: RunningAction | None) -> bool:
+    """Return whether a running failover is about to point this server at the new primary."""
+    return action is not None and action.verb.startswith("promote") and server.is_reachable

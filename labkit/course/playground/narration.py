@@ -1,0 +1,178 @@
+"""The page's status sentence, and the hint for the next step towards a healthy cluster. Does no I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from labkit._internal.units import count, join_and
+from labkit.analysis.animation import RichText, bad, good, strong
+from labkit.course.playground import actions
+from labkit.course.playground.cluster_state import AuditResult, ClusterState, ServerState
+from labkit.course.playground.orders import WRITERS
+
+_ELECTION_TIMEOUT_S = 10.0
+
+
+@dataclass(frozen=True)
+class NextStep:
+    """A hint and the button that it suggests.
+
+    `click` is (action, server) or (switch, value), or None if the user should only watch.
+    """
+
+    hint: RichText
+    click: tuple[str, str] | None = None
+
+
+def describe_state(now: ClusterState) -> RichText:
+    """Describe the cluster's state in one or two sentences."""
+    primary = now.primary
+    if now.full:
+        return bad("The shop has closed."), " It opens when all three servers have every order."
+    if now.is_split_brain:
+        return _describe_split_brain(now)
+    if primary.state != "up":
+        effect = "Nobody gets a response." if primary.state == "frozen" else "Nobody can order."
+        return (bad(f"{primary.name} is {primary.state}. {effect}"),)
+    if not primary.leads:
+        return (bad("There is no primary. Nobody can order."),)
+    if now.reckoning and now.news and not primary.cut:
+        return _describe_audit(now.reckoning) + ((" ", bad("Every customer waits.")) if now.all_commits_blocked else ())
+    if now.all_commits_blocked:
+        missing = "its first replica" if now.streaming_replicas else "a replica"
+        return f"{primary.name} gets no response from {missing}. ", bad("Every customer waits.")
+    if primary.cut and now.is_synchronous:
+        return f"{primary.name} is partitioned. ", bad("No replica can acknowledge its orders.")
+    if primary.cut:
+        return f"{primary.name} is partitioned, and ", bad("acknowledges orders that no replica gets.")
+    replicas = " ".join(_describe_replica(now, server) for server in now.replicas)
+    if len(now.streaming_replicas) == len(now.replicas):
+        replicas = f"{join_and(server.name for server in now.replicas)} replicate them."
+    return (f"{primary.name} takes the orders. {replicas}",)
+
+
+def _describe_replica(now: ClusterState, replica: ServerState) -> str:
+    if replica.name == now.returning:
+        return f"{replica.name} is rejoining."
+    if replica.unreachable_reason:
+        return f"{replica.name} is {replica.unreachable_reason}."
+    if replica in now.streaming_replicas:
+        return f"{replica.name} replicates them."
+    return f"{replica.name} cannot follow the primary." if replica.astray else f"{replica.name} is connecting."
+
+
+def _describe_split_brain(now: ClusterState) -> RichText:
+    old, new = now.primaries[0], now.primaries[-1]
+    if old.state == new.state == "up":
+        if now.is_synchronous and now.writers.waiting == WRITERS:
+            return bad("Two primaries!"), " Every customer waits at a primary that has no replica."
+        if now.is_synchronous:
+            return bad("Two primaries!"), " Each acknowledges orders only if a replica follows it."
+        return bad("Two primaries!"), f" {old.name} and {new.name} acknowledge different orders."
+    out, other = (old, new) if old.state != "up" else (new, old)
+    if other.state != "up":
+        return (bad("There are two primaries, and neither responds. Nobody can order."),)
+    return f"{other.name} is primary. {out.name} is {out.state}, ", bad("and will come back as a second one.")
+
+
+def _describe_audit(audit: AuditResult) -> RichText:
+    event = {
+        "promotion": f"{audit.primary} took over in {audit.took_s:.1f} s. ",
+        "restart": f"{audit.primary} is back. ",
+        "split": f"{audit.primary} is the only primary again. ",
+    }[audit.after]
+    if audit.lost is None:
+        return event, "Every order is being looked up."
+    if audit.lost:
+        return event, bad(f"{count(audit.lost, 'acknowledged order is', 'acknowledged orders are')} gone.")
+    return event, good("No acknowledged order is lost.")
+
+
+def next_repair_step(now: ClusterState) -> NextStep:
+    """Return the next step towards a healthy cluster. There is one for every state."""
+    if now.returning:
+        return NextStep((f"{now.returning} discards its unreplicated orders and fetches the WAL that it missed.",))
+    if now.is_split_brain:
+        return _next_step_to_end_split_brain(now)
+    if not now.reachable_primaries:
+        return _next_step_to_restore_primary(now)
+    for replica in now.replicas:
+        if replica.astray and not actions.refusal_reason(now, "rejoin", replica.name):
+            why = "is dead" if replica.state == "dead" else f"does not follow {now.primary.name}"
+            hint = f"{replica.name} {why}. ", strong("Make it a replica.")
+            return NextStep(hint, ("rejoin", replica.name))
+        if replica.unreachable_reason:
+            enough = (
+                "The other replica has not become synchronous yet. "
+                if now.streaming_replicas
+                else "One replica is enough. "
+            )
+            return suggest_recovery(
+                replica, enough if now.all_commits_blocked else f"{replica.name} misses every new order. "
+            )
+    return NextStep(("Watch the replicas catch up.",))
+
+
+def suggest_recovery(server: ServerState, why: str) -> NextStep:
+    """Suggest the action that makes an unreachable server reachable: start, thaw or reconnect."""
+    if server.state == "starting":
+        return NextStep((f"{server.name} is starting and replaying its WAL.",))
+    verb = {"dead": "start", "frozen": "thaw", "up": "reconnect"}[server.state]
+    return NextStep(
+        (why, strong(f"{verb.capitalize()} {server.name}{' again' * (verb == 'start')}.")), (verb, server.name)
+    )
+
+
+def _next_step_to_restore_primary(now: ClusterState) -> NextStep:
+    old = now.primary
+    undiverged = [server for server in now.promotion_candidates if not server.astray]
+    if now.manager and (now.promotion_candidates or not old.unreachable_reason):
+        return _next_step_under_manager(now)
+    if undiverged or (now.promotion_candidates and not old.leads):
+        best = (undiverged or now.promotion_candidates)[0]
+        if old.state == "dead":
+            loss = (
+                "Orders still in flight would be lost."
+                if old.cut
+                else "Each button shows how many orders would be lost."
+            )
+            hint: RichText = (
+                "Which replica takes over? ",
+                loss if best.lacks else "Each button shows how many orders would be lost.",
+            )
+        else:
+            undo = "Thaw it" if old.state == "frozen" else "Reconnect it"
+            hint = (
+                f"{undo}, or " * bool(old.unreachable_reason),
+                strong(f"{'let' if old.unreachable_reason else 'Let'} a replica take over."),
+            )
+        return NextStep(hint, ("promote", best.name))
+    if old.leads:
+        return suggest_recovery(old, "No replica is fit to take over. ")
+    return suggest_recovery(
+        next(server for server in now.replicas if server.unreachable_reason), "No replica responds. "
+    )
+
+
+def _next_step_under_manager(now: ClusterState) -> NextStep:
+    old, watch = now.primary, strong("Watch who takes over.")
+    unreachable = [server for server in (old, *now.replicas) if server.unreachable_reason]
+    if now.vacant_s > _ELECTION_TIMEOUT_S and unreachable:
+        return suggest_recovery(unreachable[0], f"{now.manager} finds no replica that is fit to take over. ")
+    if now.vacant_s:
+        return NextStep(("Nobody holds the lease. ", watch))
+    if old.cut or old.state == "frozen":
+        return NextStep((f"{now.manager} waits until the lease has run out. ", watch))
+    return NextStep((f"{now.manager} is alive, and need not wait for the lease to run out. ", watch))
+
+
+def _next_step_to_end_split_brain(now: ClusterState) -> NextStep:
+    old, new = now.primaries[0], now.primaries[-1]
+    if now.manager:
+        return NextStep((f"Only one of them holds the lease. {now.manager} will stop the other.",))
+    for server in (old, new):
+        if not actions.refusal_reason(now, "rejoin", server.name):
+            return NextStep(
+                ("One must give up its orders. ", strong(f"Make {server.name} a replica.")), ("rejoin", server.name)
+            )
+    return suggest_recovery(new, "One of them must be reachable. ")

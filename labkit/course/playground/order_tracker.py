@@ -1,0 +1,133 @@
+"""Tracks which orders were acknowledged and which servers have them. Does no I/O.
+
+Tracking uses keys instead of WAL positions, so it stays correct across timelines, pg_rewind and split brain. A set of
+keys is a bitset: an integer whose bit n stands for the key `floor + n`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+
+from labkit.results.ledger import FAIL, OK, Keys, LedgerEntry
+
+
+class OrderTracker:
+    """Bitsets of the orders from key `floor` on. Earlier orders, which every server had, are only counted."""
+
+    def __init__(self, servers: Iterable[str]) -> None:
+        self.floor = self._earlier = 0
+        self.confirmed = self.failed = self.unanswered = 0
+        self.gone = 0
+        """Acknowledged orders that an audit found missing."""
+        self.on = dict.fromkeys(servers, 0)
+        """Server name -> the orders that it had at its last poll, plus those that it has acknowledged since."""
+        self.newest: int | None = None
+        """The key of the most recently acknowledged order."""
+
+    @property
+    def surviving(self) -> int:
+        """The bitset of acknowledged orders that are not known to be lost."""
+        return self.confirmed & ~self.gone
+
+    @property
+    def key_span(self) -> int:
+        """An upper bound on the number of keys in a server's table."""
+        return self.confirmed.bit_length()
+
+    def record_outcome(self, entry: LedgerEntry) -> None:
+        """Record the outcome of one order: acknowledged, failed or unknown."""
+        if entry.key < self.floor:
+            self._earlier += entry.kind == OK
+            return
+        bit = 1 << entry.key - self.floor
+        if entry.kind == OK:
+            self.confirmed |= bit
+            self.on[entry.node] |= bit
+            self.newest = entry.key
+        elif entry.kind == FAIL:
+            self.failed |= bit
+        else:
+            self.unanswered |= bit
+
+    def count_present(self, server: str) -> int:
+        """Count the surviving orders that the server has, including those below `floor`."""
+        return self._earlier + (self.surviving & self.on[server]).bit_count()
+
+    def count_missing(self, server: str, among: int = -1) -> int:
+        """Count the surviving orders that the server lacks, optionally only within the bitset `among`."""
+        return (self.surviving & among & ~self.on[server]).bit_count()
+
+    def only_on(self, server: str, others: Iterable[str]) -> int:
+        """Return the bitset of surviving orders that `server` has and at least one of `others` lacks."""
+        everywhere = -1
+        for other in others:
+            everywhere &= self.on[other]
+        return self.surviving & self.on[server] & ~everywhere
+
+    def keys_to_poll(self, server: str, limit: int) -> tuple[int, list[int]]:
+        """Return the keys to look for in the server's next poll.
+
+        The result is the key after the highest one seen on the server, and at most `limit` lower keys that are still
+        missing there because they may have been committed out of order.
+        """
+        top = self.on[server].bit_length()
+        return self.floor + top, self.highest_keys(self.surviving & ~self.on[server] & (1 << top) - 1, limit)
+
+    def apply_audit(self, primary: str, lost: Keys, present: Keys) -> None:
+        """Apply an audit of the only primary: mark `lost` orders as lost, and unmark those that are `present`."""
+        present_bits = self.to_bitset(present)
+        self.on[primary] |= present_bits
+        self.gone = (self.gone | self.to_bitset(lost)) & ~present_bits
+        self.unanswered &= -1 << present_bits.bit_length()
+        if self.newest is not None and self.newest >= self.floor and self.gone >> self.newest - self.floor & 1:
+            self.newest = next(iter(self.highest_keys(self.surviving, 1)), None)
+
+    def raise_floor(self, keys: int) -> bool:
+        """Raise `floor` by `keys` if every server has all surviving orders in that range. Return whether it rose."""
+        early = (1 << keys) - 1
+        if any(self.count_missing(server, early) for server in self.on):
+            return False
+        self._earlier += (self.surviving & early).bit_count()
+        self.floor += keys
+        self.confirmed, self.failed, self.unanswered, self.gone = (
+            bitset >> keys for bitset in (self.confirmed, self.failed, self.unanswered, self.gone)
+        )
+        self.on = {server: bitset >> keys for server, bitset in self.on.items()}
+        return True
+
+    def to_bitset(self, keys: Keys) -> int:
+        """Convert an array of keys to a bitset, dropping keys below `floor`."""
+        offsets = keys[keys >= self.floor] - self.floor
+        if not len(offsets):
+            return 0
+        first = int(offsets.min())
+        flags = np.zeros(int(offsets.max()) - first + 1, np.bool_)
+        flags[offsets - first] = True
+        return int.from_bytes(np.packbits(flags, bitorder="little").tobytes(), "little") << first
+
+    def to_keys(self, bits: int) -> Keys:
+        """Convert a bitset to an array of keys."""
+        packed = np.frombuffer(bits.to_bytes(bits.bit_length() // 8 + 1, "little"), np.uint8)
+        return np.flatnonzero(np.unpackbits(packed, bitorder="little")).astype(np.int64) + self.floor
+
+    def lowest_keys(self, bits: int, limit: int) -> list[int]:
+        """Return at most `limit` of the bitset's lowest keys, in ascending order."""
+        keys: list[int] = []
+        skipped = max(0, (bits & -bits).bit_length() - 1)
+        bits >>= skipped
+        while bits and len(keys) < limit:
+            lowest = bits & -bits
+            keys.append(self.floor + skipped + lowest.bit_length() - 1)
+            bits ^= lowest
+        return keys
+
+    def highest_keys(self, bits: int, limit: int) -> list[int]:
+        """Return at most `limit` of the bitset's highest keys, in descending order."""
+        keys: list[int] = []
+        while bits and len(keys) < limit:
+            offset = bits.bit_length() - 1
+            keys.append(self.floor + offset)
+            bits ^= 1 << offset
+        return keys

@@ -1,0 +1,152 @@
+"""The lifetime of one playground, shared by the web page and the widget: start-up, frame feeds and idle timeout."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType
+
+from labkit.analysis.animation import Frame, to_json
+from labkit.course.playground import cluster_control
+from labkit.course.playground.engine import PlaygroundEngine
+from labkit.course.playground.settings import PlaygroundOptions
+from labkit.errors import LabkitError
+
+POLL_INTERVAL_S = 0.025
+"""How often a page's connection checks for new frames."""
+_MAX_HISTORY_FRAMES = 600
+_STARTUP_TIME_S = -1000.0  # start-up messages get times before the engine's first frame
+IDLE_TIMEOUT_S = 60.0
+"""How long a playground keeps running after its last page was closed."""
+FIRST_PAGE_TIMEOUT_S = 600.0
+"""How long a playground waits for its first page. The user may need to copy the URL or open an SSH tunnel."""
+_MAX_CLOCK_STEP_S = 2.0
+
+
+class IdleTimer:
+    """Measures the time with no page open, excluding time in which this process was suspended (laptop sleep)."""
+
+    def __init__(self) -> None:
+        self.came = False
+        self._idle_s, self._checked_at = 0.0, time.monotonic()
+
+    def reset(self) -> None:
+        """Record that a page is open now."""
+        self.came, self._idle_s = True, 0.0
+
+    def has_expired(self) -> bool:
+        """Return whether no page has been open for too long. Call this at least once a second."""
+        before, self._checked_at = self._checked_at, time.monotonic()
+        self._idle_s += min(self._checked_at - before, _MAX_CLOCK_STEP_S)
+        return self._idle_s >= (IDLE_TIMEOUT_S if self.came else FIRST_PAGE_TIMEOUT_S)
+
+
+class PlaygroundSession:
+    """One playground from start-up to shutdown. Call `play` in the main thread; the rest works from any thread.
+
+    `ended` is empty while the playground runs, and then gives the reason why it stopped.
+    """
+
+    def __init__(self, plan: PlaygroundOptions) -> None:
+        self.audience, self.ended = IdleTimer(), ""
+        self.stage: PlaygroundEngine | None = None
+        self.waiting: list[Frame] = []
+        self._plan = plan
+        self._report_startup_step("Starting the playground")
+
+    def run(self, ending: Callable[[], object] = lambda: None) -> None:
+        """Run until no page is open, then call `ending` and delete the servers.
+
+        Raises LabkitError, KeyboardInterrupt.
+        """
+        with contextlib.ExitStack() as cleanup:
+            try:
+                self.stage = cleanup.enter_context(self._create_engine())
+                while not self.audience.has_expired():
+                    if self.stage.failure is not None:
+                        raise self.stage.failure
+                    time.sleep(0.25)
+                self.ended = "Nobody was watching, so the playground has ended."
+            except LabkitError as error:
+                self.ended = f"The playground {'has failed' if self.stage else 'cannot start'}: {error}"
+                raise
+            finally:
+                self.ended = self.ended or "The playground was stopped."
+                ending()
+
+    def act(self, verb: object, argument: object) -> str:
+        """Pass a click to the engine. Return the reason if it is refused, otherwise an empty string."""
+        if not isinstance(verb, str) or not isinstance(argument, str):
+            return "A click needs a verb and an argument, both strings."
+        if self.ended or self.stage is None:
+            return self.ended or "The servers are still starting."
+        return self.stage.act(verb, argument)
+
+    def _create_engine(self) -> PlaygroundEngine:
+        if self._plan.manager is None:
+            return PlaygroundEngine(self._plan.settings(), cluster_control.unmanaged_cluster, self._report_startup_step)
+        from labkit.course.playground import patroni  # slow to import, and only needed here
+
+        return PlaygroundEngine(
+            self._plan.settings(), lambda: patroni.patroni_cluster(self._report_startup_step), self._report_startup_step
+        )
+
+    def _report_startup_step(self, step: str) -> None:
+        story, hint = f"{step[:1].upper()}{step[1:]} …", "These are real PostgreSQL servers, and yours to break."
+        self.waiting.append(Frame(_STARTUP_TIME_S + len(self.waiting), (story,), (hint,)))
+
+
+class FrameFeed:
+    """One page's position in the stream of frames. `since` is the number of the next frame to send."""
+
+    def __init__(self, session: PlaygroundSession, since: int = 0) -> None:
+        self.since, self._session = since, session
+        self.last: Frame | None = None
+
+    def take_json(self) -> str:
+        """Return the unsent frames as JSON, or an empty string if there are none."""
+        if self._session.stage is not None:
+            self.since, frames = self._session.stage.frames(self.since)
+        else:
+            frames = [frame for frame in self._session.waiting[-1:] if frame is not self.last]
+        if not frames:
+            return ""
+        self.last = frames[-1]
+        return to_json(downsample_frames(frames))
+
+
+def downsample_frames(frames: Sequence[Frame]) -> list[Frame]:
+    """Downsample a long history for a reloaded page. Keep the last frame, and each with an event or a new status."""
+    step = 1 + len(frames) // _MAX_HISTORY_FRAMES
+    return [
+        frame
+        for index, frame in enumerate(frames)
+        if index % step == 0 or frame is frames[-1] or frame.marks or frame.story != frames[index - 1].story
+    ]
+
+
+@contextlib.contextmanager
+def handle_exit_signals() -> Iterator[None]:
+    """Treat SIGHUP as SIGTERM, and ignore a second Ctrl-C so that it cannot interrupt the cleanup.
+
+    A signal that is already ignored, as under nohup, or that has a custom handler is left unchanged.
+    """
+
+    def on_sighup(number: int, frame: FrameType | None) -> None:
+        del number, frame
+        signal.raise_signal(signal.SIGTERM)
+
+    def on_sigint(number: int, frame: FrameType | None) -> None:
+        del frame
+        signal.signal(number, lambda *_: None)  # not SIG_IGN, which child processes would inherit
+        raise KeyboardInterrupt
+
+    handlers = ((signal.SIGHUP, signal.SIG_DFL, on_sighup), (signal.SIGINT, signal.default_int_handler, on_sigint))
+    with contextlib.ExitStack() as restoring:
+        for number, default, handler in handlers:
+            if threading.current_thread() is threading.main_thread() and signal.getsignal(number) is default:
+                restoring.callback(signal.signal, number, signal.signal(number, handler))
+        yield

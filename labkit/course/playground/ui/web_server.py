@@ -1,0 +1,156 @@
+"""The HTTP server for the playground's page. It listens on loopback until no page is open or a signal stops it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import sys
+import threading
+import webbrowser
+from collections.abc import Callable, Iterator
+
+import uvicorn
+import uvloop
+from starlette.types import ASGIApp
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from labkit._internal.remedies import advice
+from labkit.clusters.system.local_ports import HOST
+from labkit.course.playground.settings import PlaygroundOptions
+from labkit.course.playground.ui.auth import TokenAuth
+from labkit.course.playground.ui.lesson_pages import LessonPages
+from labkit.course.playground.ui.session import POLL_INTERVAL_S, PlaygroundSession, handle_exit_signals
+from labkit.course.playground.ui.web_app import make_app
+from labkit.errors import BadInput
+from labkit.ha import managers
+
+CLIENT_TIMEOUT_S = 10.0
+"""The time allowed for a complete request to arrive, and for a client to read a response."""
+MAX_CONNECTIONS = 64
+_SEND_BUFFER_BYTES = 65_536  # Linux would buffer megabytes (minutes of frames) before a stalled client is noticed
+
+
+class TimeoutH11Protocol(H11Protocol):
+    """An HTTP protocol that drops clients that send no request or stop reading. An open page reconnects.
+
+    By default uvicorn waits for a client forever, and buffers whatever the client does not read.
+    """
+
+    _request_timer: asyncio.TimerHandle
+    _read_timer: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        self._request_timer = self.loop.call_later(CLIENT_TIMEOUT_S, self._abort_if_idle)
+        if len(self.connections) > MAX_CONNECTIONS:
+            # Drop the oldest idle connection, not the new one, or anybody's idle connections could lock the page out.
+            idle = [
+                connection
+                for connection in self.connections
+                if isinstance(connection, TimeoutH11Protocol) and not connection._is_responding()
+            ]
+            min(idle, key=lambda connection: connection._request_timer.when()).transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._request_timer.cancel()
+        if self._read_timer is not None:
+            self._read_timer.cancel()
+        super().connection_lost(exc)
+
+    def on_response_complete(self) -> None:
+        self._request_timer.cancel()
+        self._request_timer = self.loop.call_later(CLIENT_TIMEOUT_S, self._abort_if_idle)
+        super().on_response_complete()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._read_timer = self.loop.call_later(CLIENT_TIMEOUT_S, self.transport.abort)
+
+    def resume_writing(self) -> None:
+        if self._read_timer is not None:
+            self._read_timer.cancel()
+        super().resume_writing()
+
+    def _is_responding(self) -> bool:
+        return self.cycle is not None and self.cycle.response_started and not self.cycle.response_complete
+
+    def _abort_if_idle(self) -> None:
+        if not self._is_responding():
+            self.transport.abort()
+
+
+def serve(plan: PlaygroundOptions, *, browser: bool, say: Callable[[str], object]) -> None:
+    """Run the playground and serve its page until it ends, also by Ctrl-C. Raises LabkitError.
+
+    Call this within `interrupts.sigterm()`.
+    """
+    if plan.manager:
+        managers.get_manager(plan.manager).check()
+    session, lessons = PlaygroundSession(plan), LessonPages()
+
+    def announce_shutdown() -> None:
+        with contextlib.suppress(OSError):  # the terminal may be gone
+            say(f"{session.ended} Deleting its servers." if session.stage else "The playground has not started.")
+
+    with handle_exit_signals(), contextlib.suppress(KeyboardInterrupt), _listen(plan.port or 0) as listener:
+        auth = TokenAuth(listener.getsockname()[1])
+        with contextlib.closing(lessons), _serve_in_thread(auth.protect(make_app(session, lessons)), listener):
+            say(f"The playground is at {auth.address}")
+            say("Press Ctrl-C to stop it. It also stops a minute after you close its page.")
+            if browser and _has_display():
+                # Use a thread: with some browsers, webbrowser.open() blocks until the browser is closed.
+                threading.Thread(target=webbrowser.open, args=(auth.issue_ticket(),), daemon=True).start()
+            session.run(announce_shutdown)
+
+
+def _has_display() -> bool:
+    """Return whether a graphical browser can open. Otherwise Python would start a text browser without JavaScript."""
+    return sys.platform == "darwin" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
+
+
+def _listen(port: int) -> socket.socket:
+    try:
+        return socket.create_server((HOST, port))
+    except OSError as error:
+        remedy = advice("choose another port, or omit it to use a free one")
+        raise BadInput(f"port: {port} cannot be used ({os.strerror(error.errno or 0)})", remedy=remedy) from error
+
+
+@contextlib.contextmanager
+def _serve_in_thread(app: ASGIApp, listener: socket.socket) -> Iterator[None]:
+    """Run uvicorn in a thread. The main thread starts the PostgreSQL servers, so it must receive the signals."""
+    config = uvicorn.Config(
+        app,
+        http=TimeoutH11Protocol,
+        ws="none",
+        lifespan="off",
+        access_log=False,  # every line would contain the token
+        log_config=None,
+        log_level="error",  # uvicorn logs a warning for every bad request
+        proxy_headers=False,
+        server_header=False,
+    )
+    server, stop = uvicorn.Server(config), threading.Event()
+
+    async def serve_until_stopped() -> None:
+        serving = asyncio.create_task(server.serve([listener.dup()]))  # uvicorn closes the socket that it gets
+        while not stop.is_set() and not serving.done():
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(2 * POLL_INTERVAL_S)  # give the pages time to receive the "ended" event
+        server.should_exit = True
+        while not serving.done():
+            for connection in list(server.server_state.connections):
+                connection.transport.abort()  # uvicorn would wait for a client that has stopped reading
+            await asyncio.wait([serving], timeout=0.05)
+        serving.result()
+
+    thread = threading.Thread(target=lambda: uvloop.run(serve_until_stopped()), name="labkit-page", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()

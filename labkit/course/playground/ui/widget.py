@@ -1,0 +1,143 @@
+"""The playground's notebook widget, which relays messages between its views and the playground's process.
+
+Messages travel through the kernel, so the widget works wherever the notebook does: behind JupyterHub, over SSH or
+offline.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+import anywidget
+import traitlets
+from IPython.display import display
+
+from labkit._internal import files, paths
+from labkit.analysis import animation
+from labkit.course import outline
+from labkit.course.playground.settings import PlaygroundOptions
+
+_RESTART_HINT = "Run this cell again to play on."
+_SHUTDOWN_TIMEOUT_S = 30.0
+_REPLACE_AFTER_S, _MAX_REPLACEMENTS = 3.0, 5
+
+
+class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
+    """The widget's synchronized state.
+
+    `ended` says why the playground stopped, `still` is its last frame, and `lessons` lists the lesson files in the
+    notebook's directory.
+    """
+
+    _esm = animation.build_script() + Path(__file__).with_name("cell.js").read_text(encoding="utf-8")
+    lessons = traitlets.List(traitlets.Unicode()).tag(sync=True)
+    still = traitlets.Unicode("[]").tag(sync=True)
+    ended = traitlets.Unicode().tag(sync=True)
+
+    def __repr__(self) -> str:
+        """Return the text that a notebook shows when no kernel is running."""
+        return "The playground. Run this cell to play."
+
+
+class CellPlayground:
+    """Starts the playground's process, and displays its widget in the current cell."""
+
+    def __init__(self, plan: PlaygroundOptions) -> None:
+        self._lessons = [lesson for lesson in outline.LESSONS if Path(lesson).is_file()]
+        self._first_pong_at: dict[str, float] = {}
+        self._replacements = 0
+        self._widget = self._new_widget()
+        self._stop_reason, self._write_lock, self._input_cleanup = "", threading.Lock(), contextlib.ExitStack()
+        self._log = tempfile.TemporaryFile()  # noqa: SIM115
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "labkit.course.playground.ui.widget_backend"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self._log,
+            env=os.environ | {"LABKIT_DATA": str(paths.data())},
+            start_new_session=True,  # Jupyter sends its signals to the kernel's whole process group
+        )
+        assert self._process.stdin is not None
+        self._input = self._process.stdin
+        self._input_cleanup.callback(self._input.close)
+        self._input_cleanup.enter_context(files.drop_on_fork(self._input.fileno()))
+        settings = plan.settings()
+        self._write({"switches": dict(settings.switches), "quests": settings.quests, "manager": plan.manager})
+        self._forwarder = threading.Thread(target=self._forward_output, name="labkit-playground", daemon=True)
+        self._forwarder.start()
+        self._displayed = display(self._widget, display_id=True)
+        if self._lessons:
+            # Hidden links: when a quest's link is clicked, cell.js makes JupyterLab follow the matching one.
+            links = "".join(f'<a class="labkit-lesson" href="{each}" title="{each}"></a>' for each in self._lessons)
+            display({"text/html": f"<span hidden>{links}</span>"}, raw=True)
+
+    def _new_widget(self) -> PlaygroundWidget:
+        widget = PlaygroundWidget(lessons=self._lessons)
+        widget.on_msg(lambda _widget, content, _buffers: self._receive(content))
+        return widget
+
+    def _receive(self, message: object) -> None:
+        """Pass a view's message on to the process, or answer its ping.
+
+        If a busy browser takes over 2 s to load a widget, anywidget drops all messages to that widget for good. Its
+        view then keeps pinging although it was answered, and a new widget takes its place.
+        """
+        if not isinstance(message, dict) or message.get("kind") != "ping":
+            self._write(message)
+            return
+        first = self._first_pong_at.setdefault(str(message.get("view")), time.monotonic())
+        if time.monotonic() - first < _REPLACE_AFTER_S or self._replacements >= _MAX_REPLACEMENTS:
+            self._widget.send({"kind": "pong"})
+            return
+        self._replacements += 1
+        old, self._widget = self._widget, self._new_widget()
+        self._widget.still, self._widget.ended = old.still, old.ended
+        self._displayed.update({"text/plain": ""}, raw=True)  # or JupyterLab would keep the old view
+        self._displayed.update(self._widget)
+
+    def end(self, reason: str) -> None:
+        """Stop the playground and wait until its servers are deleted. The last frame stays visible."""
+        self._stop_reason = self._stop_reason or reason
+        self._close_input()
+        self._forwarder.join(_SHUTDOWN_TIMEOUT_S)
+
+    def _write(self, message: object) -> None:
+        with self._write_lock, contextlib.suppress(BrokenPipeError):
+            if isinstance(message, dict) and not self._input.closed:
+                self._input.write(f"{json.dumps(message)}\n".encode())
+                self._input.flush()
+
+    def _close_input(self) -> None:
+        with self._write_lock, contextlib.suppress(BrokenPipeError):
+            self._input_cleanup.close()
+
+    def _forward_output(self) -> None:
+        """Forward the process's messages to the widget until the process exits, and report a crash."""
+        assert self._process.stdout is not None
+        with self._log, self._process.stdout as lines:
+            for line in lines:
+                if not line.endswith(b"\n"):  # the process was killed in the middle of a line
+                    break
+                message = json.loads(line)
+                if message["kind"] == "ended":
+                    self._show_end(message["words"], message["still"])
+                else:
+                    self._widget.send(message)
+            self._process.wait()
+            self._close_input()
+            if not self._widget.ended:
+                self._log.seek(0)
+                last = self._log.read().decode(errors="replace").strip().rpartition("\n")[2]
+                self._show_end(f"The playground has failed: {last or 'its process was killed'}.", self._widget.still)
+
+    def _show_end(self, reason: str, still: str) -> None:
+        self._widget.still = still
+        self._widget.ended = f"{self._stop_reason or reason.rstrip('.') + '.'} {_RESTART_HINT}"

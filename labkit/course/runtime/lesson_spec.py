@@ -1,0 +1,108 @@
+"""The classes that declare a lesson. Each module in `lessons/` sets `LESSON` to a `Lesson`."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from labkit.analysis.charts import Chart
+from labkit.course import outline
+from labkit.errors import BadInput
+from labkit.experiments import catalogue, quick_preset
+from labkit.experiments.server_parameters import ServerParameters
+from labkit.results.schema import Scalar
+
+
+@dataclass(frozen=True)
+class RunAnswer:
+    """A run's answer to a question: a number in the question's unit or one of its choices, with an explanation.
+
+    If `value` is None, the run is inconclusive and `says` explains why.
+    """
+
+    value: float | str | None
+    says: str
+
+
+@dataclass(frozen=True)
+class Question:
+    """A question whose answer the student guesses before the run: a number in `unit`, or one of `choices`."""
+
+    asks: str
+    find: Callable[..., RunAnswer]
+    """Computes the answer from the run or, in a lesson without an experiment, from the notebook's arguments."""
+    unit: str = ""
+    choices: tuple[str, ...] = ()
+    parameter: str = ""
+    """A run parameter whose value is used as the guess if the student has not typed one."""
+    same: float | None = None
+    """The value that means "no difference". After a clear difference, a guess at or beyond it never counts as close."""
+
+
+@dataclass(frozen=True)
+class Lesson:
+    """A lesson's experiment, parameters and three questions. Its chart answers the first question."""
+
+    experiment: str
+    """Empty if the lesson runs no experiment."""
+    shown: Mapping[str, str]
+    """The parameters listed first in the cell, with their comments. An empty comment means the experiment's text."""
+    questions: tuple[Question, ...]
+    quick_s: int
+    """About how long the short version takes on 2 cores."""
+    defaults: Mapping[str, Scalar] = field(default_factory=dict)
+    """Defaults that override the experiment's."""
+    quick: Mapping[str, Scalar] | None = None
+    """The parameters of the short version. None means the experiment's quick.yaml."""
+    in_person: Mapping[str, Scalar] = field(default_factory=dict)
+    """Defaults that apply only in an interactive notebook."""
+    picture: Callable[..., Chart | None] | None = None
+    """Builds the lesson's chart. None means the experiment's chart."""
+    sample: str = ""
+    """Part of the ID of the sample run shown beside an inconclusive run. Empty means the newest sample."""
+
+    @property
+    def parameters(self) -> type[ServerParameters]:
+        return catalogue.get_experiment(self.experiment).parameters
+
+    def short_values(self) -> dict[str, Scalar]:
+        """Return the parameter values of the short version."""
+        if self.quick is not None:
+            return dict(self.quick)
+        preset = quick_preset.load_preset(self.parameters)  # unparsed strings
+        parsed = self.parameters.build(preset).as_dict()
+        return {name: parsed[name] for name in preset}
+
+    def full_values(self) -> dict[str, Scalar]:
+        """Return the values of the full version."""
+        return {**catalogue.default_parameters(self.experiment), **self.defaults}
+
+    def interactive_values(self) -> dict[str, Scalar]:
+        """Return the values that a person in JupyterLab gets by default."""
+        return {**self.full_values(), **self.short_values(), **self.in_person}
+
+    def cell_values(self) -> dict[str, Scalar | None]:
+        """Return the values of the unedited parameter cell. A value that differs between the versions is None."""
+        full, first_look = self.full_values(), self.interactive_values()
+        values = {name: value if first_look[name] == value else None for name, value in full.items()}
+        return {"quick": None} | {name: values[name] for name in self.shown} | values
+
+    def legacy_cell_values(self) -> dict[str, Scalar]:
+        """Return the values of the parameter cell in notebooks that were saved from labkit 0.3."""
+        values = self.interactive_values()
+        return {"quick": True} | {name: values[name] for name in self.shown}
+
+
+def notebook_for_number(number: str) -> str:
+    """Return the notebook's file name for a lesson number. Raises BadInput."""
+    known = {notebook.partition("_")[0]: notebook for notebook in outline.LESSONS}
+    if (filename := known.get(str(number).zfill(2))) is None:
+        raise BadInput(f"there is no lesson {number!r}; there are: {', '.join(known)}")
+    return filename
+
+
+def load_lesson(notebook: str) -> Lesson:
+    """Import and return the `Lesson` that belongs to a notebook's file name."""
+    lesson: Lesson = importlib.import_module(f"labkit.course.lessons.{outline.lesson_name(notebook)}").LESSON
+    return lesson

@@ -1,0 +1,282 @@
+"""The object that `labkit.lesson()` returns, with the code that reads its parameters and displays its run."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from labkit._internal import paths, progress
+from labkit.analysis.answers.html import add_no_break_spaces, render_inline_code, summary_output
+from labkit.analysis.charts import Chart, with_style_sheet
+from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
+from labkit.analysis.formatting import not_valid_sentences
+from labkit.analysis.report.run_summary import was_disturbed
+from labkit.analysis.report.template import CellExecutor, read_cells
+from labkit.course import outline
+from labkit.course.runtime import extra_sections, guesses
+from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer, load_lesson
+from labkit.errors import LabkitError, ProviderUnavailable
+from labkit.experiments import catalogue, notebook_parameters, quick_preset, run_by_name, sensitive_parameters
+from labkit.experiments.server_parameters import ServerParameters
+from labkit.results.store import Run, RunStore, read_run
+
+_RECORDED_RUN_NOTICE = "This reads a recorded run, which has its own parameters."
+_NOISE_TAGS = ("shared CPU", "noisy", "CPU quota")  # tags of warnings caused by the machine
+_NOT_MEASURED = RunAnswer(None, "The run did not measure that with these parameters.")
+_GUESSES: dict[str, dict[int, str]] = {}
+"""Guesses by notebook and question number. They are global so that they survive rerunning the lesson's cell."""
+
+
+class LessonSession:
+    """A lesson in progress: guess, run, picture, answers, more. `p` has the validated parameters as attributes."""
+
+    def __init__(self, notebook: str, namespace: Mapping[str, Any]) -> None:
+        self._notebook, self._namespace, self._lesson = notebook, namespace, load_lesson(notebook)
+        self._guesses = _GUESSES.setdefault(notebook, {})
+        self._displayed_answers: tuple[Any, list[tuple[RunAnswer, RunAnswer | None]]] | None = None
+        self._run: Run | None = None
+        self._note = ""
+        self.p: Any = read_parameters(self._lesson, namespace) if self._lesson.experiment else None
+
+    @property
+    def live(self) -> bool:
+        """Whether the notebook is interactive and may start servers. False in a batch and for a recorded run."""
+        return progress.is_interactive_notebook() and not getattr(self.p, "run_id", "")
+
+    def show(self, *things: object) -> None:
+        """Display objects from within an `if` or a loop, where a cell displays nothing by itself."""
+        from IPython.display import display
+
+        display(*things)
+
+    def guess(self) -> object:
+        """Show the three questions, with input fields for guesses if the notebook is interactive."""
+        if not progress.is_interactive_notebook():
+            return guesses.QuestionList(self._lesson.questions)
+        return guesses.build_guess_widget(self._lesson.questions, self._guesses, self._refresh_answers)
+
+    def run(self) -> Run:
+        """Run the experiment, or open the run that `run_id` names.
+
+        If a required program is missing, an interactive notebook falls back to the sample run.
+        """
+        try:
+            run = run_by_name.run(self.p)
+        except ProviderUnavailable as error:
+            if not self.live or (sample := self._sample) is None:
+                raise
+            progress.print_notice(f"{error}\n\nSo this lesson goes on with a recorded run, {sample.id}.")
+            run = sample
+        if self.live:
+            with progress.show_waiting("reading what was recorded", about_s=2):
+                catalogue.mime_bundle(run)
+        return run
+
+    def picture(self, *subject: Any) -> object:
+        """Show the run's chart. In an interactive notebook, the sample's chart follows an inconclusive run."""
+        if not self._lesson.experiment:
+            assert self._lesson.picture is not None
+            return self._lesson.picture(*subject)
+        (run,) = subject
+        self._run, self._note, carried = run, "", run._repr_mimebundle_()
+        if "text/html" not in carried:  # the run has no summary
+            return run
+        finding = self._find_answer(self._lesson.questions[0], run)
+        if finding.value is None and (sample := self._sample_for(run)):
+            change = f'set `run_id = "{sample.id.rpartition("-")[2]}"` in the parameters'
+            self._note = f"They show your run, which is inconclusive. To see the recorded run instead, {change}."
+            short = self.live and self._namespace.get("quick") is not False
+            recorded = _SampleChart(sample, self._build_chart(sample), finding.says, is_short=short)
+            return RunDisplay(run, self._build_chart(run), carried, recorded)
+        return RunDisplay(run, self._build_chart(run), carried)
+
+    def answers(self, *subject: Any) -> object:
+        """Show the run's answer to each question beside the guess. A later guess updates the display."""
+        findings = []
+        for question in self._lesson.questions:
+            finding = self._find_answer(question, *subject)
+            sample = self._sample_for(subject[0]) if finding.value is None and self._lesson.experiment else None
+            findings.append((finding, self._find_answer(question, sample) if sample else None))
+        if not progress.is_interactive_notebook():
+            return self._build_replies(findings)
+        from IPython.display import display
+
+        self._displayed_answers = (
+            display(self._build_replies(findings).output().data, raw=True, display_id=True),
+            findings,
+        )
+        return None
+
+    def more(self) -> None:
+        """Show the remaining tables and figures: on request in an interactive notebook, and all at once in a batch.
+
+        Raises RunError if the run meets the `fail_if` condition.
+        """
+        if not progress.in_report():  # `headless.execute` appends these cells to the notebook instead
+            self._show_more()
+        run = self._namespace.get("run", self._run)
+        if isinstance(run, Run) and self.p is not None and self.p.fail_if != "never":
+            catalogue.verdicts(run, self.p.fail_if)
+
+    def _show_more(self) -> None:
+        from IPython.display import display
+
+        cells, variables = read_cells(outline.extra_sections_template(self._notebook)), dict(self._namespace)
+        if progress.is_interactive_notebook():
+            self.show(extra_sections.build_sections_widget(cells, variables, self._note))
+            return
+        for each in extra_sections.cell_outputs(cells, CellExecutor(variables=variables, as_images=True)):
+            display(each["data"], metadata=each["metadata"], raw=True)
+
+    def _build_chart(self, run: Run) -> Chart | None:
+        if self._lesson.picture is not None and not run.answer.problems:
+            with contextlib.suppress(LookupError, StopIteration):  # as in `_find_answer`
+                return self._lesson.picture(run)
+        return catalogue.answer_chart(run)
+
+    def _find_answer(self, question: Question, *subject: Any) -> RunAnswer:
+        try:
+            if self._lesson.experiment and (problems := subject[0].answer.problems):
+                return RunAnswer(None, f"The run is not valid: {problems[0]}.")
+            return question.find(*subject)
+        except (LookupError, StopIteration):  # parameters can leave out the arm or mode in question
+            return _NOT_MEASURED
+        except LabkitError as error:
+            return RunAnswer(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")
+
+    def _sample_for(self, run: Run) -> Run | None:
+        """Return the sample run, unless the notebook is not interactive or `run` is that sample."""
+        sample = self._sample if progress.is_interactive_notebook() else None
+        return sample if sample is not None and sample.id != run.id else None
+
+    @functools.cached_property
+    def _sample(self) -> Run | None:
+        store = RunStore(paths.sample_runs())
+        names = [name for name in store.ids(self._lesson.experiment) if self._lesson.sample in name]
+        return read_run(store.root / names[-1]) if names else None
+
+    def _build_replies(self, findings: list[tuple[RunAnswer, RunAnswer | None]]) -> guesses.GuessResults:
+        replies = []
+        for number, (question, pair) in enumerate(zip(self._lesson.questions, findings, strict=True), start=1):
+            expected = getattr(self.p, question.parameter) if question.parameter else None
+            guess = self._guesses.get(number, "").strip() or (str(expected) if expected else "")
+            replies.append(guesses.GuessResult(question, guess, *pair))
+        return guesses.GuessResults(replies)
+
+    def _refresh_answers(self) -> None:
+        """Update the displayed answers, since a guess typed while cells run reaches the kernel only afterwards."""
+        if self._displayed_answers is not None:
+            handle, findings = self._displayed_answers
+            handle.update(self._build_replies(findings).output().data, raw=True)
+
+
+def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParameters:
+    """Validate the notebook's parameters, and print the values that the cell leaves open.
+
+    An unedited line counts as a default, so other parameters may override it: `rate` overrides `vus`. Raises BadInput
+    with all problems.
+    """
+    kind = lesson.parameters
+    if (checked := kind.checked_before()) is not None:
+        return checked
+    given = notebook_parameters.read_parameters(namespace, ["quick", *(row["name"] for row in kind.table())])
+    values = {name: value for name, value in given.values.items() if name not in given.stale}
+    sensitive_parameters.reject_if_set(values, "a notebook's parameters")
+    recorded = bool(values.get("run_id") or values.get("resume"))
+    interactive = progress.is_interactive_notebook() and not given.injected and not recorded
+    cell: Mapping[str, Any] = lesson.cell_values()
+    if given.is_earlier_copy:
+        cell = {} if interactive else lesson.legacy_cell_values()
+    unchanged = {name for name, value in cell.items() if values.get(name) == value} - given.injected
+    values = {name: value for name, value in values.items() if name not in unchanged}
+    if values.get("quick") is None:
+        values["quick"] = interactive and not given.is_earlier_copy
+    requested = quick_preset.apply_preset(kind, values, lesson.short_values())
+    defaults = {**lesson.defaults, **(lesson.in_person if interactive else {})}
+    validated = kind.model_validate(
+        defaults | {name: value for name, value in requested.items() if value is not None or name not in defaults},
+        context=given.injected,
+    )
+    validated.warn_of_ignored(values.keys(), given.injected)
+    if not progress.in_report():
+        progress.print_notice(
+            _RECORDED_RUN_NOTICE if recorded else _describe_version(validated, values["quick"], given)
+        )
+    return validated
+
+
+def _describe_version(p: ServerParameters, is_short: object, given: notebook_parameters.CellParameters) -> str:
+    """Describe which version will run, with each value that differs from its line in the parameter cell."""
+    values = p.as_dict()
+    lines = [name for name in values if name in given.in_cell - given.injected and given.values[name] != values[name]]
+    version = "short" if quick_preset.is_enabled(is_short) else "full"
+    listed = ", ".join(f"{name} = {values[name]!r}" for name in lines)
+    return f"This is the {version} version{f', with {listed}' * bool(listed)}."
+
+
+@dataclass(frozen=True)
+class _SampleChart:
+    """A sample run and its chart, shown after an inconclusive run.
+
+    `why` explains why the student's run is inconclusive, and `is_short` whether it was the short version.
+    """
+
+    run: Run
+    chart: Chart | None
+    why: str
+    is_short: bool
+
+
+@dataclass(frozen=True)
+class RunDisplay:
+    """A run's summary and chart. `carried` is the run's MIME bundle, by which reports and `collect` identify it."""
+
+    run: Run
+    chart: Chart | None
+    carried: Mapping[str, Any]
+    recorded: _SampleChart | None = None
+
+    def outputs(self) -> list[CellOutput]:
+        """Return the text and images that a notebook shows."""
+        own = [*(self.chart.outputs() if self.chart else ()), html_output(tag("em", f"run {self.run.id}"))]
+        if self.recorded is None:
+            first, rest = summary_output(self.run.answer), own
+        else:
+            first, rest = self._explain_inconclusive(self.recorded), [*own, *_sample_outputs(self.recorded)]
+        return [CellOutput({**self.carried, **first.data}), *rest]
+
+    def _ipython_display_(self) -> None:
+        display_outputs(self.outputs())
+
+    def _repr_mimebundle_(self, **_: Any) -> dict[str, Any]:
+        """Return the styled HTML that the site shows."""
+        answer = self.run.answer
+        html = tag(
+            "div.lk.lk-answer",
+            [tag("p.invalid", render_inline_code(problem)) for problem in not_valid_sentences(answer.problems)],
+            tag("p.says", tag("strong", add_no_break_spaces(answer.says)), " ", add_no_break_spaces(answer.adds)),
+            tag("p.doubt", render_inline_code(f"{answer.doubt}.")) if answer.doubt else "",
+            self.chart.html() if self.chart else "",
+            tag("small", f"run {self.run.id}"),
+        )
+        return {**self.carried, "text/html": with_style_sheet(html)}
+
+    def _explain_inconclusive(self, recorded: _SampleChart) -> CellOutput:
+        """Explain why the run is inconclusive, and how to get a clearer result."""
+        answer = self.run.answer
+        sentences = [recorded.why, *(f"{doubt.phrase}." for doubt in answer.doubts if doubt.tag in _NOISE_TAGS)]
+        sentences += ["Close other programs and run it again."] * bool(was_disturbed(self.run))
+        sentences += ["`quick = False` measures more."] * (recorded.is_short and not answer.problems)
+        heading = tag("strong", "Your run is inconclusive.") + " So a recorded one follows it."
+        return html_output(heading, render_inline_code(" ".join(sentences)))
+
+
+def _sample_outputs(recorded: _SampleChart) -> list[CellOutput]:
+    answer = recorded.run.answer
+    setup = f" ({answer.setup})" if answer.setup else ""
+    heading = html_output(tag("strong", f"Recorded{setup}: ") + add_no_break_spaces(answer.heading))
+    return [heading, *(recorded.chart.outputs() if recorded.chart else ())]

@@ -1,0 +1,83 @@
+"""The API reference pages, generated from the docstrings of labkit's public names."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+from collections.abc import Iterator
+from types import ModuleType
+from typing import Any
+
+import labkit
+from labkit import errors
+from labkit.experiments.catalogue import EXPERIMENTS
+from labkit.experiments.parameters import Parameters
+
+_SECTIONS = {
+    "Functions": "The functions to call from a notebook or a script.",
+    "Classes": "The types that the functions take and return.",
+    "Parameters of experiments": "The parameters of `labkit.run(name, …)` for each experiment.",
+    "Modules": "Groups of functions: `labkit.frames.rounds(run)`.",
+    "Errors": "All errors derive from `LabkitError`.",
+}
+
+
+def render_pages() -> dict[str, str]:
+    """Return one MyST Markdown page per section, by file name. Sphinx reads the docstrings during the build."""
+    parts: dict[str, list[str]] = {kind: [] for kind in _SECTIONS}
+    error_names = [name for name, kind in vars(errors).items() if isinstance(kind, type) and hasattr(labkit, name)]
+    for name in sorted({*dir(labkit), *error_names}, key=str.lower):
+        kind, text = _reference_entry(name, getattr(labkit, name))
+        parts[kind].append(text)
+    for name, experiment in EXPERIMENTS.items():
+        parts["Parameters of experiments"].append(
+            f"## {name}\n\n{experiment.question}\n\n{_parameter_table(experiment.parameters)}"
+        )
+    return {
+        f"{kind.split()[0].lower()}.md": f"# {kind}\n\n{_SECTIONS[kind]}\n\n" + "\n\n".join(texts)
+        for kind, texts in parts.items()
+    }
+
+
+def _reference_entry(name: str, value: Any) -> tuple[str, str]:
+    """Return the section that a public name belongs in, and the Markdown that documents it."""
+    if isinstance(value, ModuleType) and callable(value):  # Sphinx would not find its signature
+        arguments = inspect.signature(value)
+        plain = [parameter.replace(annotation=parameter.empty) for parameter in arguments.parameters.values()]
+        head = f".. py:function:: labkit.{name}{inspect.Signature(plain)}"
+        return "Functions", f"```{{eval-rst}}\n{head}\n\n{textwrap.indent(inspect.getdoc(value) or '', '   ')}\n```\n"
+    if isinstance(value, ModuleType):
+        text = f"## labkit.{name}\n\n{_first_paragraph(value)}\n\n" + "\n".join(
+            _autodoc_directive("function", f"labkit.{name}.{member}") for member in _public_functions(value)
+        )
+        return "Modules", text
+    if not isinstance(value, type):
+        return "Functions", _autodoc_directive("function", f"labkit.{name}")
+    if issubclass(value, Exception):
+        return "Errors", _autodoc_directive("exception", f"labkit.{name}")
+    inherited = [":inherited-members:"] * (value is labkit.Run)  # Run inherits its analysis methods
+    return "Classes", _autodoc_directive("class", f"labkit.{name}", ":members:", *inherited)
+
+
+def _autodoc_directive(kind: str, name: str, *options: str) -> str:
+    lines = "".join(f"   {option}\n" for option in options)
+    return f"```{{eval-rst}}\n.. auto{kind}:: {name}\n{lines}```\n"
+
+
+def _first_paragraph(value: Any) -> str:
+    """Return the first paragraph of the object's own docstring."""
+    return (inspect.cleandoc(value.__doc__ or "")).split("\n\n")[0]
+
+
+def _public_functions(module: ModuleType) -> Iterator[str]:
+    """Yield the names of the public functions defined in a module or its submodules."""
+    for name, value in sorted(vars(module).items()) if hasattr(module, "__path__") else vars(module).items():
+        if inspect.isfunction(value) and value.__module__.startswith(module.__name__) and not name.startswith("_"):
+            yield name
+
+
+def _parameter_table(parameters: type[Parameters]) -> str:
+    rows = [
+        f"| `{row['name']}` | `{row['default']!r}` | {row['range']} | {row['meaning']} |" for row in parameters.table()
+    ]
+    return "\n".join(["| name | default | range | meaning |", "|---|---|---|---|", *rows])

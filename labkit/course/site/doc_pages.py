@@ -1,0 +1,74 @@
+"""Copies the README, the docs and the files that they link to into Sphinx's source folder, keeping their paths."""
+
+from __future__ import annotations
+
+import html
+import re
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from labkit._internal import paths
+from labkit.course import outline
+
+_LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
+_INLINE_CODE = re.compile(r"(?<!`)`([^`\n]+)`(?!`)")
+_README = "README.md"
+
+
+def copy_pages(source: Path) -> list[str]:
+    """Copy all pages and linked files to `source`. Return the pages in the order that the README's links reach them.
+
+    Notebooks are listed but not copied. The README becomes `index.md`.
+    """
+    docs = sorted(path.relative_to(paths.home()).as_posix() for path in (paths.home() / "docs").glob("*.md"))
+    notebooks = [path.relative_to(paths.home()).as_posix() for path in (*outline.labs(), *outline.notebooks())]
+    pending, pages = [_README, *docs, *notebooks], []
+    while pending:
+        name = pending.pop(0)
+        original = _find_project_file(name)
+        if name in pages or original is None:
+            continue
+        if original.suffix in (".md", ".ipynb"):
+            pages.append(name)
+            links = _LINK.findall(original.read_text(encoding="utf-8"))
+            linked = [each for link in links if "://" not in link and (each := _resolve_link(original, link))]
+            # Follow links depth-first outside docs/: the README links to the first lesson, which lists the others in
+            # course order.
+            pending = [*pending, *linked] if original.parent.name == "docs" else [*linked, *pending]
+        if original.suffix == ".ipynb":
+            continue
+        copy = source / ("index.md" if name == _README else name)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(original, copy)
+    return pages[1:]
+
+
+def link_reports(source: Path, reports: Mapping[str, str]) -> None:
+    """Link each mention of a sample run to its report. `reports` maps run IDs to URLs relative to the index."""
+    for page in source.rglob("*.md"):
+        up = "../" * (len(page.relative_to(source).parts) - 1)
+
+        def linked(code: re.Match[str], up: str = up) -> str:
+            report = next((target for run, target in reports.items() if run in code[1]), None)
+            return f'<a href="{up}{report}"><code>{html.escape(code[1])}</code></a>' if report else code[0]
+
+        page.write_text(_INLINE_CODE.sub(linked, page.read_text(encoding="utf-8")), encoding="utf-8")
+
+
+def raw_html(content: str) -> str:
+    """Wrap HTML in a MyST raw block whose fence is longer than any run of backticks in the HTML."""
+    fence = "`" * max([3, *(len(each) + 1 for each in re.findall("`+", content))])
+    return f"\n{fence}{{raw}} html\n{content.strip()}\n{fence}\n"
+
+
+def _find_project_file(name: str) -> Path | None:
+    """Return the project file with this relative path, or None. An installed labkit has its code in another root."""
+    places = [paths.home() / name, paths.PACKAGE.parent / name]
+    return next((place for place in places if place.is_file()), None)
+
+
+def _resolve_link(page: Path, link: str) -> str:
+    """Resolve a page's link to a path relative to the project root. Return an empty string if it points outside."""
+    target = (page.parent / link).resolve()
+    return target.relative_to(paths.home()).as_posix() if target.is_relative_to(paths.home()) else ""

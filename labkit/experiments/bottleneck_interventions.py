@@ -1,0 +1,166 @@
+"""Short extra rounds that find the bottleneck: each changes one factor and shows whether throughput rises."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import time
+from collections.abc import Iterator, Sequence
+
+import psutil
+
+from labkit.clusters.providers.declarations import ProviderName
+from labkit.errors import ClusterError, LoadError
+from labkit.experiments.capacity_checks import connection_limit
+from labkit.experiments.cpu_quota import current_cpu_limit
+from labkit.experiments.load_parameters import InterventionParameters
+from labkit.experiments.measured_rounds import run_block
+from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.run_sampling import record_host_cpu
+from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
+from labkit.loadgen.generator.blocks import PlannedBlock
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.routing import ServingNodes
+from labkit.results.checkers import offered_load
+from labkit.results.checkers.host_cpu import average_usage
+from labkit.results.schema import Intervention, LoadBlock
+
+ROUNDS = 4
+"""Rounds per intervention. Fewer give too wide a confidence interval; more make each round too short."""
+MIN_ROUNDS = 3
+"""The minimum for a confidence interval, used when a busy machine takes longer than planned."""
+MIN_SECONDS_PER_ARM = 9.0
+"""The minimum time for the intervention rounds of one workload on one arm."""
+_WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38  # of a round's time; the rest is for connecting and startup
+
+
+def run_interventions(reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]], p: InterventionParameters) -> None:
+    """Rerun a plan's loads in short rounds that each change one factor, for about `interventions_s` in total.
+
+    The workloads run on the plan's first arm, then on the other arms as time permits. A sweep uses its highest number
+    of users. A load is skipped if the offered load was its limit, requests failed, a node is down, or other programs
+    used the machine. Raises LoadInterrupted.
+    """
+    cells = _loads_to_examine(reads, plan)[: max(1, int(p.interventions_s // MIN_SECONDS_PER_ARM))]
+    if not p.interventions_s or not cells:
+        return
+    with _pool_with_extra_generator(reads) as larger_pool:
+        for planned in cells:
+            _run_intervention_rounds(reads, planned, p, p.interventions_s / len(cells), larger_pool)
+    record_host_cpu(reads.run, reads.sampler)
+
+
+def _loads_to_examine(reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]]) -> list[PlannedBlock[ServingNodes]]:
+    """Return one planned block per workload and arm whose bottleneck is still unknown, in the order of the arms."""
+    with_most_users: dict[tuple[str, str], PlannedBlock[ServingNodes]] = {}
+    for planned in plan:
+        key = planned.cell.workload, planned.cell.arm
+        if key not in with_most_users or _user_count(planned.when) > _user_count(with_most_users[key].when):
+            with_most_users[key] = planned
+    arms = list(dict.fromkeys(planned.cell.arm for planned in plan))
+    chosen = sorted(with_most_users.values(), key=lambda planned: arms.index(planned.cell.arm))
+    return [planned for planned in chosen if _is_bottleneck_unknown(_measured_blocks(reads, planned))]
+
+
+def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
+    """Return whether the blocks were undisturbed, not failing, and not limited by the offered load."""
+    known = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
+    disturbed = bool(known) and average_usage(known).disturbed
+    return (
+        not disturbed
+        and not offered_load.has_too_many_errors(blocks)
+        and offered_load.explain_load_limit(blocks) is None
+    )
+
+
+def _user_count(when: Arrivals) -> int:
+    return when.users if isinstance(when, ClosedLoop) else 0
+
+
+def _measured_blocks(reads: ReadLoad, planned: PlannedBlock[ServingNodes]) -> list[LoadBlock]:
+    """Return the counted blocks with the same workload and arm as `planned`, and the same users if there are any."""
+    cell, users = planned.cell, _user_count(planned.when)
+    blocks = [block for block in reads.run.blocks_of(LoadBlock) if block.counts]
+    matching = [block for block in blocks if (block.workload, block.arm) == (cell.workload, cell.arm)]
+    return [block for block in matching if block.vus == users] or matching
+
+
+def _run_intervention_rounds(
+    reads: ReadLoad,
+    planned: PlannedBlock[ServingNodes],
+    p: InterventionParameters,
+    seconds: float,
+    larger_pool: GeneratorPool | None,
+) -> None:
+    try:
+        changes = _applicable_interventions(reads, planned, larger_pool, p.provider)
+    except ClusterError:  # a node is down, which the run's summary reports
+        return
+    slot_s = seconds / (ROUNDS * len(changes))
+    began = time.monotonic()
+    for number in range(ROUNDS):
+        if number >= MIN_ROUNDS and (time.monotonic() - began) * (number + 1) / number > seconds:
+            return
+        for name in order_in_round(number, changes):
+            cell = planned.cell.changed(round=number, phase="intervention", intervention=name)
+            short = dataclasses.replace(changes[name], cell=cell, duration_s=_MEASURED_SHARE * slot_s)
+            generators = larger_pool if larger_pool and name == "one load generator more" else reads.generators
+            changed = _doubled_cpu_limits(short) if name == "CPU limit doubled" else contextlib.nullcontext(short)
+            # Skip an intervention round that fails, rather than fail the run and lose its measurements.
+            with contextlib.suppress(LoadError), changed as block:
+                run_block(dataclasses.replace(reads, generators=generators, warmup_s=_WARMUP_SHARE * slot_s), block)
+
+
+def _applicable_interventions(
+    reads: ReadLoad, planned: PlannedBlock[ServingNodes], larger_pool: GeneratorPool | None, provider: ProviderName
+) -> dict[Intervention, PlannedBlock[ServingNodes]]:
+    """Return the planned block for each applicable intervention, starting with the unchanged control."""
+    changes: dict[Intervention, PlannedBlock[ServingNodes]] = {"nothing": planned}
+    doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
+    if all(count <= connection_limit(node, provider) for node, count in doubled.by_node):
+        changes["connections doubled"] = dataclasses.replace(planned, serving=doubled)
+    users = _user_count(planned.when)
+    if users >= 2 * reads.generators.shards:
+        changes["users halved"] = dataclasses.replace(planned, when=planned.when.split(2)[0])
+    if larger_pool is not None and _can_be_sharded(planned, larger_pool.shards):
+        changes["one load generator more"] = planned
+    planned.before()
+    if any(current_cpu_limit(node) for node in planned.serving.nodes):
+        changes["CPU limit doubled"] = planned
+    return changes
+
+
+def _can_be_sharded(planned: PlannedBlock[ServingNodes], generators: int) -> bool:
+    users, serving = _user_count(planned.when), planned.serving
+    return (users == 0 or users >= generators) and serving.connections >= len(serving.nodes) * generators
+
+
+@contextlib.contextmanager
+def _pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool | None]:
+    """Yield a pool with one more load generator, or None for an executor's workers or an external generator."""
+    if not reads.generators.own or reads.generators.alone:
+        yield None
+        return
+    with GeneratorPool(reads.generators.shards + 1) as larger_pool:
+        reads.sampled_pids.extend(larger_pool.pids)
+        reads.sampler.sample_now()  # keep the generators' startup CPU out of the intervention rounds
+        yield larger_pool
+
+
+@contextlib.contextmanager
+def _doubled_cpu_limits(planned: PlannedBlock[ServingNodes]) -> Iterator[PlannedBlock[ServingNodes]]:
+    """Yield the block with the CPU limit of each serving node doubled, and restore the limits afterwards."""
+
+    def double() -> None:
+        planned.before()
+        for node, cpus in limits.items():
+            node.limit_cpu(min(2 * cpus, float(psutil.cpu_count() or 1)))
+
+    planned.before()
+    limits = {node: cpus for node in planned.serving.nodes if (cpus := current_cpu_limit(node))}
+    try:
+        yield dataclasses.replace(planned, before=double)
+    finally:
+        for node, cpus in limits.items():
+            node.limit_cpu(cpus)

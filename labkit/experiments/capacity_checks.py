@@ -1,0 +1,123 @@
+"""Checks that a load fits: its connections within `max_connections`, and its processes within this machine's limits."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from labkit._internal.units import MIB
+from labkit.clusters import resource_limits
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS, ProviderName
+from labkit.errors import BadInput
+from labkit.experiments.load_parameters import (
+    OBSERVER_CONNECTIONS,
+    SPARE_CONNECTIONS,
+    ReadLoadParameters,
+    ScriptParameters,
+    connection_count_problems,
+)
+from labkit.experiments.server_parameters import ServerParameters
+from labkit.loadgen.generator import server_limits
+from labkit.loadgen.routing import ServingNodes, resolve_arm
+from labkit.loadgen.routing.arms import Arm
+
+# These estimates are lower bounds, so that no run is refused that could have succeeded.
+_MAIN_PROCESS_BYTES = 200 * MIB
+_PROCESS_BYTES = 60 * MIB
+_PROCESS_TASKS = 2
+_SERVER_TASKS = 5
+
+
+def check_resource_limits(p: ServerParameters) -> None:
+    """Raise BadInput if a run exceeds this user's CPU, memory or task limits: the system would kill it midway."""
+    allowed, values = resource_limits.current_limits(), p.as_dict()
+    started = {name: values[name] for name in ("processes", "service_processes") if name in values}
+    processes = sum(started.values())
+    problems = [
+        f"{name}: {number} are more than the {allowed.cores:g} cores that you are given; use at most {max_processes}"
+        for name, number in started.items()
+        if allowed.cores and number > (max_processes := max(2, math.ceil(allowed.cores)))
+    ]
+    subject = f"{' and '.join(started)}: {processes} need" if processes > 1 else "the run needs"
+    if (memory := _MAIN_PROCESS_BYTES + processes * _PROCESS_BYTES) > allowed.memory_bytes:
+        problems.append(
+            f"{subject} {memory // MIB:,} MiB of memory at least; you have {allowed.memory_bytes // MIB:,} MiB"
+        )
+    tasks = processes * _PROCESS_TASKS
+    if p.provider == "embedded":  # each connection is a backend process on this machine
+        per_cluster = _SERVER_TASKS * (1 + values.get("replicas", 0)) + values.get(
+            "connections", values.get("writers", 0)
+        )
+        tasks += per_cluster * values.get("at_once", 1)
+    if allowed.tasks and tasks > allowed.tasks:
+        problems.append(
+            f"servers, connections and load generators are {tasks:,} processes and threads at least; you are given "
+            f"{allowed.tasks:,}"
+        )
+    if problems:
+        raise BadInput(problems)
+
+
+def resolve_arms(p: ReadLoadParameters, cluster: Cluster) -> Mapping[Arm, ServingNodes]:
+    """Return the nodes and connections of each measured arm. Raises BadInput, also if the connections do not fit."""
+    arms = {arm: resolve_arm(arm, cluster, p.connections, p.picked_by) for arm in p.measured}
+    check_connections(p, arms)
+    return arms
+
+
+def check_connections(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -> None:
+    """Raise BadInput if an arm has too few connections to divide among its nodes, or more than a server allows.
+
+    On an attached server, a load may use at most half of the free connections.
+    """
+    requested, provider = p.connections, p.provider
+    per_arm = {arm: (arm_nodes.connections, len(arm_nodes.nodes)) for arm, arm_nodes in arms.items()}
+    problems = connection_count_problems(requested, per_arm, p.generators)
+    peak: dict[str, tuple[int, Arm, Node]] = {}
+    for arm, arm_nodes in arms.items():
+        for node, count in arm_nodes.by_node:
+            if count > peak.get(node.name, (0,))[0]:
+                peak[node.name] = count, arm, node
+    for count, arm, node in peak.values():
+        prefix = f"connections: {requested} means {count} to {node.name} in {arm}"
+        if count <= (limit := connection_limit(node, provider)):
+            continue
+        if PROVIDER_DECLARATIONS[provider].owns_servers:
+            problems.append(
+                f"{prefix}; these and {SPARE_CONNECTIONS} to spare need max_connections of at least "
+                f"{count + SPARE_CONNECTIONS}, it is {limit + SPARE_CONNECTIONS} there"
+            )
+        else:
+            hint = f"; use at most {fitting}" if (fitting := requested * limit // count) else ""
+            problems.append(
+                f"{prefix}; on attached servers labkit uses at most half of the free connections, {limit} there by "
+                f"{server_limits.free_connections(node)[1]}{hint}"
+            )
+    if problems:
+        raise BadInput(problems)
+
+
+def connection_limit(node: Node, provider: ProviderName) -> int:
+    """Return how many connections a load may open to a node. On an attached server, that is half of the free ones."""
+    if PROVIDER_DECLARATIONS[provider].owns_servers:
+        return int(node.settings(["max_connections"])["max_connections"]) - SPARE_CONNECTIONS
+    return server_limits.free_connections(node)[0] // 2
+
+
+def check_sessions(p: ScriptParameters, cluster: Cluster) -> None:
+    """Raise BadInput if all sessions together need more connections to a node than a load may open there."""
+    sessions, connections, provider = p.asking, p.to_each_node, p.provider
+    node_limits = {node.name: connection_limit(node, provider) for node in cluster.nodes}
+    name, limit = min(node_limits.items(), key=lambda item: item[1])
+    if connections > limit:
+        why = (
+            ""
+            if PROVIDER_DECLARATIONS[provider].owns_servers
+            else "; on attached servers labkit uses at most half of the free ones"
+        )
+        raise BadInput(
+            f"sessions: {sessions} need {connections} connections to {name}, where they may have {limit}{why}; use at "
+            f"most {max(0, limit - OBSERVER_CONNECTIONS) * sessions // (connections - OBSERVER_CONNECTIONS)}"
+        )

@@ -1,0 +1,83 @@
+"""Give every node of an experiment a CPU quota, as if each had a small machine of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Callable, Iterator, Mapping
+
+import psutil
+
+from labkit._internal import interrupts
+from labkit.clusters import resource_limits
+from labkit.clusters.capabilities import CpuLimitable
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.declarations import EMBEDDED, PROVIDER_DECLARATIONS, ProviderName
+from labkit.clusters.system import procfs
+from labkit.errors import ClusterError
+from labkit.loadgen.routing import ServingNodes
+from labkit.loadgen.routing.arms import Arm
+
+_CONNECTIONS_PER_CPU = 16
+"""Enough connections to keep a server at its CPU quota, and few enough to keep it efficient."""
+
+
+def current_cpu_limit(node: Node) -> float | None:
+    """Return the CPUs to which a node is limited; None if it may use all cores, or cannot be limited."""
+    return node.control.cpu_limit() if isinstance(node.control, CpuLimitable) else None
+
+
+@contextlib.contextmanager
+def adjustable_cpu_limits(cluster: Cluster) -> Iterator[Callable[[float | None], None]]:
+    """Yield a function that sets the CPU limit of every node. The earlier limits are restored afterwards."""
+    before = {node: current_cpu_limit(node) for node in cluster.nodes if isinstance(node.control, CpuLimitable)}
+
+    def apply(limits: Mapping[Node, float | None]) -> None:
+        for node, cpus in limits.items():
+            if cpus != current_cpu_limit(node):
+                node.limit_cpu(cpus)
+
+    try:
+        yield lambda cpus: apply(dict.fromkeys(before, cpus))
+    finally:
+        with interrupts.defer_sigterm():
+            for node, cpus in before.items():
+                with contextlib.suppress(ClusterError):  # a node that has died must not keep the others limited
+                    apply({node: cpus})
+
+
+def connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float, generators: int) -> int | None:
+    """Choose the number of connections per node under a quota, or return None to leave the arms unchanged.
+
+    A throttled server spends more CPU per request the more connections it has. If one total were divided among the
+    nodes, the primary alone would have twice as many as each of two replicas, and the replicas would seem more than
+    twice as fast. From one CPU upwards, the quota may not be the bottleneck, and a higher total would be a second
+    difference between the arms.
+    """
+    if cpus >= 1:
+        return None
+    available = min(each.connections // len(each.nodes) for each in serving.values())
+    return min(max(2, generators, math.ceil(_CONNECTIONS_PER_CPU * cpus)), available)
+
+
+def with_connections(serving: ServingNodes, per_node: int | None) -> ServingNodes:
+    return serving if per_node is None else dataclasses.replace(serving, connections=per_node * len(serving.nodes))
+
+
+def why_unavailable(provider: ProviderName, nodes: int, cpus: float) -> str:
+    """Explain why `nodes` nodes cannot each get a quota of `cpus` here, or return an empty string if they can."""
+    if CpuLimitable not in PROVIDER_DECLARATIONS[provider].powers:
+        return "labkit does not limit the CPU of attached servers"
+    if provider == EMBEDDED.name and not procfs.can_list_children():
+        return "embedded servers can be throttled only on Linux; use Docker"
+    cores = resource_limits.current_limits().cores or psutil.cpu_count() or 1
+    if (needed := nodes * cpus + 1) > cores:
+        return f"the servers and the load generator would need {needed:g} cores, and this machine has {cores:g}"
+    return ""
+
+
+def workload_label(workload: str, cpus: float | None) -> str:
+    """Return a workload's name with its CPU quota appended, as frames and charts show it."""
+    return f"{workload}, CPU shared" if cpus is None else f"{workload}, {cpus:g} CPU each"

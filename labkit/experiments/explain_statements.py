@@ -1,0 +1,200 @@
+"""EXPLAIN ANALYZE on a primary and a replica, for a single statement or for the statements of a run's scripts."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import statistics
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from labkit._internal.units import count
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, connection_strings
+from labkit.clusters.providers.attach.node import AttachedNode
+from labkit.errors import BadInput, ClusterError
+from labkit.loadgen import explain as explains
+from labkit.loadgen.generator import server_limits
+from labkit.loadgen.workloads.script import parameter_types, validation
+from labkit.loadgen.workloads.script.steps import Statement
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+from labkit.results.schema import LoadBlock
+from labkit.results.schema.events import ExplainSkipped, ServersCompared
+from labkit.results.schema.explain_stats import ServerLoadStats
+from labkit.results.store import Run
+
+if TYPE_CHECKING:
+    from labkit.analysis.answers.explain_diagnosis import Explanation
+
+EXPLAIN_BUDGET_S = 4.0
+"""The time budget for explaining all statements of a run."""
+EXPLAIN_OVERTIME_S = 30.0
+"""Extra time in total, for statements that are too slow to give a confidence interval within the budget."""
+MAX_STATEMENTS = 4
+"""The maximum number of statements that are explained per run."""
+_CPU_TEST_S, _MAX_CPU_TEST_SESSIONS = 8.0, 32
+_MIN_LOG_THROUGHPUT_GAP = 0.1
+"""The servers' CPUs are compared, which takes some seconds, only if two arms' log throughputs differ by more."""
+_RECENT_BLOCKS = 6
+BufferCounts = Mapping[str, tuple[int, int]]
+"""Node name -> cumulative numbers of pages hit in shared_buffers and read from outside it."""
+
+
+def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, timeout_s: float = 30.0) -> Explanation:
+    """Measure whether a read-only statement is slower on a replica, and find the cause if EXPLAIN shows it.
+
+        found = labkit.explain(cluster, "SELECT count(*) FROM orders WHERE region = 3")
+        print(found.cause, found.ratio)
+
+    `cluster` may also be connection strings in the format of LABKIT_ATTACH, which may point to a connection pooler. The
+    statement runs alternately on the primary and on the first replica, 60 times or for about `seconds`. It runs as the
+    application's user, in read-only transactions that are rolled back.
+
+    Raises BadInput, also if a server rejects the statement, and ClusterError.
+    """
+    from labkit.analysis.answers.explain_diagnosis import diagnose
+
+    problems = [] if statement.strip() and "\0" not in statement else ["statement: it is empty, or contains a NUL byte"]
+    times = {"seconds": seconds, "timeout_s": timeout_s}
+    problems += [
+        f"{name}: {s!r} is not between 0.001 and 86,400" for name, s in times.items() if not 1e-3 <= s <= 86400
+    ]
+    if isinstance(cluster, str):
+        strings = connection_strings({ATTACH_VARIABLE: cluster}, pools=True)
+        attached: list[Node] = [AttachedNode(name, dsn) for name, dsn in strings.items()]
+        replicas = [node for node in attached if node.role() == "replica"]
+        primaries = [node for node in attached if node not in replicas]
+        if len(primaries) != 1 or not replicas:
+            counts = f"{len(primaries)} and {len(replicas)}"
+            problems.append(f"cluster: it takes one primary and a replica; the connection strings lead to {counts}")
+    elif not (replicas := cluster.replicas()):
+        problems.append(f"cluster {cluster.name} has no replica that responds")
+    if problems:
+        raise BadInput(problems)
+    nodes = primaries[0] if isinstance(cluster, str) else cluster.primary(), replicas[0]
+    timeout_s = server_limits.statement_timeout_ms(nodes, timeout_s) / 1000
+    sent = explains.BoundStatement(statement)
+    return diagnose(explains.compare_executions(*nodes, sent, "the statement", seconds, timeout_s))
+
+
+def read_buffer_counts(nodes: Iterable[Node]) -> BufferCounts:
+    """Return each node's cumulative buffer hits and reads. Nodes that do not respond are omitted."""
+    counts = {}
+    for node in nodes:
+        with contextlib.suppress(ClusterError):
+            counts[node.name] = explains.read_buffer_counts(node)
+    return counts
+
+
+def slowest_replica(run: Run, replicas: Sequence[Node]) -> Node:
+    """Return the replica with the highest mean latency in the last blocks, excluding the wait for a connection."""
+    names = {node.name for node in replicas}
+    blocks = [block for block in run.blocks_of(LoadBlock) if block.has_figures and names & set(block.nodes)]
+    took_ns, responses = defaultdict[str, float](float), defaultdict[str, int](int)
+    for block in blocks[-_RECENT_BLOCKS:] if len(names) > 1 else ():
+        for _, rows in run.tables.located_batches("ops", ("node", "latency_ns", "wait_ns"), block.block):
+            for name in names:
+                node_rows = rows[rows["node"] == name]
+                took_ns[name] += float((node_rows["latency_ns"] - node_rows["wait_ns"]).sum())
+                responses[name] += len(node_rows)
+    return max(replicas, key=lambda node: took_ns[node.name] / max(responses[node.name], 1))
+
+
+def record_server_comparison(
+    run: Run, nodes: Sequence[Node], pages: tuple[BufferCounts, BufferCounts], timeout_s: float, *, crowds: bool
+) -> None:
+    """Record the buffer hits and reads of a primary and a replica between the two snapshots in `pages`.
+
+    If `crowds` is set and their arms differ in throughput, also time a CPU-only query on both, in as many concurrent
+    sessions as the load used.
+    """
+    sessions, times = _cpu_test_sessions(run, *nodes) if crowds else 0, [tuple[float, ...]()] * len(nodes)
+    with contextlib.suppress(BadInput, ClusterError):
+        times = explains.time_concurrent_cpu_query(nodes, sessions, _CPU_TEST_S, timeout_s) if sessions else times
+    sides = []
+    for node, cpu_test_ms in zip(nodes, times, strict=True):
+        before, after = (snapshot.get(node.name) for snapshot in pages)
+        hit, read = (after[0] - before[0], after[1] - before[1]) if before and after else (0, 0)
+        is_known = min(hit, read) >= 0  # statistics can be reset
+        sides.append(ServerLoadStats(node=node.name, hit=hit * is_known, read=read * is_known, crowd_ms=cpu_test_ms))
+    run.note(ServersCompared(primary=sides[0], replica=sides[1], sessions=sessions))
+
+
+def _cpu_test_sessions(run: Run, primary: Node, replica: Node) -> int:
+    """Return the number of concurrent sessions for the CPU test, or 0 if the test is not worth running."""
+    blocks = [block for block in run.blocks_of(LoadBlock) if block.has_figures and block.measured_s > 0]
+    sides = [
+        [each for each in blocks if each.nodes == [primary.name]],
+        [each for each in blocks if replica.name in each.nodes],
+    ]
+    if min(map(len, sides)) < MIN_ROUNDS:
+        return 0
+    primary_log_rate, replica_log_rate = (
+        statistics.fmean(math.log(max(each.measured, 1) / each.measured_s) for each in side) for side in sides
+    )
+    connections = (side[0].connections[node.name] for side, node in zip(sides, (primary, replica), strict=True))
+    return (
+        min(*connections, _MAX_CPU_TEST_SESSIONS)
+        if abs(primary_log_rate - replica_log_rate) > _MIN_LOG_THROUGHPUT_GAP
+        else 0
+    )
+
+
+def record_explain_results(
+    run: Run, load: ScriptWorkload, primary: Node, replica: Node, timeout_s: float, per_s: float = math.inf
+) -> None:
+    """Record EXPLAIN's results for the first read-only statements of a run's scripts, or why there are none.
+
+    A statement runs no more often than it would in a load of `per_s` scripts per second. A failure does not end the
+    run.
+    """
+    try:
+        timeout_s = server_limits.statement_timeout_ms([primary, replica], timeout_s) / 1000
+        statements = list(_statements_to_explain(load, primary, timeout_s))
+    except (BadInput, ClusterError) as error:
+        run.note(ExplainSkipped(why=error.reason))
+        return
+    if not statements:
+        run.note(ExplainSkipped(why="no script is read-only, or its statements follow one that changes a setting"))
+    for name, statement, share in statements[:MAX_STATEMENTS]:
+        seconds, overtime_s = (
+            budget_s / min(len(statements), MAX_STATEMENTS) for budget_s in (EXPLAIN_BUDGET_S, EXPLAIN_OVERTIME_S)
+        )
+        try:
+            run.note(
+                explains.compare_executions(
+                    primary, replica, statement, name, seconds, timeout_s, share * per_s, overtime_s
+                )
+            )
+        except (BadInput, ClusterError) as error:
+            is_conflict = isinstance(error, explains.ReplayConflict)
+            run.note(ExplainSkipped(statement=name, why=error.reason, is_conflict=is_conflict))
+    if others := len(statements[MAX_STATEMENTS:]):
+        run.note(
+            ExplainSkipped(statement=count(others, "more statement"), why=f"only the first {MAX_STATEMENTS} are tried")
+        )
+
+
+def _statements_to_explain(
+    load: ScriptWorkload, primary: Node, timeout_s: float
+) -> Iterator[tuple[str, explains.BoundStatement, float]]:
+    """Yield the name, a bound statement and the script's share of the load for each statement, most frequent first.
+
+    Statements that follow one that changes a setting are skipped, because they would behave differently on their own.
+    """
+    writing = load.writing or (False,) * len(load.scripts)
+    by_weight = sorted(zip(load.weights, load.scripts, writing, strict=True), key=lambda each: -each[0])
+    scripts = [script for weight, script, writes in by_weight if weight and not writes]
+    shares = {script.name: weight / sum(load.weights) for weight, script, _ in by_weight}
+    validated = validation.validate_scripts(scripts, [primary], dict(load.variables), timeout_s)
+    for script in validated.scripts:
+        for number, step in enumerate(script.steps):
+            if isinstance(step, Statement) and step.changes_setting:
+                break
+            if isinstance(step, Statement) and (values := validated.values.get((script.name, number))) is not None:
+                name = script.name if len(script.statements) == 1 else f"{script.name}, line {step.line}"
+                sent = explains.BoundStatement(step.sql, values, parameter_types.types_for_values(step.types, values))
+                yield name, sent, shares[script.name]

@@ -1,0 +1,156 @@
+"""The current state of a running drill as an animation frame, read from the servers and the writers' ledger."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+import numpy as np
+import psycopg
+
+from labkit._internal.units import count
+from labkit.analysis.animation import Frame, RichText, ServerView, WriterStats, bad, good, strong
+from labkit.clusters import sql
+from labkit.clusters.node import Node
+from labkit.errors import ClusterError
+from labkit.experiments.failover.trial import TrialSteps
+from labkit.ha.failover import readback
+from labkit.results import failover_steps, ledger
+from labkit.results.checkers import audit
+from labkit.results.failover_steps import Step
+from labkit.results.schema import LAB_KILLED
+from labkit.results.schema import trial_events as happened
+
+_OBSERVE_S = 0.5
+"""How long the writers are observed, so that the rate shown is the rate after the step."""
+
+
+def build_frame(trial: TrialSteps, last: Step) -> Frame:
+    """Return a frame that shows the servers and writers after the step `last`."""
+    since_ns = trial.run.now_ns()
+    time.sleep(_OBSERVE_S)
+    writes, now_ns = ledger.read_writes(trial.run), trial.run.now_ns()
+    acknowledged = writes[writes["outcome"] == "ok"]
+    per_s = float(acknowledged.loc[acknowledged["done_ns"] > since_ns, "rows"].sum()) * 1e9 / (now_ns - since_ns)
+    hanging = (writes["sqlstate"] == LAB_KILLED) & (writes["intent_ns"] < since_ns + _OBSERVE_S * 0.5e9)
+    to = (trial.load.serving,) if trial.load.serving else ()
+    writers = WriterStats(int(acknowledged["rows"].sum()), per_s, to, waiting=int(hanging.sum()))
+    keys = audit.keys_of(acknowledged)
+    primary = trial.new if _has_reached(last, failover_steps.PROMOTE) else trial.old
+    # Query the primary last; otherwise a replica could appear to be ahead of it.
+    query_order = sorted(trial.cluster.nodes, key=lambda node: node.name == primary.name)
+    views = {node.name: _server_view(trial, node, keys, last) for node in query_order}
+    servers = tuple(views[node.name] for node in trial.cluster.nodes)
+    story, hint = _caption(trial, last, writers, servers)
+    return Frame(
+        now_ns / 1e9,
+        story,
+        hint,
+        servers,
+        None if _has_reached(last, failover_steps.STOP_WRITING) else writers,
+        noun="row",
+    )
+
+
+def _has_reached(last: Step, step: Step) -> bool:
+    return failover_steps.TRIAL.index(last) >= failover_steps.TRIAL.index(step)
+
+
+def _server_view(trial: TrialSteps, node: Node, acknowledged: audit.Keys, last: Step) -> ServerView:
+    is_old, has_rejoined = node.name == trial.old.name, last is failover_steps.REJOIN and trial.trial.rejoin
+    if (
+        is_old and _has_reached(last, failover_steps.LOSE_PRIMARY) and not has_rejoined
+    ):  # not queried, because it may hang
+        caption = "gone, and fenced" if _has_reached(last, failover_steps.FENCE) else "gone"
+        return ServerView(node.name, "primary", "dead", caption=caption, holds=("does not respond",))
+    with contextlib.suppress(ClusterError, psycopg.Error), node.session() as connection:
+        position, present = sql.wal_position(connection), readback.read_rows(connection)[0]
+        lacks = len(np.setdiff1d(acknowledged, present))
+        primary = trial.new if _has_reached(last, failover_steps.REPOINT) else trial.old
+        streams = connection.execute("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'").rowcount > 0
+        is_replica = position.role == "replica"
+        return ServerView(
+            node.name,
+            "replica" if is_replica else "primary",
+            wal_lsn=position.furthest,
+            replayed_lsn=position.replayed if is_replica else None,
+            follows=primary.name if is_replica else None,
+            wire="whole" if streams or not is_replica else "cut",
+            has=len(acknowledged) - lacks,
+            lacks=lacks,
+            caption=f"replica of {primary.name}" if is_replica else "primary",
+        )
+    return ServerView(node.name, "replica", "dead", holds=("does not respond",))
+
+
+def _caption(
+    trial: TrialSteps, last: Step, writers: WriterStats, servers: tuple[ServerView, ...]
+) -> tuple[RichText, RichText]:
+    """Return the frame's caption and hint."""
+    old, rate = trial.old.name, f"{writers.per_s:,.0f} rows a second"
+    if last is failover_steps.WRITE:
+        return (f"{old} acknowledges {rate}.",), ("The replicas copy them.",)
+    if not _has_reached(last, failover_steps.DECIDE):
+        behind = [
+            f"{server.name} lacks {count(server.lacks, 'acknowledged row')}" for server in servers if server.lacks
+        ]
+        hint = f"{', '.join(behind)}." if behind else "No replica lacks an acknowledged row."
+        return (bad(f"{old} is gone."), " Nobody can write."), (hint,)
+    new = trial.new.name
+    if not _has_reached(last, failover_steps.PROMOTE):
+        return _choice_caption(trial)
+    if not _has_reached(last, failover_steps.STOP_WRITING):
+        is_followed = any(server.follows == new and server.wire == "whole" for server in servers)
+        if last is failover_steps.REPOINT and (left := ", ".join(trial.failover.left_behind)):
+            why = " ".join(
+                f"{error.reason[:1].upper()}{error.reason[1:]}." for error in trial.failover.left_behind.values()
+            )
+            alone = "" if is_followed else f" New rows are on {new} alone."
+            return (f"{new} acknowledges {rate}, but ", bad(f"{left} cannot follow it.")), (why + alone,)
+        if (
+            writers.per_s
+            and last is failover_steps.REPOINT
+            and is_followed
+            and not trial.trial.replication.guaranteed_replicas
+        ):
+            return (f"{new} has a replica again.",), ("The writers did not wait for that: no commit waits for one.",)
+        if writers.per_s:
+            return (good(f"The shop is open again: {new} acknowledges {rate}."),), ("But is every old row there?",)
+        if not _has_reached(last, failover_steps.ROUTE):
+            return (f"{new} is the primary, and ", bad("still nobody writes.")), (
+                f"The writers still connect to {old}.",
+            )
+        return (f"The writers reach {new}, and ", bad("their commits hang.")), ("They wait for a replica.",)
+    if trial.facts is None:
+        return ("The writers have stopped.",), ()
+    audited = trial.run.events_of(happened.Audited)[-1]
+    if last is failover_steps.REJOIN and trial.facts.rejoined:
+        back = (f"{old} is back, as a replica of {new}.",)
+        if not trial.facts.ghosts:
+            return back, (f"It had no row that {new} never got.",)
+        harmless = " None of that had been acknowledged to a writer." if audited.verdict == "true" else ""
+        return back, (f"It had to drop {count(trial.facts.ghosts, 'row')} that {new} never got.{harmless}",)
+    if audited.verdict == "unknown":
+        return ("Whether rows are lost is unknown.",), (audited.reason,)
+    checked = (f"{count(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)
+    if audited.lost:
+        return (bad(f"{count(audited.lost, 'acknowledged row is', 'acknowledged rows are')} lost."),), checked
+    return (good("No acknowledged row is lost.") if audited.verdict == "true" else bad(audited.reason),), checked
+
+
+def _choice_caption(trial: TrialSteps) -> tuple[RichText, RichText]:
+    """Return a caption and a hint that compare the chosen replica's WAL with that of the other replicas."""
+    decision = trial.failover.decision
+    assert decision is not None
+    assert decision.chosen is not None
+    new = decision.chosen
+    bytes_ahead = {
+        s.name: s.has - new.has for s in decision.survivors if s.name != new.name and s.answers and not s.stray
+    }
+    comparisons = [
+        f"{name} has {count(abs(n), 'byte')} of WAL {'more' if n > 0 else 'less'}." if n else f"{name} has as much."
+        for name, n in bytes_ahead.items()
+    ]
+    is_behind = any(n > 0 for n in bytes_ahead.values())
+    verdict = bad(" Another replica has received more.") if is_behind else " No replica has received more."
+    return (strong(f"{new.name} is chosen."), verdict), (" ".join(comparisons),)

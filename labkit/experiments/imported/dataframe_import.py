@@ -1,0 +1,321 @@
+"""`labkit.from_requests`: import of a DataFrame with one row per request."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Hashable, Sequence
+from datetime import timedelta
+from typing import Any, Literal
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+from pandas.api import types
+
+from labkit.errors import BadInput
+from labkit.experiments.imported import recording, run_writer
+from labkit.experiments.imported.recording import (
+    DEFAULT_SIDE,
+    DEFAULT_WORKLOAD,
+    SECOND_NS,
+    UNKNOWN_NS,
+    Recording,
+    sanitize_name,
+)
+from labkit.results import labels
+from labkit.results.schema import UNEXPLAINED
+from labkit.results.store import Run
+
+Unit = Literal["s", "ms", "us", "ns"]
+Nanoseconds = npt.NDArray[np.int64]
+_NS_PER_UNIT = {"s": SECOND_NS, "ms": 1_000_000, "us": 1000, "ns": 1}
+_DEFAULT_COLUMN_NAMES = {
+    "time": (
+        "time",
+        "timestamp",
+        "start",
+        "second",
+        *(f"{name}_{unit}" for name in ("time", "start") for unit in _NS_PER_UNIT),
+    ),
+    "latency": ("latency", *(f"latency_{unit}" for unit in _NS_PER_UNIT)),
+    "side": ("side", "arm"),
+    "round": ("round",),
+    "workload": ("workload",),
+    "ok": ("ok", "success", "outcome"),
+}
+_OUTCOMES = dict.fromkeys(("true", "1", "1.0", "ok", "ok-with-warning", "yes", "success"), True)
+_OUTCOMES |= dict.fromkeys(("false", "0", "0.0", "fail", "failed", "unknown", "no", "error"), False)
+_MIN_REQUESTS_PER_TURN = 10
+_MAX_TIME_NS = 2**62
+_UNIX_TIME_RANGE_S = (1e9, 2.5e9)  # 2001 to 2049
+_MAX_LATENCY_NS = 20 * 86_400 * SECOND_NS
+
+
+def from_requests(
+    frame: pd.DataFrame,
+    *,
+    time: Hashable = None,
+    latency: Hashable = None,
+    side: Hashable = None,
+    round: Hashable = None,
+    workload: Hashable = None,
+    ok: Hashable = None,
+    unit: Unit | None = None,
+    time_unit: Unit | None = None,
+    time_is: Literal["start", "end"] = "start",
+    baseline: object = None,
+    warmup_s: float = 0.0,
+    label: str = "",
+    note: str = "",
+) -> Run:
+    """Create a run from a DataFrame with one row per request, measured by any tool. It is stored with your other runs.
+
+        run = labkit.from_requests(frame, time="sent", latency="took", unit="ms", side="version")
+
+    The first six arguments name columns. Omit an argument if its column has the same name.
+
+    Args:
+        time: when a request began, or when it ended if `time_is="end"`. Dates, timedeltas, Unix times, or numbers in
+            `time_unit` or in the unit of the column's suffix, as in `time_ms`. Other numbers are read as seconds,
+            unless `unit` names another unit.
+        latency: timedeltas, or numbers in `unit` or in the unit of the column's suffix, as in `latency_ms`. It may be
+            missing for a failed request.
+        side: the variants to compare. Each is compared with `baseline`. The default baseline is the first category of
+            an ordered column, else the side that ran first if the sides alternated, else the side of the first row.
+        round: independent repetitions. Without it, sides that alternated get one round per turn. A side with fewer
+            than three rounds is cut into pieces, and its confidence intervals are widened, as pieces are correlated.
+        workload: kinds of requests, each with its own figures.
+        ok: whether the request succeeded. Without it, errors are unknown.
+        warmup_s: the seconds to discard at the beginning of each round.
+        label, note: a name for the run, and a comment that is stored with it.
+
+    Raises BadInput listing every problem.
+    """
+    if not isinstance(frame, pd.DataFrame):
+        raise BadInput(f"from_requests takes a pandas DataFrame, not a {type(frame).__name__}")
+    if frame.empty:
+        raise BadInput("the table has no requests")
+    recording.check_size(len(frame), "the table")
+    table = _ColumnReader(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
+    table.problems += labels.find_problems(label, note)
+    if time_is not in ("start", "end"):
+        table.problems.append(f"time_is: {time_is!r} is neither 'start' nor 'end'")
+    succeeded = table.outcomes()
+    time_ns, latency_ns = table.times(time_unit, unit), table.latencies(unit, succeeded)
+    sides, workloads, rounds = (
+        table.names("side", DEFAULT_SIDE),
+        table.names("workload", DEFAULT_WORKLOAD),
+        table.rounds(),
+    )
+    tick_ns = recording.coarse_tick_ns(time_ns)
+    turns = _rounds_from_turns(sides, time_ns, tick_ns)
+    order = table.side_order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
+    if baseline is not None and sanitize_name(baseline) not in order:
+        table.problems.append(f"baseline: there is no side {baseline!r}; there are: {_abbreviate_list(order)}")
+    if table.problems:
+        raise BadInput(table.problems, subject="table")
+    run_writer.check_counts(len(order), len(workloads.categories), 1)
+    if rounds is None:
+        rounds = np.zeros(len(frame), np.int64) if turns is None else turns
+    # With a coarse clock, the recorded step gives a more accurate rate than an end time computed from the latency.
+    end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
+    state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", UNEXPLAINED]))
+    groups = recording.request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
+        [sides, rounds], observed=True
+    )
+    run_writer.check_counts(len(order), len(workloads.categories), groups.ngroups)
+    recordings: dict[str, dict[int, Recording]] = {
+        name: {} for name in sorted(order, key=lambda n: n != sanitize_name(baseline))
+    }
+    key: Any
+    for key, rows in groups:
+        recordings[key[0]][int(key[1])] = Recording(rows, tick_ns=tick_ns, errors_recorded="ok" in table.by_role)
+    with labels.label_new_runs(label, note):
+        return run_writer.store_run(recordings, "table", warmup_s)
+
+
+def _rounds_from_turns(sides: pd.Categorical[str], time_ns: Nanoseconds, tick_ns: int) -> npt.NDArray[np.int64] | None:
+    """Return each request's round, which is the number of its side's turn, or None if the sides did not alternate."""
+    arrives = np.zeros(len(time_ns), bool)
+    if tick_ns:  # within one clock step, sort first the side that was also active in the previous step
+        now, before = (pd.MultiIndex.from_arrays([sides.codes, time_ns - ago]) for ago in (0, tick_ns))
+        arrives = ~before.isin(now.unique())
+    order = np.lexsort((arrives, time_ns))
+    codes = sides.codes[order]
+    begins = np.flatnonzero(np.r_[True, codes[1:] != codes[:-1]])
+    lengths = np.diff(np.r_[begins, len(codes)])
+    at_once = time_ns[order[begins]] == time_ns[order[begins + lengths - 1]]
+    if lengths.min() < _MIN_REQUESTS_PER_TURN or at_once.any() or len(begins) > run_writer.MAX_BLOCKS // 10:
+        return None
+    rounds = np.zeros(len(codes), np.int64)
+    rounds[order] = np.repeat(pd.Series(codes[begins]).groupby(codes[begins]).cumcount().to_numpy(), lengths)
+    return rounds
+
+
+def _abbreviate_list(names: Sequence[object]) -> str:
+    return ", ".join(sanitize_name(name)[:40] for name in names[:12]) + ", …" * (len(names) > 12)
+
+
+class _ColumnReader:
+    """A frame's columns by role (time, latency, …). Errors go to `problems`, and zeros replace bad columns."""
+
+    def __init__(self, frame: pd.DataFrame, **named: Hashable) -> None:
+        self.problems: list[str] = []
+        self.by_role: dict[str, pd.Series[Any]] = {}
+        self._index, self._zeros = frame.index, np.zeros(len(frame), np.int64)
+        columns = [frame.iloc[:, place] for place in range(frame.shape[1])]
+        for level in map(frame.index.get_level_values, range(frame.index.nlevels)):
+            if level.name is not None or isinstance(level, pd.DatetimeIndex | pd.TimedeltaIndex):
+                index = level.to_series(name=level.name or "time")
+                columns += [index] * (index.name not in frame)
+        available = _abbreviate_list([column.name for column in columns])
+        for role, name in named.items():
+            if not isinstance(name, Hashable):
+                self.problems.append(f"{role}: give the name of a column, not a {type(name).__name__}")
+                continue
+            unclaimed = [
+                each for each in columns if not any(each.name == n for n in named.values() if isinstance(n, Hashable))
+            ]
+            by_default_name = [
+                each for each in unclaimed if str(each.name).strip().lower() in _DEFAULT_COLUMN_NAMES[role]
+            ]
+            matches = by_default_name if name is None else [each for each in columns if each.name == name]
+            if len(matches) == 1:
+                self.by_role[role] = matches[0]
+            elif matches:
+                self.problems.append(
+                    f"{role}: several columns fit ({_abbreviate_list([f.name for f in matches])}); name one by {role}="
+                )
+            elif name is not None:
+                self.problems.append(f"{role}: there is no column {name!r}; there are: {available}")
+            elif role in ("time", "latency"):
+                self.problems.append(f"{role}: name its column by {role}=; there are: {available}")
+
+    def _reject_rows(self, role: str, wrong: Any, what: str) -> bool:
+        """Add a problem if any row is marked in the mask `wrong`, and return whether one was."""
+        if not (places := np.flatnonzero(wrong)).size:
+            return False
+        column, more = self.by_role[role], f" (and {len(places) - 1:,} more rows)" * (len(places) > 1)
+        value = sanitize_name(column.iloc[places[0]])[:40]
+        self.problems.append(f"{role}: {column.name!r} is {value!r} in row {self._index[places[0]]}{more}, {what}")
+        return True
+
+    def outcomes(self) -> npt.NDArray[np.bool_]:
+        if "ok" not in self.by_role:
+            return np.ones(len(self._zeros), bool)
+        codes, words = pd.factorize(self.by_role["ok"], use_na_sentinel=False)
+        parsed = [_OUTCOMES.get(str(word).strip().lower()) for word in words]
+        self._reject_rows("ok", np.array([each is None for each in parsed])[codes], "which is neither true nor false")
+        return np.array([each is not False for each in parsed])[codes]
+
+    def times(self, unit: str | None, latency_unit: str | None) -> Nanoseconds:
+        if (column := self.by_role.get("time")) is None:
+            return self._zeros
+        if not types.is_numeric_dtype(column) and column.dtype.kind not in "mM":
+            numbers = pd.to_numeric(column.astype(str), errors="coerce")
+            if _holds_timedelta_objects(column):
+                column = pd.to_timedelta(column, errors="coerce")
+            elif numbers.isna().all():
+                column = pd.to_datetime(column, errors="coerce", utc=True, format="ISO8601")
+            else:
+                column = numbers
+        if self._reject_rows(
+            "time", column.isna(), "which is neither a number nor a date such as 2026-01-31 12:00:00.5"
+        ):
+            return self._zeros
+        if column.dtype.kind in "mM":
+            with contextlib.suppress(OverflowError, ValueError):
+                return np.asarray(column.dt.as_unit("ns").astype("int64"), np.int64)
+            self.problems.append(f"time: {column.name!r} has dates that are centuries away")
+            return self._zeros
+        values = column.to_numpy(np.float64)
+        typical = float(np.median(values))
+        if _UNIX_TIME_RANGE_S[0] < typical * (guessed_ns := unix_unit_ns(typical)) / SECOND_NS < _UNIX_TIME_RANGE_S[1]:
+            unit_ns = self._unit_ns("time", "time_unit", unit, guessed_ns)
+        else:  # Relative times may be in the latency's unit, and very large numbers cannot be seconds.
+            seconds = column.name == "second" or (latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0])
+            unit_ns = self._unit_ns("time", "time_unit", unit, SECOND_NS if seconds else None)
+        if self._reject_rows("time", ~(np.abs(values) * unit_ns < _MAX_TIME_NS), "which is not a time"):
+            return self._zeros
+        return column.to_numpy(np.int64) * unit_ns if types.is_integer_dtype(column) else to_ns(values, unit_ns)
+
+    def latencies(self, unit: str | None, succeeded: npt.NDArray[np.bool_]) -> Nanoseconds:
+        if (column := self.by_role.get("latency")) is None:
+            return self._zeros
+        given = column.notna().to_numpy()
+        if _holds_timedelta_objects(column):
+            column = pd.to_timedelta(column, errors="coerce")
+        if column.dtype.kind == "m":
+            values = column.dt.total_seconds().to_numpy(np.float64, na_value=np.nan) * SECOND_NS
+        else:
+            numbers = pd.to_numeric(column if types.is_numeric_dtype(column) else column.astype(str), errors="coerce")
+            values = numbers.to_numpy(np.float64, na_value=np.nan) * self._unit_ns("latency", "unit", unit)
+        known = (values >= 0) & (values < _MAX_LATENCY_NS)
+        self._reject_rows("latency", ~known & given, "which is not a latency")
+        self._reject_rows(
+            "latency", succeeded & ~given, "which is allowed only for a failed request: give ok=, or drop the rows"
+        )
+        return np.where(known, values, UNKNOWN_NS).round().astype(np.int64)
+
+    def _unit_ns(self, role: str, argument: str, unit: str | None, default: int | None = None) -> int:
+        """Return the nanoseconds per unit of a numeric column: from `unit`, else the name's suffix, else `default`."""
+        name, suffix = self.by_role[role].name, _name_suffix(self.by_role[role])
+        if unit is not None and unit not in _NS_PER_UNIT:
+            self.problems.append(f"{argument}: {unit!r} is not among {', '.join(_NS_PER_UNIT)}")
+        elif unit is not None and suffix in _NS_PER_UNIT and suffix != unit:
+            self.problems.append(f"{argument}: {unit!r} contradicts the name {name!r}")
+        elif unit_ns := _NS_PER_UNIT.get(unit or suffix, default):
+            return unit_ns
+        else:
+            self.problems.append(f'{role}: the unit of {name!r} is unknown; give {argument}="s", "ms", "us" or "ns"')
+        return 1
+
+    def side_order(self, sides: pd.Categorical[str]) -> list[str]:
+        """Return the sides in order of first occurrence, or in category order if their column is ordered."""
+        names = [str(name) for name in pd.unique(sides)]
+        if isinstance(kind := getattr(self.by_role.get("side"), "dtype", None), pd.CategoricalDtype) and kind.ordered:
+            places = {sanitize_name(name): place for place, name in enumerate(kind.categories)}
+            names.sort(key=lambda name: places.get(name, 0))
+        return names
+
+    def names(self, role: str, default: str) -> pd.Categorical[str]:
+        if role not in self.by_role or self._reject_rows(role, self.by_role[role].isna(), "which is not a name"):
+            return pd.Categorical([default]).take(self._zeros)
+        codes, words = pd.factorize(self.by_role[role])
+        names = pd.Categorical([sanitize_name(word) for word in words]).take(codes)
+        self._reject_rows(role, names == "", "which is not a name")
+        return names
+
+    def rounds(self) -> npt.NDArray[np.int64] | None:
+        """Return each row's round, numbered from 0. If the sides share no round name, pair their rounds in order."""
+        if "round" not in self.by_role or self._reject_rows(
+            "round", self.by_role["round"].isna(), "which is not a round"
+        ):
+            return None
+        numbers = pd.Series(pd.factorize(self.by_role["round"], sort=types.is_numeric_dtype(self.by_role["round"]))[0])
+        sides = pd.Series(pd.factorize(self.by_role["side"])[0] if "side" in self.by_role else self._zeros)
+        if sides.groupby(numbers).nunique().max() == 1:
+            numbers = numbers.groupby(sides).rank(method="dense").astype(int) - 1
+        return numbers.to_numpy(np.int64)
+
+
+def _holds_timedelta_objects(column: pd.Series[Any]) -> bool:
+    """Return whether a column holds timedeltas as Python objects, or as the text that `to_csv` writes for them."""
+    first = next(iter(column.dropna().head(1)), None)
+    return column.dtype.kind != "m" and (isinstance(first, timedelta) or " days " in str(first))
+
+
+def _name_suffix(column: pd.Series[Any]) -> str:
+    _, underscore, suffix = str(column.name).strip().lower().rpartition("_")
+    return suffix if underscore else ""
+
+
+def unix_unit_ns(typical: float) -> int:
+    """Guess a Unix time's unit from its magnitude, and return the nanoseconds per unit."""
+    return next((each for each in _NS_PER_UNIT.values() if abs(typical) * each < 1e11 * SECOND_NS), 1)
+
+
+def to_ns(values: npt.NDArray[np.float64], unit_ns: int) -> Nanoseconds:
+    """Convert to nanoseconds. The integer and fractional parts are scaled separately, to keep a float's precision."""
+    whole = np.floor(values)
+    return np.asarray(whole.astype(np.int64) * unit_ns + ((values - whole) * unit_ns).round().astype(np.int64))

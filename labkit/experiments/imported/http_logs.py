@@ -1,0 +1,120 @@
+"""Turn the columns of an HTTP load generator's log into recordings, one for each test that the file holds."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+
+from labkit._internal.units import count
+from labkit.experiments.imported import log_parsing, recording
+from labkit.experiments.imported.log_parsing import LogColumns
+from labkit.experiments.imported.recording import DEFAULT_WORKLOAD, SECOND_NS, Log, Recording
+from labkit.results.schema import UNEXPLAINED
+
+Numbers = npt.NDArray[np.int64]
+_BETWEEN_TESTS_NS = 600 * SECOND_NS
+_PERHAPS_BETWEEN_TESTS_NS = 30 * SECOND_NS
+_MIN_PAUSE_NS = 2 * SECOND_NS
+_MIN_PAUSE_GAPS = 50  # in mean gaps between requests; a pause this long does not occur by chance
+_MIN_PAUSE_SHARE = 0.1
+_MAX_TESTS = 500
+
+
+def build_log(
+    columns: LogColumns,
+    by: str,
+    time_ns: Numbers,
+    latency_ns: Numbers,
+    succeeded: npt.NDArray[np.bool_],
+    cause_columns: Sequence[str],
+    *,
+    time_is_end: bool = False,
+    errors_recorded: bool = True,
+    appends: bool = False,
+) -> Log:
+    """Build a `Log` from parsed columns, with one recording per test in the file.
+
+    `cause_columns` name the columns of the HTTP status, the error message and, optionally, an assertion's message.
+    `appends` means that the tool appends a new test to an existing file without any marker.
+    """
+    tick_ns = recording.coarse_tick_ns(time_ns)
+    end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
+    state, error = _error_columns(columns.rows[list(cause_columns)], succeeded)
+    workload = columns.names(by) if by else DEFAULT_WORKLOAD
+    rows = recording.request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
+    unsplit = Recording(rows, (columns.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
+    parts = (
+        _split_into_tests(unsplit, np.searchsorted(columns.restarts, columns.rows.index, "right"))
+        if columns.restarts
+        else [unsplit]
+    )
+    tests = [test for part in parts for test in _split_at_pauses(part, appends)]
+    remark = f"{columns.name} holds {count(len(tests), 'test')}; the time between them is not counted."
+    return Log(tests, columns.left_out, columns.remarks + (remark,) * (len(tests) > 1))
+
+
+def _error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]) -> tuple[pd.Categorical[str], ...]:
+    """Return the state and the error of each request; both are empty if it succeeded."""
+    failed = columns[~succeeded]
+    kinds = np.zeros(len(columns), np.int32)
+    kinds[~succeeded] = failed.groupby(list(failed), observed=True, sort=False).ngroup() + 1
+    causes = [("", ""), *(_classify_error(*row) for row in failed.drop_duplicates().itertuples(index=False))]
+    return tuple(pd.Categorical(column).take(kinds) for column in zip(*causes, strict=True))
+
+
+def _classify_error(status: str, message: str, assertion: str = "") -> tuple[str, str]:
+    if not re.fullmatch(r"[1-5]\d\d", status):
+        return UNEXPLAINED, log_parsing.without_secrets(message or assertion)
+    if int(status) < 400:  # the status is a success, so something else failed the request
+        return f"LK{status}", log_parsing.without_secrets(assertion or f"marked as failed in spite of status {status}")
+    return f"LK{status}", f"status {status}"
+
+
+def _split_into_tests(unsplit: Recording, test_of_row: npt.NDArray[np.intp]) -> list[Recording]:
+    """Return one recording per test, or the unsplit recording if a test would be too short to have a rate."""
+    tests = [replace(unsplit, rows=rows) for _, rows in unsplit.rows.groupby(test_of_row)]
+    return tests if all(test.span_ns[1] - test.span_ns[0] > 1 for test in tests) else [unsplit]
+
+
+def _split_at_pauses(unsplit: Recording, appends: bool) -> list[Recording]:
+    """Split the recording into tests wherever no request was in flight for ten minutes, if the tool `appends`.
+
+    A shorter pause may also be think time or an outage, so thresholds on the rate become inconclusive. One or two
+    pauses of over 30 s more likely separate tests, and are excluded. Other pauses count as measured time.
+    """
+    start_ns = (unsplit.rows["end_ns"] - unsplit.rows["latency_ns"]).to_numpy()
+    order = np.argsort(start_ns, kind="stable")
+    starts = start_ns[order]
+    idle_ns = starts[1:] - np.maximum.accumulate(unsplit.rows["end_ns"].to_numpy()[order])[:-1]
+    steps = np.diff(starts)
+    if not (usual_gaps := steps[idle_ns < _MIN_PAUSE_NS + unsplit.tick_ns]).size:
+        return [unsplit]
+    is_pause = idle_ns >= max(_MIN_PAUSE_NS + unsplit.tick_ns, _MIN_PAUSE_GAPS * usual_gaps.mean())
+    is_certain, is_likely = (
+        is_pause & (idle_ns >= min_ns + unsplit.tick_ns) for min_ns in (_BETWEEN_TESTS_NS, _PERHAPS_BETWEEN_TESTS_NS)
+    )
+    is_guessed = 0 < (is_likely & ~is_certain).sum() <= 2
+    resumed_ns, tests = starts[1:][is_likely if is_guessed else is_certain], [unsplit]
+    if appends and 0 < len(resumed_ns) < _MAX_TESTS:
+        tests = _split_into_tests(unsplit, resumed_ns.searchsorted(start_ns, "right"))
+    if is_guessed and len(tests) > 1:
+        warning = (
+            f"{unsplit.files[0]} was split into tests at a pause of a few minutes at most, which may be think time"
+        )
+        tests = [test.with_warning(warning, ("requests/s",)) for test in tests]
+    return [_with_pause_warning(test, starts[1:][is_pause], idle_ns[is_pause]) for test in tests]
+
+
+def _with_pause_warning(test: Recording, resumed_ns: Numbers, pauses_ns: Numbers) -> Recording:
+    """Add a warning if the pauses within this test take a noticeable part of its time."""
+    from_ns, to_ns = test.span_ns
+    pauses_ns = pauses_ns[(resumed_ns - pauses_ns >= from_ns - test.tick_ns) & (resumed_ns <= to_ns + test.tick_ns)]
+    if not pauses_ns.size or pauses_ns.sum() <= _MIN_PAUSE_SHARE * (to_ns - from_ns):
+        return test
+    paused = f"{test.files[0]} has no request in flight for {pauses_ns.sum() // SECOND_NS:,} s"
+    return test.with_warning(f"{paused}: that counts as measured time, but it may hold several tests", ("requests/s",))

@@ -1,0 +1,196 @@
+"""Detection of JMeter log rows that duplicate other rows: sub-results, and the totals of transaction controllers.
+
+A thread runs one sample at a time, so rows of one thread that overlap in time describe the same work. Whether a
+transaction's samples are in the file depends on "Generate parent sample" and on `saveservice.subresults`. A row is
+therefore dropped only if the rows that it duplicates are found.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+
+from labkit._internal.units import count
+from labkit.experiments.imported.log_parsing import LogColumns
+from labkit.experiments.imported.recording import coarse_tick_ns
+
+Numbers = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
+_TRANSACTION_MESSAGE = "Number of samples in transaction"
+_NUMBERED_LABEL = re.compile(r"(.*)-\d+")
+_MS = 1_000_000
+
+
+@dataclass(frozen=True)
+class Duplicates:
+    """The rows to drop, as reason -> mask in `left_out`. `unclear` is a warning if duplicates may remain."""
+
+    left_out: dict[str, Mask]
+    unclear: str = ""
+    remarks: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class _Timeline:
+    """Each row's start and end in ms, offset by thread so that rows of different threads never overlap."""
+
+    start: Numbers
+    end: Numbers
+    thread: Numbers
+
+
+def times_are_ends(columns: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> bool:
+    """Return whether `timeStamp` is the end of a sample, as with sampleresult.timestamp.start=false.
+
+    Read the wrong way, consecutive rows of a thread overlap without one containing the other.
+    """
+    if not _has_threads(columns) or coarse_tick_ns(time_ns):
+        return False
+    order = np.argsort(thread := _thread_numbers(columns), kind="stable")
+    same_thread = np.diff(thread[order]) == 0
+
+    def overlaps(start_ns: Numbers) -> int:
+        start, end = start_ns[order], (start_ns + latency_ns)[order]
+        return int((same_thread & (start[:-1] < start[1:]) & (start[1:] < end[:-1]) & (end[:-1] < end[1:])).sum())
+
+    as_starts = overlaps(time_ns)
+    return as_starts > max(2, len(order) // 100) and 10 * overlaps(time_ns - latency_ns) < as_starts
+
+
+def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> Duplicates:
+    """Find the rows of a JTL file that would count a request twice."""
+    tick_ms = coarse_tick_ns(start_ns) // _MS
+    timeline = _build_timeline(columns, start_ns, latency_ns, tick_ms)
+    has_no_message, labels = (columns.rows["responsemessage"] == "").to_numpy(), columns.rows["label"]
+    is_transaction = columns.matches("responsemessage", _TRANSACTION_MESSAGE)
+    # A transaction that the end of the test has interrupted has no message.
+    is_transaction |= has_no_message & labels.isin(labels[is_transaction].unique()).to_numpy()
+    is_sub_result = _find_sub_results(columns, timeline)
+    is_transaction, is_sample = is_transaction & ~is_sub_result, ~is_transaction & ~is_sub_result
+    is_duplicate, is_unexplained = np.zeros((2, len(labels)), bool)
+    if is_transaction.any():
+        is_duplicate, is_unexplained = _classify_transactions(columns, timeline, is_transaction, is_sample, succeeded)
+    is_empty = is_transaction & ~is_duplicate & columns.matches("responsemessage", rf"{_TRANSACTION_MESSAGE}\D*0\b")
+    is_empty &= succeeded & is_sample.any()
+    unclear = ""
+    if tick_ms or not _has_threads(columns):
+        if is_transaction.any() and is_sample.any():
+            lacks = "times in milliseconds" if tick_ms else "threadName"
+            unclear = f"Without {lacks}, the log does not show which samples belong to a transaction"
+    elif is_unexplained.any():
+        unclear = (
+            f"{count(is_unexplained.sum(), 'transaction')} failed without a failed sample, and count as extra requests"
+        )
+    elif lone := (
+        is_transaction & ~is_duplicate & ~is_empty & labels.isin(labels[is_duplicate].unique()).to_numpy()
+    ).sum():
+        unclear = f"The samples of {count(lone, 'transaction')} were not found, unlike those of others of the same name"
+    elif nested := _count_nested_rows(
+        columns, timeline, ~is_sub_result & ~is_duplicate, has_no_message | is_transaction.any()
+    ):
+        unclear = f"{count(nested, 'row lies', 'rows lie')} within another of the same thread, and may count twice"
+    left_out = {
+        "sub-results within a sample that is counted": is_sub_result,
+        "transactions whose samples are counted": is_duplicate,
+        "transactions without a sample": is_empty,
+    }
+    remark = f"{columns.name}: transactions whose samples are not rows of their own count as one request each."
+    return Duplicates(left_out, unclear, [remark] * bool((is_transaction & ~is_duplicate & ~is_empty).any()))
+
+
+def idle_ms(columns: LogColumns) -> Numbers:
+    """Return the time that each row excludes from `elapsed`, such as a transaction's timers; 0 if it is unknown."""
+    return np.nan_to_num(columns.numbers("idletime")).clip(0, 2**31).astype(np.int64)
+
+
+def _has_threads(columns: LogColumns) -> bool:
+    return bool((columns.rows["threadname"] != "").any())
+
+
+def _thread_numbers(columns: LogColumns) -> Numbers:
+    """Return a thread number for each row. A thread name can recur on other hosts, and in concatenated files."""
+    hosts, names = (columns.rows[column].cat for column in ("hostname", "threadname"))
+    part = np.searchsorted(columns.restarts, columns.rows.index, "right")
+    source = part * len(hosts.categories) + hosts.codes.to_numpy(np.int64)
+    return pd.factorize(source * len(names.categories) + names.codes.to_numpy())[0].astype(np.int64)
+
+
+def _build_timeline(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, tick_ms: int) -> _Timeline:
+    thread, start = _thread_numbers(columns), (start_ns - start_ns.min()) // _MS
+    start += thread * (int(start.max()) + 2**33)  # more than any latency and idle time
+    return _Timeline(start, start + latency_ns // _MS + tick_ms, thread)
+
+
+def _find_sub_results(columns: LogColumns, timeline: _Timeline) -> Mask:
+    """Return a mask of the sub-results, which JMeter names `LABEL-0`, `LABEL-1`, … and writes after their parent."""
+    labels, codes = columns.rows["label"].cat.categories, columns.rows["label"].cat.codes.to_numpy(np.int64)
+    bases = [m[1] if (m := _NUMBERED_LABEL.fullmatch(label)) and f"{m[1]}-0" in labels else None for label in labels]
+    base_codes = labels.get_indexer(pd.Index(bases))
+    is_within = np.zeros(len(codes), bool)
+    if not len(children := np.flatnonzero(base_codes[codes] >= 0)):
+        return is_within
+
+    def keyed(rows: Numbers, label: npt.NDArray[np.integer]) -> pd.DataFrame:
+        return pd.DataFrame({"row": rows, "key": timeline.thread[rows] * len(labels) + label})
+
+    parents = np.flatnonzero(np.isin(codes, base_codes))
+    candidates = keyed(parents, codes[parents]).assign(parent=parents)
+    pairs = pd.merge_asof(keyed(children, base_codes[codes[children]]), candidates, on="row", by="key").dropna()
+    child, parent = pairs["row"].to_numpy(), pairs["parent"].to_numpy(np.int64)
+    # A parallel download may end slightly after the recorded end of its page.
+    begins_within = (timeline.start[child] >= timeline.start[parent]) & (timeline.start[child] < timeline.end[parent])
+    is_within[child] = begins_within | (timeline.end[child] == timeline.end[parent])
+    return is_within
+
+
+def _classify_transactions(
+    columns: LogColumns, timeline: _Timeline, is_transaction: Mask, is_sample: Mask, succeeded: Mask
+) -> tuple[Mask, Mask]:
+    """Return two masks of transactions whose samples are in the file: duplicates, and those with unexplained failures.
+
+    A failure is unexplained if none of the transaction's samples failed. The sample count in a transaction's message is
+    of no use here, because JMeter includes nested controllers in it.
+    """
+    rows = np.flatnonzero(is_transaction)
+    # A transaction's elapsed time may exclude timers. Its row follows its samples, unless they are its sub-results.
+    idle = idle_ms(columns)[rows]
+    previous_end = pd.Series(timeline.end).groupby(timeline.thread).shift(fill_value=0).to_numpy()[rows]
+    previous_end *= not idle.any()  # where the idle time is known, the order of the rows does not matter
+    start, end = timeline.start[rows], np.maximum(timeline.end[rows] + idle, previous_end)
+
+    def total(parts: Mask, values: npt.NDArray[np.generic]) -> Numbers:
+        """Sum the values of the parts that lie within each transaction."""
+        order = np.flatnonzero(parts)[np.lexsort((timeline.end[parts], timeline.start[parts]))]
+        sums = np.r_[0, np.cumsum(values[order])]
+        # A row that begins just as the transaction ends belongs to it only if it takes no time.
+        places = 2 * timeline.start[order] + (timeline.end[order] > timeline.start[order])
+        return np.asarray(sums[np.searchsorted(places, 2 * end, "right")] - sums[np.searchsorted(places, 2 * start)])
+
+    duration = timeline.end - timeline.start
+    is_empty = (total(is_sample, duration) == 0) & (duration[rows] > 1)
+    order = np.lexsort((-rows, -end, start))
+    is_outer = np.zeros(len(rows), bool)
+    is_outer[order[:-1]] = (start[order[1:]] < end[order[:-1]]) & (end[order[1:]] <= end[order[:-1]])
+    stands_alone = np.zeros(len(is_sample), bool)
+    stands_alone[rows] = is_empty & ~is_outer
+    parts = is_sample | stands_alone
+    has_parts, is_explained = total(parts, parts) > 0, succeeded[rows] | (total(parts, ~succeeded) > 0)
+    is_duplicate, is_unexplained = np.zeros((2, len(is_sample)), bool)
+    is_duplicate[rows], is_unexplained[rows] = has_parts & is_explained, has_parts & ~is_explained
+    return is_duplicate & ~stands_alone, is_unexplained & ~stands_alone
+
+
+def _count_nested_rows(columns: LogColumns, timeline: _Timeline, counted: Mask, may_contain: Mask) -> int:
+    """Count the rows that lie within a row of the same thread with another label.
+
+    The outer row must start at the same time as the inner one, or be marked in `may_contain`.
+    """
+    rows = np.flatnonzero(counted & (timeline.end > timeline.start + 1))
+    rows = rows[np.lexsort((-timeline.end[rows], timeline.start[rows]))]
+    outer, inner, labels = rows[:-1], rows[1:], columns.rows["label"].cat.codes.to_numpy()
+    is_within = (timeline.end[inner] <= timeline.end[outer]) & (labels[inner] != labels[outer])
+    return int((is_within & (may_contain[outer] | (timeline.start[inner] == timeline.start[outer]))).sum())

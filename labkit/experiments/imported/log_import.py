@@ -1,0 +1,140 @@
+"""Import of another load generator's log files, which are grouped into sides and rounds."""
+
+from __future__ import annotations
+
+import glob
+import hashlib
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TextIO
+
+from labkit._internal import paths, text_files
+from labkit.errors import BadInput
+from labkit.experiments.imported import jmeter, k6, pgbench, recording, run_writer
+from labkit.experiments.imported.log_parsing import NotALog
+from labkit.experiments.imported.recording import DEFAULT_SIDE, Log, Recording, sanitize_name
+from labkit.results.store import Run
+
+READERS: dict[str, Callable[[Path, TextIO, str], Log]] = {
+    "pgbench": pgbench.read,
+    "k6": k6.read,
+    "jmeter": jmeter.read,
+}
+_MAX_PROBLEMS = 10
+
+
+def import_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: float = 0.0, encoding: str = "") -> Run:
+    """Import log files as a run. Raises BadInput.
+
+    Each of `words` is `SIDE=FILES`, or further files for the preceding side. FILES may be a glob pattern.
+    """
+    problems: list[str] = []
+    sides: dict[str, dict[int, Recording]] = {}
+    seen: dict[bytes, Path] = {}
+    left_out: Counter[str] = Counter()
+    requests = 0
+    for side, files in _files_by_side(words, problems).items():
+        tests, skipped, empty = [], {}, []
+        for file, by_pattern in files.items():
+            try:
+                log = read_log(tool, file, by.strip().lower(), encoding)
+            except BadInput as error:
+                # Skip scripts too: if the shell expanded `a.*`, the script next to the logs looks explicitly named.
+                is_empty = isinstance(error, pgbench.EmptyLog) and file.suffix[1:].isdigit()
+                empty += [sanitize_name(file.name)] * is_empty
+                if isinstance(error, NotALog) and (by_pattern or is_empty or file.suffix in (".sql", ".js", ".jmx")):
+                    skipped[sanitize_name(file.name)] = error.reason
+                else:
+                    problems += error.problems
+                continue
+            left_out += log.left_out
+            for test in log.tests:
+                recording.check_size(requests := requests + len(test.rows), "all files together")
+                digest = hashlib.sha256(test.rows["end_ns"].to_numpy().tobytes())
+                digest.update(test.rows["latency_ns"].to_numpy().tobytes())
+                if earlier := seen.get(digest.digest()):
+                    problems.append(f"{file} holds the same requests as {earlier}; name each log once")
+                seen[digest.digest()] = file
+                tests.append(replace(test, remarks=(*test.remarks, *log.remarks)))
+        if not tests:
+            problems += skipped.values()
+            continue
+        if empty:
+            warning = f"{empty[0]} is empty: pgbench does not log an error that aborts a client"
+            tests = [test.with_warning(warning, ("errors",)) for test in tests]
+        if skipped:
+            names = ", ".join(list(skipped)[:5]) + ", …" * (len(skipped) > 5)
+            remark = f"Left out of {side}, as empty or not a log of {tool}: {names}."
+            tests[0] = replace(tests[0], remarks=(remark, *tests[0].remarks))
+        sides[side] = dict(enumerate(map(pgbench.warn_of_aborted_clients, _group_into_rounds(tests))))
+    if problems := list(dict.fromkeys(problems)):
+        more = [f"and {len(problems) - _MAX_PROBLEMS} more"] * (len(problems) > _MAX_PROBLEMS)
+        raise BadInput([*problems[:_MAX_PROBLEMS], *more], subject="logs")
+    return run_writer.store_run(sides, tool, warmup_s, left_out)
+
+
+def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> Log:
+    """Read one log file with the reader for `tool`. Raises BadInput."""
+    with text_files.open_text(file, encoding) as opened:
+        log = READERS[tool](file, opened.stream, by)
+    if not opened.guessed_encoding:
+        return log
+    guessed = f"Warning: the encoding of {sanitize_name(file.name)} was guessed as {opened.guessed_encoding}"
+    return replace(log, remarks=(*log.remarks, f"{guessed}; if names look wrong, give --encoding."))
+
+
+def split_side_argument(word: str) -> tuple[str | None, str]:
+    """Split `SIDE=FILES` into its two parts. The side is None if the argument is only a path or a pattern."""
+    side, equals, files = word.partition("=")
+    return (sanitize_name(side), files) if equals and "/" not in side and not _exists(word) else (None, word)
+
+
+def _exists(word: str) -> bool:
+    try:
+        return paths.resolve_in_project(Path(word)).exists()
+    except OSError:  # too long for a file name
+        return False
+
+
+def _files_by_side(words: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bool]]:
+    """Return side -> file -> whether the file was found through a pattern. Append any errors to `problems`."""
+    sides: dict[str, dict[Path, bool]] = {}
+    side = DEFAULT_SIDE
+    for word in words:
+        name, pattern = split_side_argument(word)
+        if name == "" or not pattern:
+            problems.append(f"{word!r} is not SIDE=FILES, such as before='a.*'")
+            continue
+        side = name or side
+        path = paths.resolve_in_project(Path(pattern).expanduser() if pattern.startswith("~/") else Path(pattern))
+        if _exists(str(path)) and not path.is_dir():
+            files = {path: False}
+        else:
+            matches = path.iterdir() if _exists(str(path)) else map(Path, glob.glob(str(path)))  # noqa: PTH207
+            files = {file: True for file in sorted(matches) if file.is_file()}
+        if not files:
+            problems.append(f"no file matches {pattern!r}")
+        sides.setdefault(side, {}).update(files)
+    return sides
+
+
+def _group_into_rounds(recordings: Sequence[Recording]) -> list[Recording]:
+    """Group recordings into rounds, in chronological order.
+
+    Recordings that overlap for most of their time, such as those of pgbench threads or of several machines, form one
+    round.
+    """
+    rounds: list[list[Recording]] = []
+    since_ns = until_ns = 0
+    for each in sorted(recordings, key=lambda each: each.span_ns):
+        from_ns, to_ns = each.span_ns
+        # Compare the overlap with the shorter span, because a thread's log may end early.
+        if rounds and 2 * (min(to_ns, until_ns) - from_ns) > min(to_ns - from_ns, until_ns - since_ns):
+            rounds[-1].append(each)
+        else:
+            rounds.append([each])
+            since_ns = from_ns
+        until_ns = max(until_ns, to_ns)
+    return [recording.merge_concurrent(group) for group in rounds]

@@ -1,0 +1,296 @@
+"""Parsing of log files into columns, including CSV saved by a spreadsheet, and detection of files that are not logs."""
+
+from __future__ import annotations
+
+import csv
+import itertools
+import operator
+import re
+from array import array
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, TextIO
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from labkit.errors import BadInput
+from labkit.experiments.imported.dataframe_import import to_ns, unix_unit_ns
+from labkit.experiments.imported.recording import SECOND_NS, check_size, sanitize_name
+
+MAX_LINE_LENGTH = 1 << 20
+TRUNCATED_ROW = "the file ends in the middle of its last row"
+_HEAD_LINES = 20
+_DAY_MS = 86_400_000
+_BATCH_ROWS = 50_000
+_MOSTLY_DISTINCT = ("timestamp", "metric_value")
+"""Columns that are stored as Arrow strings, because their values rarely repeat. All others become categories."""
+_JMETER_ADVICE = "`jmeter -l FILE` writes the log of single requests that is needed"
+_KNOWN_NON_LOGS = {
+    r"# ?Samples.*(Median|% Line)|aggregate_report_median": f"an Aggregate Report of JMeter; {_JMETER_ADVICE}",
+    r"# ?Samples|aggregate_report_count|^\W?TOTAL\W.*\d%": f"a Summary Report of JMeter; {_JMETER_ADVICE}",
+    r'"sampleCount"\s*:|Apache JMeter Dashboard': f"a part of JMeter's dashboard report; {_JMETER_ADVICE}",
+    r"^summary [+=] +\d| o\.a\.j\.|^Creating summariser": f"JMeter's console output or jmeter.log; {_JMETER_ADVICE}",
+    r"<jmeterTestPlan": f"a test plan of JMeter; {_JMETER_ADVICE}",
+    r"^(transaction type:|tps = |pgbench \(\d|progress: \d)": "what pgbench prints; `pgbench -l` writes the log",
+    r'"root_group"|"metrics"\s*:\s*\{': (
+        "a summary of k6, without single requests; `k6 run --out json=FILE` writes them, and `labkit import k6 FILE` "
+        "shows a summary alone"
+    ),
+    r'\A\s*(\[|\{\s*\n)[^\0]*"type"\s*:\s*"(Metric|Point)"': "reformatted JSON of k6; give it with one point per line",
+    r'"type"\s*:\s*"(Metric|Point)"|metric_name.timestamp.metric_value': "a log of k6; use `labkit import k6`",
+    r"<testResults|timeStamp.elapsed.label": "a log of JMeter; use `labkit import jmeter`",
+    r"\A\d+ \d+ \d+ \d+ [1-3]\d{9} \d+": "a log of pgbench; use `labkit import pgbench`",
+}
+"""Pattern -> description and remedy, for files that are often mistaken for a log of requests."""
+
+HeaderlessColumns = Callable[[str, str], list[str] | None]
+"""A function of a line and a separator that returns the column names if the line is a data row of a headerless file."""
+
+
+class NotALog(BadInput):
+    """The file is not a log of this tool at all, for example the script that is stored next to the logs."""
+
+
+def not_a_log_error(file: Path, head: str, otherwise: str) -> NotALog:
+    """Return the error for a file that begins with `head`. It names the file's type if known, else says `otherwise`."""
+    return identify_file(file, head) or NotALog(f"{file} {otherwise}")
+
+
+def identify_file(file: Path, head: str) -> NotALog | None:
+    """Return an error that names the type of a file that begins with `head`, or None if the type is unknown."""
+    kinds = (kind for pattern, kind in _KNOWN_NON_LOGS.items() if re.search(pattern, head[:4096], re.MULTILINE))
+    return next((NotALog(f"{file} is {kind}") for kind in kinds), None)
+
+
+def read_lines(file: Path, text: TextIO) -> Iterator[str]:
+    """Yield a file's lines. Raises BadInput if a line is too long, or NotALog if that is the first line."""
+    for number, line in enumerate(iter(lambda: text.readline(MAX_LINE_LENGTH), ""), 1):
+        if len(line) == MAX_LINE_LENGTH:
+            error = NotALog if number == 1 else BadInput
+            raise error(f"{file}, line {number}: it has more than {MAX_LINE_LENGTH:,} characters, the limit for a line")
+        yield line
+
+
+@dataclass(frozen=True)
+class LogColumns:
+    """A log's columns as text, with lower-case names and indexed by line number. A missing optional column is empty.
+
+    `there` names the columns that the file has. `left_out` counts the skipped rows by reason. `restarts` holds the line
+    numbers of repeated headers, where a new test begins.
+    """
+
+    file: Path
+    rows: pd.DataFrame
+    there: frozenset[str]
+    left_out: Counter[str] = field(default_factory=Counter)
+    restarts: Sequence[int] = ()
+    remarks: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        return sanitize_name(self.file.name)
+
+    def drop_rows(self, rows: npt.NDArray[np.bool_], reason: str) -> LogColumns:
+        """Return a copy without the masked rows, which are counted under `reason`."""
+        if not rows.any():
+            return self
+        return replace(self, rows=self.rows[~rows], left_out=self.left_out + Counter({reason: int(rows.sum())}))
+
+    def check_not_empty(self, what: str) -> None:
+        """Raise BadInput if no row is left; `what` is the kind of row that was looked for."""
+        if self.rows.empty:
+            raise BadInput(f"{self.file} holds no request: no row is {what}")
+
+    def _convert_column(self, column: str, convert: Callable[[pd.Series[str]], Any]) -> Any:
+        """Convert each distinct text once, or else in batches: millions of Python strings would take gigabytes."""
+        texts = self.rows[column]
+        if isinstance(texts.dtype, pd.CategoricalDtype):
+            return np.asarray(convert(pd.Series(texts.cat.categories, dtype=object)))[texts.cat.codes]
+        starts = range(0, max(1, len(texts)), _BATCH_ROWS)
+        return np.concatenate([convert(texts.iloc[at : at + _BATCH_ROWS].astype(object)) for at in starts])
+
+    def matches(self, column: str, pattern: str) -> npt.NDArray[np.bool_]:
+        """Return a mask of the rows whose value in `column` begins with a match of the regular expression."""
+        return np.asarray(self._convert_column(column, lambda texts: texts.str.match(pattern)), bool)
+
+    def _reject_rows(self, column: str, wrong: Any, what: str) -> None:
+        """Raise BadInput, quoting the first such row, if any row is marked in the mask `wrong`."""
+        if len(invalid := self.rows[column][np.asarray(wrong)]):
+            more = f" (and in {len(invalid) - 1:,} more)" * (len(invalid) > 1)
+            raise BadInput(f"{self.file}, line {invalid.index[0]}{more}: {column} is {invalid.iloc[0]!r:.40}, {what}")
+
+    def numbers(self, column: str) -> npt.NDArray[np.float64]:
+        """Return a column as numbers; NaN where a row has none."""
+        values = self._convert_column(column, lambda texts: pd.to_numeric(texts.str.replace(",", "."), errors="coerce"))
+        return np.asarray(values, np.float64)
+
+    def latencies_ns(self, column: str, *, whole: bool = False) -> npt.NDArray[np.int64]:
+        """Convert a column of milliseconds to nanoseconds. Raises BadInput.
+
+        `whole` means that the tool writes only integers, so a value such as 1,234 is rejected instead of being read as
+        a fraction.
+        """
+        ms = self.numbers(column)
+        self._reject_rows(column, ~((ms >= 0) & (ms < 20 * _DAY_MS)), "which is not a number of milliseconds")
+        if whole:
+            self._reject_rows(column, self.matches(column, r"[1-9]\d*[.,]\d{3}$"), "but must be a plain whole number")
+        return (ms * 1e6).round().astype(np.int64)
+
+    def times_ns(self, column: str) -> npt.NDArray[np.int64]:
+        """Convert a column of Unix times in any unit, or of year-first dates, to nanoseconds. Raises BadInput."""
+        if not re.match(r"[\d.,]+([eE].*)?$", self.rows[column].iloc[0]):
+            dates_ns = np.asarray(self._convert_column(column, _dates_ns))
+            self._reject_rows(column, dates_ns < 0, "which is neither a Unix time nor a date with the year first")
+            return dates_ns
+        rounded = self.rows[column].str.contains(r"\d[eE]")
+        self._reject_rows(column, rounded, "as a spreadsheet rounds it; import the file that the tool wrote")
+        numbers = self.numbers(column)
+        self._reject_rows(column, np.isnan(numbers), "which is not a Unix time")
+        unit_ns = unix_unit_ns(float(np.median(numbers)))
+        self._reject_rows(column, ~(np.abs(numbers * unit_ns / SECOND_NS - 2.3e9) < 2e9), "which is not a Unix time")
+        return to_ns(numbers, unit_ns)
+
+    def booleans(self, column: str) -> npt.NDArray[np.bool_]:
+        self._reject_rows(column, ~self.matches(column, "(?i)(true|false)$"), "which is neither true nor false")
+        return self.matches(column, "(?i)true")
+
+    def names(self, column: str) -> pd.Categorical[str]:
+        """Return the column that `--by` names as workload names, without credentials or query strings in URLs."""
+        if column not in self.there:
+            raise BadInput(f"--by: {self.file} has no column {column!r}; it has: {', '.join(sorted(self.there))}")
+        codes, words = pd.factorize(self.rows[column])
+        return pd.Categorical([without_secrets(word) or "(none)" for word in words]).take(codes)
+
+
+def _dates_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
+    """Parse dates into Unix nanoseconds, with -1 for text that is not a date."""
+    dates = pd.to_datetime(texts.str.replace("/", "-"), errors="coerce", utc=True, format="ISO8601")
+    is_date = dates.dt.year.between(1971, 2200)
+    return np.where(is_date, dates.where(is_date).dt.as_unit("ns").to_numpy("datetime64[ns]").view(np.int64), -1)
+
+
+def without_secrets(text: str) -> str:
+    """Remove user, password and query from the URLs in a text."""
+    return re.sub(r"(/[^\s?/]*)\?[^\s\"]+", r"\1", re.sub(r"://[^/\s]*@", "://", text))
+
+
+class ColumnBuilder:
+    """Collects rows of text, and stores them in batches as Arrow columns, which take a tenth of the memory."""
+
+    def __init__(self, file: Path, names: Sequence[str]) -> None:
+        self._file, self._names = file, names
+        self._batch: list[Sequence[str]] = []
+        self._lines = array("q")
+        self._chunks: list[list[pa.Array]] = [[] for _ in names]
+        self.left_out: Counter[str] = Counter()
+        self.restarts: list[int] = []
+
+    def add(self, row: Sequence[str], line: int) -> None:
+        """Append a row. Raises BadInput if the file exceeds the size limit of an import."""
+        self._batch.append(row)
+        self._lines.append(line)
+        if len(self._batch) == _BATCH_ROWS:
+            self._store_batch()
+
+    def finish(self, there: Iterable[str], missing: Iterable[str] = ()) -> LogColumns:
+        """Return the collected columns. `there` names all columns of the file; `missing` ones are added as empty."""
+        self._store_batch()
+        columns: dict[str, Any] = dict.fromkeys(missing, pd.Categorical([""]).take(np.zeros(len(self._lines), np.int8)))
+        for name, chunks in zip(self._names, self._chunks, strict=True):
+            column = pa.chunked_array(chunks)
+            columns[name] = pd.arrays.ArrowStringArray(column) if name in _MOSTLY_DISTINCT else column.to_pandas().array
+            chunks.clear()
+        rows = pd.DataFrame(columns, index=np.frombuffer(self._lines, np.int64), copy=False)
+        return LogColumns(self._file, rows, frozenset(filter(None, there)), +self.left_out, self.restarts)
+
+    def _store_batch(self) -> None:
+        check_size(len(self._lines), self._file)
+        for place, (name, chunks) in enumerate(zip(self._names, self._chunks, strict=True)):
+            try:
+                texts = pc.utf8_trim_whitespace(pa.array([row[place] for row in self._batch], pa.large_string()))
+            except UnicodeError as error:  # half of a surrogate pair, escaped in JSON
+                raise BadInput(f"{self._file}: {name} holds a character that is not valid Unicode") from error
+            chunks.append(texts if name in _MOSTLY_DISTINCT else texts.dictionary_encode())
+        self._batch.clear()
+
+
+def split_csv_line(line: str, separator: str) -> list[str]:
+    """Return the cells of one line of CSV."""
+    try:
+        return next(csv.reader([line], delimiter=separator, skipinitialspace=True))
+    except csv.Error:
+        return line.split(separator)
+
+
+def read_csv_columns(
+    file: Path,
+    text: Iterator[str],
+    needed: Sequence[str],
+    optional: Sequence[str],
+    *,
+    what: str,
+    wanted: tuple[Collection[str], str] | None = None,
+    headless: HeaderlessColumns | None = None,
+) -> LogColumns:
+    """Read the `needed` and `optional` columns of a CSV file. Raises BadInput.
+
+    `what` describes the expected kind of file, for error messages. `wanted` is a row filter: the values to keep in the
+    first needed column, and the reason to record for the other rows.
+    """
+    head = list(itertools.islice(text, _HEAD_LINES))
+    skipped, separator, header = _find_header(file, head, needed, what, headless)
+    names = [name for name in dict.fromkeys([*needed, *optional]) if name in header]
+    if twice := [name for name in names if header.count(name) > 1]:
+        raise BadInput(f"{file} has two columns called {twice[0]}")
+    places = [header.index(name) for name in names]
+    pick, padding = operator.itemgetter(*places), [""] * len(header)
+    # Editors drop empty cells at the end of a row. JMeter's are complete up to `success`; k6 has its tags after them.
+    width = max(places if wanted else places[: len(needed)]) + 1
+    reader = csv.reader(itertools.chain(head[skipped:], text), delimiter=separator, skipinitialspace=True)
+    columns, short_line = ColumnBuilder(file, names), 0
+    try:
+        for row in reader:
+            if not any(row) or (len(row) < width and not "".join(row).strip()):
+                continue
+            if short_line:
+                raise BadInput(f"{file}, line {short_line}: it has fewer columns than the header")
+            if len(row) < width:
+                short_line = skipped + reader.line_num
+            elif (first := row[places[0]].strip().lower().lstrip("\ufeff")) == needed[0]:
+                if any((row + padding)[place].strip().lower().lstrip("\ufeff") != header[place] for place in places):
+                    line = skipped + reader.line_num
+                    raise BadInput(f"{file}, line {line}: a test with other columns begins; split the file there")
+                columns.restarts.append(skipped + reader.line_num)
+            elif wanted is None or first in wanted[0]:
+                columns.add(pick(row + padding), skipped + reader.line_num)
+            else:
+                columns.left_out[wanted[1]] += 1
+    except csv.Error as error:
+        raise BadInput(f"{file}, line {skipped + reader.line_num}: {error}") from error
+    columns.left_out[TRUNCATED_ROW] += bool(short_line)
+    return columns.finish(header, missing=[name for name in optional if name not in names])
+
+
+def _find_header(
+    file: Path, head: Sequence[str], needed: Sequence[str], what: str, headless: HeaderlessColumns | None
+) -> tuple[int, str, list[str]]:
+    """Find the header, and return the number of lines before the data, the separator and the column names."""
+    best: list[str] = []
+    for (number, line), separator in itertools.product(enumerate(head), ",;\t|"):
+        names = [name.strip().strip("\"'").strip().lower() for name in line.split(separator)]
+        if set(needed) <= set(names):
+            return number + 1, separator, names
+        if headless and (known := headless(line, separator)):
+            return number, separator, known
+        best = max(best, [name for name in needed if name in names], key=len)
+    if best:
+        lacking = BadInput(f"{file} lacks the column {', '.join(name for name in needed if name not in best)}")
+        other = identify_file(file, "".join(head)) if len(best) < 2 else None
+        raise other or lacking
+    raise not_a_log_error(file, "".join(head), f"is not {what}: it has no header with {', '.join(needed)}")

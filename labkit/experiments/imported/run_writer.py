@@ -1,0 +1,207 @@
+"""Validation of imported recordings, and their storage as a run directory."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import shutil
+from collections import Counter
+from collections.abc import Mapping
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal import files, paths
+from labkit._internal.distribution import __version__
+from labkit._internal.units import count
+from labkit.errors import BadInput
+from labkit.experiments.imported import segmentation
+from labkit.experiments.imported.recording import (
+    DEFAULT_SIDE,
+    SECOND_NS,
+    UNKNOWN_NS,
+    Recording,
+    check_size,
+    name_length_problems,
+)
+from labkit.experiments.imported.segmentation import RecordingsByRound, Segment
+from labkit.results import layout
+from labkit.results.schema import DROPPED, IMPORTED, Comparison, Difference, ImportedBlock
+from labkit.results.store import Run, RunStore
+
+MAX_SIDES, MAX_WORKLOADS, MAX_BLOCKS = 12, 30, 2000
+_ROW_GROUP_SIZE = 250_000
+_MAX_DURATION_S = 400 * 86_400
+_MIN_PAUSE_SHARE = 0.1  # of a recording's duration
+_MIN_PAUSE_GAPS = 50  # in mean gaps between requests; a pause this long does not occur by chance
+
+
+def store_run(
+    sides: Mapping[str, RecordingsByRound], tool: str, warmup_s: float = 0.0, left_out: Counter[str] | None = None
+) -> Run:
+    """Store the recordings as a complete run. The first side is the baseline for the others.
+
+    `left_out` counts the log rows that were skipped, by reason. Raises BadInput, in which case no run is left behind.
+    """
+    given = _count_requests(sides)
+    sides = _trim_and_validate(sides, warmup_s)
+    left_out = (left_out or Counter[str]()) + Counter({"in the warm-up": given - _count_requests(sides)})
+    stretches = segmentation.split_into_segments(sides)
+    zero_ns = min(each.from_ns for each in stretches)
+    first, *others = sides
+    compared = [
+        Comparison(arm=side, against=first, differs=[Difference(thing="side", before=first, after=side)])
+        for side in others
+    ]
+    pauses = {id(each): _pause_warnings(side, each) for side, rounds in sides.items() for each in rounds.values()}
+    parameters = {"tool": tool, "warmup_s": float(warmup_s)}
+    run = RunStore(paths.runs()).create(IMPORTED, parameters, comparisons=compared, versions={"labkit": __version__})
+    try:
+        with run.driven() if files.HAS_LOCKS else contextlib.nullcontext():  # importing also works without locks
+            blocks = [_build_block(number, each, zero_ns, pauses[id(each.of)]) for number, each in enumerate(stretches)]
+            for block, each in zip(blocks, stretches, strict=True):
+                _write_requests(run, block.block, each.rows, zero_ns)
+            blocks[0].remarks.insert(0, _describe_row_counts(_count_requests(sides), left_out))
+            run.update(blocks=blocks)
+            run.mark("complete")
+    except BaseException:
+        discard_run(run)  # a partial import is useless, and the source still exists
+        raise
+    return run
+
+
+def _count_requests(sides: Mapping[str, RecordingsByRound]) -> int:
+    return sum(len(each.rows) for rounds in sides.values() for each in rounds.values())
+
+
+def _describe_row_counts(counted: int, left_out: Counter[str]) -> str:
+    reasons = "; ".join(f"{number:,}: {reason}" for reason, number in left_out.most_common())
+    rows = f"{count(counted + left_out.total(), 'row')} read, {counted:,} counted, {left_out.total():,} left out"
+    return f"{rows} ({reasons})." if reasons else f"{rows}."
+
+
+def discard_run(run: Run) -> None:
+    """Delete a run that was just created, and point `latest` back to the previous run."""
+    shutil.rmtree(run.path, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        (link := run.path.with_name(layout.LATEST)).unlink()
+        if others := [path for path in RunStore(paths.runs()).paths() if path.parent == link.parent]:
+            link.symlink_to(others[-1].name)
+
+
+def check_counts(sides: int, workloads: int, rounds: int) -> None:
+    """Raise BadInput if there are too many sides, workloads or blocks. `rounds` is the total over all sides."""
+    counts = {"sides": (sides, MAX_SIDES), "workloads": (workloads, MAX_WORKLOADS)}
+    problems = [f"there are {n:,} {what}; the limit is {limit}" for what, (n, limit) in counts.items() if n > limit]
+    if not problems and (n := rounds * workloads) > MAX_BLOCKS:
+        problems.append(f"there are {n:,} rounds of all sides and workloads together; the limit is {MAX_BLOCKS:,}")
+    if problems:
+        raise BadInput(problems, subject="requests")
+
+
+def _trim_and_validate(sides: Mapping[str, RecordingsByRound], warmup_s: float) -> dict[str, RecordingsByRound]:
+    """Return the recordings without their warm-up. Raises BadInput listing those that are unusable."""
+    if isinstance(warmup_s, bool) or not isinstance(warmup_s, int | float) or not 0 <= warmup_s < _MAX_DURATION_S:
+        raise BadInput(f"the warm-up is {warmup_s!r}; give 0 or more seconds")
+    recordings = [each for rounds in sides.values() for each in rounds.values()]
+    workloads = list({str(name): None for each in recordings for name in each.rows["workload"].unique()})
+    check_size(_count_requests(sides), "all sides together")
+    check_counts(len(sides), len(workloads), len(recordings))
+    problems, trimmed = name_length_problems([*sides, *workloads]), {}
+    for side, rounds in sides.items():
+        trimmed[side] = {number: each.without_warmup(warmup_s) for number, each in rounds.items()}
+        for number, each in trimmed[side].items():
+            where = each.files[0] if each.files else f"side {side}, round {number + 1}"
+            if why := _why_unusable(each, warmup_s):
+                problems.append(f"{where}: {why}")
+    if problems:
+        raise BadInput(problems[:20], subject="requests")
+    return dict(trimmed)
+
+
+def _why_unusable(recording: Recording, warmup_s: float) -> str:
+    if recording.rows.empty:
+        return f"no request is left after a warm-up of {warmup_s:g} s"
+    from_ns, to_ns = recording.span_ns
+    if to_ns - from_ns > _MAX_DURATION_S * SECOND_NS:
+        return f"its requests are {(to_ns - from_ns) // (86_400 * SECOND_NS):,} days apart; check the times"
+    if to_ns - from_ns > 1:
+        return ""
+    if recording.tick_ns:
+        return f"its times come in {_resolution(recording)}, too few for a rate; record longer, or use finer times"
+    return "its requests take no time at all; check the times"
+
+
+def _resolution(recording: Recording) -> str:
+    return "whole seconds" if recording.tick_ns == SECOND_NS else f"steps of {recording.tick_ns // SECOND_NS:,} s"
+
+
+def _coarse_clock_remarks(recording: Recording) -> list[str]:
+    """Return a remark if the recording's timestamps are whole seconds or coarser."""
+    remark = f"Times come in {_resolution(recording)}, so requests/s leaves out the first and the last of a recording."
+    if recording.tick_ns > SECOND_NS:
+        remark += " Charts over time show all requests of a step in one second."
+    return [remark] * bool(recording.tick_ns)
+
+
+def _pause_warnings(side: str, recording: Recording) -> list[str]:
+    """Return a warning if no request ended for a long time: an outage looks the same as two tests in one file."""
+    gaps = np.diff(np.sort(recording.rows["end_ns"].to_numpy()))
+    threshold_ns = max(
+        _MIN_PAUSE_SHARE * gaps.sum(), _MIN_PAUSE_GAPS * gaps.sum() / max(len(gaps), 1), SECOND_NS, recording.tick_ns
+    )
+    if not len(gaps) or gaps.max() <= threshold_ns or "requests/s" in recording.undecided:
+        return []
+    of_side = "" if side == DEFAULT_SIDE else f" of {side}"
+    return [f"No request{of_side} ended for {math.floor(gaps.max() / SECOND_NS):,} s: that counts as measured time"]
+
+
+def _build_block(number: int, stretch: Segment, zero_ns: int, pause: list[str]) -> ImportedBlock:
+    rows, recording = stretch.rows, stretch.of
+    failed = rows[rows["state"] != ""].groupby("state", observed=True)["error"]
+    states = {str(state): int(n) for state, n in failed.size().items()}
+    where = recording.files[0] if len(recording.files) == 1 else stretch.side
+    return ImportedBlock(
+        block=number,
+        workload=stretch.workload,
+        arm=stretch.side,
+        round=stretch.round,
+        from_ns=stretch.from_ns - zero_ns,
+        warm_until_ns=stretch.from_ns - zero_ns,
+        to_ns=stretch.to_ns - zero_ns,
+        requests=len(rows),
+        measured=len(rows) - states.get(DROPPED, 0),
+        dropped=states.get(DROPPED, 0),
+        sqlstates=states,
+        problems={str(state): f"{where}: {message:.200}" for state, message in failed.first().items() if message},
+        files=list(recording.files),
+        cut=stretch.cut,
+        widened_by=stretch.widened_by,
+        one_in=recording.one_in,
+        paced=recording.paced,
+        waits_recorded=bool(len(rows) and rows["wait_ns"].max() != UNKNOWN_NS),
+        errors_recorded=recording.errors_recorded,
+        undecided=dict(recording.undecided),
+        doubts=[*recording.doubts, *pause],
+        remarks=[*recording.remarks, *_coarse_clock_remarks(recording)],
+    )
+
+
+def _write_requests(run: Run, block: int, requests: pd.DataFrame, zero_ns: int) -> None:
+    requests = requests.sort_values("end_ns", kind="stable")
+    with run.writer("ops", block) as part:
+        for first in range(0, len(requests), _ROW_GROUP_SIZE):
+            rows = requests.iloc[first : first + _ROW_GROUP_SIZE]
+            n, state = len(rows), rows["state"].cat
+            part.write(
+                {
+                    "block": np.full(n, block, np.int32),
+                    "node": (np.zeros(n, np.int32), [""]),
+                    "start_ns": (rows["end_ns"] - zero_ns - rows["latency_ns"]).to_numpy(),
+                    "wait_ns": rows["wait_ns"].to_numpy(),
+                    "latency_ns": rows["latency_ns"].to_numpy(),
+                    "outcome": ((rows["state"] != "").to_numpy(np.int32), ["ok", "fail"]),
+                    "sqlstate": (state.codes.to_numpy(np.int32), list(state.categories)),
+                    "rows": np.full(n, -1, np.int32),
+                }
+            )

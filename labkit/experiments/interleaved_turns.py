@@ -1,0 +1,109 @@
+"""Compare the arms of a read load in short, interleaved turns, or fall back to rounds where turns cannot work."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.experiments.capacity_checks import connection_limit
+from labkit.experiments.cpu_quota import current_cpu_limit
+from labkit.experiments.measured_rounds import measure_rounds
+from labkit.experiments.paired_rounds import InterleavingParameters, order_in_round
+from labkit.experiments.read_load import ReadLoad
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.blocks import PlannedBlock, RoutingStrategy, TargetProvider, build_block_spec
+from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleaved
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.routing import ServingNodes
+from labkit.results import layout
+from labkit.results.schema import Interleaved
+
+_FALLBACK_ROUNDS = 6
+
+
+def compare_arms(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters) -> None:
+    """Measure each workload of a plan in interleaved turns, if the parameters ask for that. Raises LoadError.
+
+    Where turns cannot work, the plan's own rounds give the comparison. If they are too few, more are measured.
+    """
+    if not p.interleaves:
+        return
+    first_round: dict[str, list[PlannedBlock[TargetProvider]]] = {}
+    for planned in plan:
+        if planned.cell.round == 0:
+            first_round.setdefault(planned.cell.workload, []).append(planned)
+    for arms in first_round.values():
+        if run_interleaved_turns(reads, arms, p).skipped and p.rounds < MIN_ROUNDS:
+            _add_fallback_rounds(reads, arms, p)
+
+
+def run_interleaved_turns(
+    reads: ReadLoad, arms: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters
+) -> Interleaved:
+    """Run one workload on its arms in interleaved turns, and record the result or the reason for skipping them."""
+    first, run = arms[0], reads.run
+    first.before()
+    limits = {
+        current_cpu_limit(node) for arm in arms if isinstance(arm.serving, ServingNodes) for node in arm.serving.nodes
+    }
+    node_cpus = min(filter(None, limits), default=None)
+    length_s, began, done_s = len(arms) * (reads.warmup_s + p.seconds_in_turns), time.monotonic(), reads.bar.done
+    if reason := _why_not_interleavable(reads, arms, p):
+        result = Interleaved(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
+    else:
+        loads = {arm.cell.arm: _load_spec(reads, arm) for arm in arms}
+        spec = InterleavedSpec(
+            first.cell.workload, loads, p.seconds_in_turns, p.seed, layout.new_stop_path(run.path), node_cpus
+        )
+        result = reads.generators.run_job(
+            run_interleaved, spec, lambda: reads.bar.update(done_s + min(time.monotonic() - began, length_s))
+        )
+    reads.bar.update(done_s + length_s)
+    run.update(interleaved=[*run.record.interleaved, result])
+    return result
+
+
+def _load_spec(reads: ReadLoad, arm: PlannedBlock[TargetProvider]) -> LoadSpec:
+    run, targets = reads.run, arm.serving.targets
+    load = build_block_spec(
+        run, len(run.blocks), arm.load, targets, arm.when, arm.duration_s, reads.timeout_s, reads.seed
+    )
+    load = dataclasses.replace(load, warmup_s=reads.warmup_s, checked_share=arm.checked_share)
+    return arm.serving.apply_routing(load) if isinstance(arm.serving, RoutingStrategy) else load
+
+
+def _why_not_interleavable(
+    reads: ReadLoad, arms: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters
+) -> str:
+    """Explain why these arms cannot be interleaved, or return an empty string if they can."""
+    when, generators = arms[0].when, reads.generators
+    if not isinstance(when, ClosedLoop) or when.think_s or when.stages:
+        return "a rate, a think time or stages need a load without pauses"
+    if generators.shards > 1 or generators.alone or not generators.own:
+        return "turns need one local process of labkit's load generator"
+    if arms[0].load.writes:
+        return "the replicas would replay one arm's writes during the other arm's turns"
+    servings = [arm.serving for arm in arms if isinstance(arm.serving, ServingNodes)]
+    needed = sum((Counter(dict(serving.by_node)) for serving in servings), Counter())
+    for node, connections in needed.items() if len(servings) > 1 else ():
+        if connections > (limit := connection_limit(node, p.provider)):
+            return f"all arms together need {connections} connections to {node.name}, which has room for {limit}"
+    return ""
+
+
+def _add_fallback_rounds(
+    reads: ReadLoad, arms: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters
+) -> None:
+    """Spend the time that the turns would have taken on more rounds."""
+    block_s = max(p.least_s, p.seconds_in_turns / _FALLBACK_ROUNDS)
+    first = 1 + max(block.round for block in reads.run.record.blocks)
+    plan = [
+        dataclasses.replace(arm, cell=arm.cell.changed(round=number), duration_s=block_s)
+        for number in range(first, first + _FALLBACK_ROUNDS)
+        for arm in order_in_round(number, arms)
+    ]
+    reads.bar.add_to_total(len(plan) * (reads.warmup_s + block_s))
+    measure_rounds(reads, plan, repeats=0)

@@ -1,0 +1,276 @@
+"""Failover trials on attached servers, for `manager=external`.
+
+labkit only writes and audits. The fault and the repair come from the operator or from the operator's shell commands.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import random
+import time
+
+from labkit._internal import interrupts
+from labkit._internal.progress import Progress, print_notice
+from labkit._internal.remedies import advice
+from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
+from labkit.clusters.capabilities import SignalTiming
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.experiments.managed_failover.parameters import COMMAND_FAULT_NAME, EXTERNAL, ManagedFailover
+from labkit.experiments.managed_failover.trial import TrialObserver
+from labkit.experiments.run_sampling import sample_host_cpu
+from labkit.experiments.run_setup import run_on_existing_cluster
+from labkit.ha.managers import client_endpoint
+from labkit.ha.managers.declarations import DEFAULT_PRESET, MANAGER_DECLARATIONS
+from labkit.ha.managers.external import (
+    TABLE,
+    attach_cluster,
+    check_free_connections,
+    newest_primary,
+    scratch_table,
+    wait_healthy,
+)
+from labkit.ha.managers.user_commands import UserCommand, node_variables
+from labkit.loadgen.generator import server_limits
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.results import layout, ledger
+from labkit.results.schema import FaultKind, ManagedBlock, ManagerPreset, events
+from labkit.results.store import Run
+
+_MANUAL_FAULT = FaultKind(
+    fault="operator-action", does="whatever the operator of the servers, or a tool of theirs, does", serves=False
+)
+_COMMAND_FAULT = FaultKind(
+    fault=COMMAND_FAULT_NAME, does="whatever fault_command does; its text is not recorded", serves=False
+)
+_PRIMARY_TIMEOUT_S = 30.0
+_POLL_INTERVAL_S = 0.1
+_STALL_S = 1.0
+"""Writes count as stalled if no response arrives for this long, in addition to the writers' think time."""
+
+
+def run_attached_trials(p: ManagedFailover) -> Run:
+    """Run `trials` trials under write load on the servers that LABKIT_ATTACH names. Raises LabkitError.
+
+    labkit itself never starts, stops, promotes or configures these servers. It only runs the user's commands, if any.
+    """
+    problems = [problem for command in user_commands(p) for problem in command.problems()]
+    problems += [f"through: {problem}" for problem in client_endpoint.validate_uri(p.through)] if p.through else []
+    if problems:
+        raise BadInput(problems)
+    cluster = attach_cluster(p.cluster)
+    check_free_connections(cluster, p.writers)
+    stall_diagnosis.check_sync_replicas(cluster.primary())
+    for warning in server_limits.timeout_warnings(cluster.nodes, p.timeout_s):
+        print_notice(warning)
+    with cluster.primary().session() as connection:
+        replication = sync_replication.read_setting(connection)
+    fault = _COMMAND_FAULT if p.fault_command else _MANUAL_FAULT
+    for command in user_commands(p):
+        command.show()
+    with (
+        table_ownership.reserve_table(cluster.nodes, TABLE),
+        run_on_existing_cluster(p, cluster) as run,
+        GeneratorPool() as generators,
+        Progress("trials", p.trials, "trials")
+        if p.fault_command
+        else Progress("watching", p.trials * p.watched_s, "s") as bar,
+    ):
+        declared = MANAGER_DECLARATIONS[EXTERNAL]
+        run.update(
+            planned={f"{EXTERNAL} {DEFAULT_PRESET} {fault.fault} {replication}/{replication.level}": p.trials},
+            managers=[
+                ManagerPreset(manager=EXTERNAL, preset=DEFAULT_PRESET, title=declared.title, store=declared.store)
+            ],
+            faults=[fault],
+        )
+        for number in range(p.trials):
+            seed = random.Random(f"{p.seed}:{number}").randrange(2**31)
+            observer = TrialObserver(p, run, number, replication, fault.fault, seed)
+            with scratch_table(cluster) as workload, sample_host_cpu(run, cluster, generators.pids):
+                if p.through and not number:
+                    client_endpoint.check_reaches_primary(p.through, cluster.primary(), TABLE)
+                with observer.writing(cluster, generators, workload):
+                    (_run_command_trial if p.fault_command else _run_manual_trial)(observer, cluster, bar)
+    return run
+
+
+def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
+    """Tell the operator to cause the fault, keep writing for `watched_s`, and record the trial."""
+    p, old = observer.p, observer.old
+    observer.keep_writing(p.before_s)
+    observer.record_fault(old, SignalTiming(time.monotonic_ns()))
+    print_notice(
+        f"now: do to these servers what you want to test. {old.name} ({old.host}:{old.port}) is primary; labkit "
+        f"writes to {TABLE} and watches for {p.watched_s:g} s"
+    )
+    observer.keep_writing(p.watched_s, lambda waited_s: bar.update(observer.block * p.watched_s + waited_s))
+    print_notice("done: stopping the writers and reading the rows back")
+    observer.run.note_block(_stop_and_audit(observer, cluster))
+
+
+def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
+    """Run the user's commands and record the trial. Raises ClusterError if no further trial can run."""
+    trial = UserCommandTrial(observer, cluster)
+    trial.execute()
+    block = _stop_and_audit(observer, cluster).changed(healed_ns=trial.healed_ns)
+    if block.new not in (None, block.old):
+        by_itself = None if observer.p.repair_command else trial.back_ns is not None
+        block = block.changed(back_ns=trial.back_ns, by_itself=by_itself)
+    observer.run.note_block(block)
+    outage = "no end of the outage seen" if block.rto_ms is None else f"no writes for {block.rto_ms / 1e3:.2f} s"
+    print_notice(f"trial {observer.block}: {outage}; {block.new or 'no server'} is primary; {block.reason}")
+    bar.update(observer.block + 1)
+    if trial.error:
+        raise trial.error
+
+
+def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedBlock:
+    """Stop the writers, read their rows back, and return the audited trial."""
+    observer.stop_writers(observer.load)
+    last, why_none = _wait_for_primary(cluster)
+    for node in map(cluster.node, observer.claims.current_primaries()):
+        if node is not last:
+            observer.read_other_primary(node)
+    return observer.read_back(last, why_none, manager=EXTERNAL, preset=DEFAULT_PRESET, timings={}, phases=[])
+
+
+def _wait_for_primary(cluster: Cluster) -> tuple[Node | None, str]:
+    """Wait for a primary, and return the most recently promoted one, or None and the reason why there is none."""
+    try:
+        return wait_until(
+            lambda: newest_primary(cluster), _PRIMARY_TIMEOUT_S, "a server to be primary", interval_s=0.5
+        ), ""
+    except WaitTimeout as error:
+        roles = ", ".join(f"{name} {role or 'does not respond'}" for name, role in cluster.roles().items())
+        return None, f"{error.reason} ({roles})"
+
+
+def user_commands(p: ManagedFailover) -> list[UserCommand]:
+    """Return the fault command and then the repair command, omitting any that is not set."""
+    given = {"fault_command": p.fault_command, "repair_command": p.repair_command}
+    return [UserCommand(name, text, p.command_s) for name, text in given.items() if text]
+
+
+class UserCommandTrial:
+    """A trial on attached servers in which the user's shell commands cause and repair the fault.
+
+    `healed_ns` is when the repair began, and `back_ns` when the cluster was healthy again. `error` is the reason why no
+    further trial can run; this trial's rows are still audited.
+    """
+
+    def __init__(self, observer: TrialObserver, cluster: Cluster) -> None:
+        self._observer, self._cluster, self._p = observer, cluster, observer.p
+        self._fault, *self._repair = user_commands(observer.p)
+        self.healed_ns: int | None = None
+        self.back_ns: int | None = None
+        self.error: ClusterError | None = None
+
+    def execute(self) -> None:
+        """Run the fault command, wait, and repair. Once the fault command has started, the repair always runs.
+
+        Raises ClusterError or LoadError if there was no fault to evaluate.
+        """
+        observer, p = self._observer, self._p
+        # The manager has just acted, so a fixed delay would always hit the same point of its check cycle.
+        observer.keep_writing(p.before_s * (1 + random.Random(observer.seed).random()))
+        if wait_healthy(self._cluster, observer.replication, p.return_s) is not observer.old:
+            raise ClusterError(f"{observer.old.name} is no longer the primary, though fault_command was not run yet")
+        print_notice(f"trial {observer.block}: fault_command, with {observer.old.name} as primary")
+        with contextlib.closing(ledger.LedgerTail(layout.ledger_path(observer.run.path, observer.block))) as tail:
+            tail.read_new()
+            observer.record_fault(observer.old, SignalTiming(time.monotonic_ns()))
+            try:
+                self._fault.run(self._command_environment() | node_variables("LABKIT_PRIMARY", observer.old))
+                self._wait_out_fault(tail)
+                if observer.old.name in (claiming := observer.claims.current_primaries()) and len(claiming) > 1:
+                    observer.read_other_primary(observer.old)  # the repair may rewind the old primary
+            except BaseException:
+                self._repair_after_abort()
+                raise
+        try:
+            self._run_repair()
+            self._wait_until_healthy()
+        except ClusterError as error:
+            observer.run.note(events.ClusterHealthy(block=observer.block, lacks=error.reason))
+            self.error = error
+
+    def _command_environment(self) -> dict[str, str]:
+        return {"LABKIT_TRIAL": str(self._observer.block), **node_variables("LABKIT_OLD_PRIMARY", self._observer.old)}
+
+    def _wait_out_fault(self, tail: ledger.LedgerTail) -> None:
+        """Keep writing while the fault lasts, which is `watch_s` if that is set.
+
+        Otherwise wait until the fault has had an effect and writes have then succeeded for `after_s`, but at most for
+        `outage_s`. Raises ClusterError if the fault has no visible effect.
+        """
+        observer, p = self._observer, self._p
+        if p.watch_s:
+            observer.keep_writing(p.watch_s)
+            return
+        last_disruption: float | None = None
+        deadline, rows, claims = time.monotonic() + p.command_s, 0, (1, [observer.old.name])
+        acknowledged_ns = [observer.fault_ns]
+        while (now := time.monotonic()) < deadline:
+            now_ns, ended = observer.run.now_ns(), [entry for entry in tail.read_new() if entry.kind != ledger.INTENT]
+            # Use the ledger's timestamps: a stall may have begun and ended while the command ran.
+            acknowledged_ns = sorted([acknowledged_ns[-1], *(entry.t_ns for entry in ended if entry.kind == ledger.OK)])
+            pause_ns = max(later - earlier for earlier, later in itertools.pairwise([*acknowledged_ns, now_ns]))
+            rows += len(acknowledged_ns) - 1
+            new_claims = sum(claim.from_ns > observer.fault_ns for claim in observer.claims.list_claims())
+            before, claims = claims, (1 + new_claims, observer.claims.current_primaries())
+            stopped = pause_ns / 1e9 > _STALL_S + p.think_s or any(entry.kind != ledger.OK for entry in ended)
+            if stopped or claims != before or not claims[1]:
+                deadline = now + p.outage_s if last_disruption is None else deadline
+                last_disruption, rows = now, 0
+            elif last_disruption is not None and now - last_disruption >= p.after_s and rows > p.writers:
+                return
+            observer.keep_writing(_POLL_INTERVAL_S)
+        if last_disruption is None:
+            raise ClusterError(
+                f"fault_command had no visible effect: for {p.command_s:g} s after it {observer.old.name} stayed the "
+                "only primary, and no write failed or stalled",
+                remedy=[advice("check the command"), advice("set watch_s for a fault that may have no visible effect")],
+            )
+
+    def _run_repair(self) -> None:
+        """Run the repair command, if there is one. Raises ClusterError."""
+        observer = self._observer
+        for repair in self._repair:
+            with interrupts.defer_sigterm():
+                primary = None
+                try:
+                    primary = newest_primary(self._cluster)
+                finally:  # querying a dead host takes seconds, and Ctrl-C may arrive meanwhile
+                    self.healed_ns = observer.run.now_ns()
+                    repair.run(self._command_environment() | node_variables("LABKIT_PRIMARY", primary), finish=True)
+            observer.run.note(events.FaultRemoved(block=observer.block, node=observer.old.name))
+
+    def _repair_after_abort(self) -> None:
+        """Run the repair command when the trial aborts, so that the servers are not left broken."""
+        if not self._repair:
+            print_notice("the trial is aborted, and there is no repair_command: check your servers")
+            return
+        print_notice("the trial is aborted: running repair_command first")
+        try:
+            self._run_repair()
+        except ClusterError as error:
+            print_notice(f"{error.reason}: check your servers")
+        else:
+            print_notice("repair_command has ended; labkit does not wait until the cluster is healthy")
+
+    def _wait_until_healthy(self) -> None:
+        """Wait until the cluster is healthy and acknowledges writes. Raises WaitTimeout, LoadError."""
+        observer, p = self._observer, self._p
+        try:
+            wait_healthy(self._cluster, observer.replication, p.return_s)
+            self.back_ns = observer.run.now_ns()
+            observer.load.wait_acknowledged(p.writers + 1, p.return_s)
+        except WaitTimeout as error:
+            check = "check repair_command" if self._repair else "give a repair_command"
+            error.remedies = (advice(check), advice("raise return_s"))
+            raise
+        observer.run.note(events.ClusterHealthy(block=observer.block))

@@ -1,0 +1,132 @@
+"""The summary of a run that uses the user's own fault command or proxy.
+
+It reports the full outage as the writers saw it, and recommends no manager.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+
+from labkit._internal.units import count
+from labkit.analysis.answers import formatting
+from labkit.analysis.charts import Bar, BarChart, Chart, Segment
+from labkit.analysis.frames.managed_trials import trials
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.experiments.managed_failover.findings import cells
+from labkit.results.checkers.outages import PAUSE_NS
+from labkit.results.schema import ManagedBlock
+from labkit.results.schema.answer import Answer, Caveat, FollowUp
+from labkit.results.store import Run
+
+QUESTION = "How long do writes stop when your cluster fails, and what is lost?"
+_MAX_BARS = 12
+
+
+def uses_own_cluster(run: Run) -> bool:
+    """Return whether the run used `fault_command` or `through`."""
+    return bool(run.parameters.get("fault_command") or run.parameters.get("through"))
+
+
+def answer(run: Run, general: Answer) -> Answer:
+    """Adapt `general`, the summary that any manager would get, to the user's own cluster."""
+    (cell,), through = iter_rows(cells(run)), run.parameters.get("through")
+    outage = _format_outage(cell.rto_p50_ms)
+    if not cell.timed or math.isinf(cell.rto_p50_ms):
+        says = "Writes did not come back." if cell.timed else "How long writes stopped is unknown."
+    elif not trials(run)["failed_over"].any() and cell.rto_max_ms <= PAUSE_NS / 1e6:
+        says = f"Writes continued: their longest pause took {_format_outage(cell.rto_max_ms)}."
+    elif cell.timed == 1:
+        says = f"Writes stopped for {outage}."
+    else:
+        says = (
+            f"Writes stopped for {outage} (median of {cell.timed} trials; longest: {_format_outage(cell.rto_max_ms)})."
+        )
+    lost, split_brain, _ = general.next
+    return general.changed(
+        question=QUESTION,
+        says=says,
+        short=f"no writes for {outage}" if math.isfinite(cell.rto_p50_ms) else "outage unknown",
+        setup=f"{cell.mode}/{cell.level}" + f", through {through}" * bool(through),
+        rows=[row.changed(label="your cluster", **_median_with_interval_s(cell)) for row in general.rows],
+        doubts=[*_warnings(run, cell), *(each for each in general.doubts if each.tag in ("no end", "no writes"))],
+        next=(lost, split_brain, _longest_outage_follow_up(cell)),
+        notes=[f"Times leave out the {count(cell.disturbed, 'trial')} that other programs disturbed."]
+        * bool(cell.disturbed),
+    )
+
+
+def _median_with_interval_s(cell: Any) -> dict[str, float | None]:
+    value, low, high = (
+        formatting.finite_or_none(ms / 1e3) for ms in (cell.rto_p50_ms, cell.rto_low_ms, cell.rto_high_ms)
+    )
+    return {"value": value, "low": None if high is None else low, "high": high}
+
+
+def _warnings(run: Run, cell: Any) -> list[Caveat]:
+    warnings, tried = [], count(cell.trials, "trial")
+    if stayed := int((~trials(run)["failed_over"]).sum()):
+        warnings.append(Caveat(phrase=f"In {stayed} of {tried} no other server became primary", tag="no failover"))
+    # For each outage that ended after the repair began: did it also start after the repair began?
+    late = [
+        (block.last_before_ns or 0) > block.healed_ns
+        for block in run.blocks_of(ManagedBlock)
+        if block.healed_ns is not None and block.healed_ns < (block.first_after_ns or 0)
+    ]
+    if lasted := late.count(False):
+        phrase = f"In {lasted} of {tried} the outage lasted into the repair: it includes labkit's wait for that"
+        warnings.append(Caveat(phrase=phrase, tag="until repair"))
+    if caused := late.count(True):
+        phrase = f"In {caused} of {tried} the longest pause came after the repair began, not with the fault"
+        warnings.append(Caveat(phrase=phrase, tag="in repair"))
+    if cell.timed and math.isnan(cell.rto_low_ms):
+        warnings.append(
+            Caveat(phrase=f"Only {count(cell.timed, 'timed trial')}: a confidence interval needs 6", tag="few trials")
+        )
+    return warnings
+
+
+def _longest_outage_follow_up(cell: Any) -> FollowUp:
+    text = "Unknown: no trial was timed."
+    if cell.timed:
+        # No trial exceeded the longest outage, so the bound for zero observed events applies.
+        longer = formatting.percent(proportion_upper_bound(0, cell.timed), math.ceil)
+        text = f"The shortest outage took {_format_outage(cell.rto_min_ms)}."
+        if math.isfinite(cell.rto_max_ms):
+            longest = f"The longest of {count(cell.timed, 'outage')} took {_format_outage(cell.rto_max_ms)}."
+            text = f"{longest} Up to {longer} of such outages could take longer."
+    return FollowUp(question="How long can it take?", answer=text, section="How long could nobody write?")
+
+
+def _format_outage(ms: float) -> str:
+    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.duration(ms)
+
+
+def picture(run: Run) -> Chart | None:
+    """Chart each trial's outage, shortest first. If there are many trials, show an evenly spaced selection."""
+    all_trials = trials(run)
+    timed = list(
+        iter_rows(all_trials[~all_trials["disturbed"] & np.isfinite(all_trials["rto_ms"])].sort_values("rto_ms"))
+    )
+    if not timed:
+        return None
+    indexes = np.linspace(0, len(timed) - 1, min(len(timed), _MAX_BARS)).round().astype(int)
+    some = f"; {len(indexes)} of {len(timed)} trials, from the shortest to the longest" * (len(indexes) < len(timed))
+    bars = [_trial_bar(timed[index]) for index in indexes]
+    return BarChart("The outage in each trial", bars, f"time without an acknowledged row{some}")
+
+
+def _trial_bar(trial: Any) -> Bar:
+    parts = []
+    if np.isfinite(later := trial.client_ms):
+        first = trial.rto_ms - later
+        reach = "until writers reach it" + " through your proxy" * trial.through
+        parts = [
+            Segment("until a primary takes writes", first, _format_outage(first), "blue"),
+            Segment(reach, later, _format_outage(later), "sky"),
+        ]
+    lost = f"{count(trial.lost, 'row')} lost" * bool(trial.lost)
+    return Bar(f"trial {trial.block}", trial.rto_ms, _format_outage(trial.rto_ms), lost, parts=parts)

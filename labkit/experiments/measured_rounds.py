@@ -1,0 +1,96 @@
+"""Planning and execution of a read load's rounds, including repeats of rounds that other programs disturbed."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+
+from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.run_sampling import record_host_cpu
+from labkit.loadgen.generator.arrivals import Arrivals
+from labkit.loadgen.generator.blocks import PlannedBlock, TargetProvider
+from labkit.loadgen.routing import ServingNodes
+from labkit.results.schema import Cell, LoadBlock
+
+BlockVariant = Callable[[PlannedBlock[ServingNodes]], PlannedBlock[ServingNodes]]
+
+
+def plan_rounds(
+    reads: ReadLoad,
+    rounds: int,
+    when: Arrivals,
+    duration_s: float,
+    variants: Sequence[BlockVariant] = (lambda same: same,),
+) -> list[PlannedBlock[ServingNodes]]:
+    """Plan a block for each workload, round, variant and arm. Every other round runs in reverse order.
+
+    A variant changes a block, for example its number of users or its CPU quota.
+    """
+    return [
+        variant(
+            PlannedBlock(Cell(workload=name, arm=str(arm), round=number), load, reads.serving[arm], when, duration_s)
+        )
+        for name, load in reads.loads.items()
+        for number in range(rounds)
+        for variant in order_in_round(number, variants)
+        for arm in order_in_round(number, reads.serving)
+    ]
+
+
+def measure_rounds(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], repeats: int) -> None:
+    """Run the blocks of a plan, then repeat up to `repeats` rounds that other programs disturbed.
+
+    A round consists of one block per arm, all with the same load. A disturbed round is repeated on all arms under a new
+    round number, and the repeat replaces the original if it is undisturbed. Raises LoadError and LoadInterrupted.
+    """
+    measure_rounds_incrementally(reads, [plan], repeats)
+
+
+def measure_rounds_incrementally(
+    reads: ReadLoad, parts: Iterable[Sequence[PlannedBlock[TargetProvider]]], repeats: int
+) -> None:
+    """Run a plan like `measure_rounds`, but take each part from `parts` only after the previous part has run."""
+    already_planned, plan = reads.run.record.planned or {}, list[PlannedBlock[TargetProvider]]()
+    rounds: dict[tuple[str, int, Arrivals], list[tuple[PlannedBlock[TargetProvider], int]]] = {}
+    for part in parts:
+        plan += part
+        reads.run.update(planned={**already_planned, **Counter(planned.cell.name for planned in plan)})
+        for planned in part:
+            key = planned.cell.workload, planned.cell.round, planned.when
+            rounds.setdefault(key, []).append((planned, run_block(reads, planned).block))
+    next_round = 1 + max(planned.cell.round for planned in plan)
+    record_host_cpu(reads.run, reads.sampler)
+    for number in range(next_round, next_round + repeats):
+        disturbed = [key for key, blocks in rounds.items() if _any_disturbed(reads, (number for _, number in blocks))]
+        if not disturbed:
+            return
+        old = rounds.pop(disturbed[0])
+        new = []
+        for planned, _ in old:
+            moved = dataclasses.replace(planned, cell=planned.cell.changed(round=number))
+            reads.bar.add_to_total(reads.warmup_s + planned.duration_s)
+            new.append((moved, run_block(reads, moved).block))
+        record_host_cpu(reads.run, reads.sampler)
+        # Exclude the original round from the results, or the repeat if that was disturbed too.
+        worse, better = (new, old) if _any_disturbed(reads, (block for _, block in new)) else (old, new)
+        rounds[disturbed[0]] = better
+        for block in _blocks_by_number(reads, (block for _, block in worse)):
+            reads.run.note_block(block.changed(replaced=True))
+
+
+def run_block(reads: ReadLoad, planned: PlannedBlock[TargetProvider]) -> LoadBlock:
+    """Run one block, then take a sample that separates it from the next. Raises LoadError and LoadInterrupted."""
+    block = reads.run_block(planned)
+    reads.sampler.sample_between_loads()
+    return block
+
+
+def _any_disturbed(reads: ReadLoad, numbers: Iterable[int]) -> bool:
+    return any(block.disturbed for block in _blocks_by_number(reads, numbers))
+
+
+def _blocks_by_number(reads: ReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
+    chosen = set(numbers)
+    return [block for block in reads.run.blocks_of(LoadBlock) if block.block in chosen]

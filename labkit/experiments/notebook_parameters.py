@@ -1,0 +1,155 @@
+"""Reading of parameters from a notebook's executed cells: its parameter cell and the cell that papermill injects."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import difflib
+import re
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from labkit._internal import tracebacks
+from labkit.errors import BadInput
+
+_PAPERMILL_HEADER = "# Parameters"
+_V03_PARAMETER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
+RELEASED_DEFAULTS: Mapping[str, Mapping[str, object]] = {
+    "failover": {"writers": 4, "before_s": 1.0, "after_s": 0.5},
+    "read-scaling": {
+        "workload": "select-only",
+        "arms": "primary-only,replicas-round-robin",
+        "vus": 50,
+        "connections": 16,
+        "duration_s": 6.0,
+        "interventions_s": 10.0,
+    },
+}
+"""Values that released notebooks set instead of the defaults, by experiment. They do not count as user edits."""
+
+
+@dataclass(frozen=True)
+class CellParameters:
+    """The parameters found in a notebook, and where each was set.
+
+    `values` also holds names that look like misspelt parameters. `in_cell` are the names set in the parameter cell, and
+    `injected` those that papermill set to a value other than null.
+    """
+
+    values: dict[str, Any]
+    in_cell: frozenset[str]
+    injected: frozenset[str]
+    stale: frozenset[str]
+    """Variables left over from an earlier execution of the parameter cell, whose lines have since been deleted."""
+    is_earlier_copy: bool
+    """Whether the cell is from a labkit 0.3 lesson, which shows the quick values even when a batch runs in full."""
+
+
+def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellParameters:
+    """Extract the parameters from a notebook's variables.
+
+    The parameter cell is the last executed cell that sets `known[0]`. Misspelt names are detected here, because
+    papermill only warns about an unknown parameter and Python accepts any name. A name that resembles no parameter may
+    be the user's own variable, so it gets a warning instead of an error.
+    """
+    tracebacks.install_handler()
+    sources = [source for source in reversed(namespace.get("In", ())) if isinstance(source, str)]
+    injected = _assignments(next((source for source in sources if source.startswith(_PAPERMILL_HEADER)), ""))
+    user_cells = [source for source in sources if not source.startswith(_PAPERMILL_HEADER)]
+    source = next(
+        (code for names in (known[:1], known) for code in user_cells if _assignments(code).keys() & names), ""
+    )
+    cell = _assignments(source)
+    misspelt = _find_misspelt(source, namespace, known)
+    if sources and not namespace.keys() & known:
+        print_warning("No parameter is set, so all have labkit's defaults. Did you skip the parameter cell?")
+    values = {name: namespace[name] for name in (*known, *misspelt, *injected) if name in namespace}
+    for name in cell.keys() & values.keys():
+        if values[name] is None:  # use the cell's default, which may differ from the experiment's
+            with contextlib.suppress(ValueError):
+                values[name] = ast.literal_eval(cell[name])
+    cells_since = user_cells[: user_cells.index(source) + 1] if source else []
+    stale = (
+        values.keys() - {name for code in cells_since for name in _bound_names(code)} - injected.keys()
+        if source
+        else ()
+    )
+    by_papermill = frozenset(name for name in injected if namespace.get(name) is not None)
+    return CellParameters(
+        values, frozenset(cell), by_papermill, frozenset(stale), bool(_V03_PARAMETER_CELL.search(source))
+    )
+
+
+def _find_misspelt(source: str, namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
+    """Return the names in a parameter cell that are certainly misspelt parameters, and warn about doubtful ones."""
+    tree = ast.parse(source)
+    dependencies = {
+        (name, target) for target, value in _assignments(source).items() for name in _variable_names(value, ast.Load)
+    }
+    used, misspelt = _variable_names(tree, ast.Load), []
+    for name in _variable_names(tree, ast.Store):
+        if name in known or name not in namespace or name[0] == "_":
+            continue
+        near = difflib.get_close_matches(name.lower(), known, n=1)
+        is_unused = name not in used and isinstance(namespace[name], str | int | float)
+        if is_unused and difflib.get_close_matches(name, known):
+            misspelt.append(name)
+        elif is_unused or (near and (name, near[0]) not in dependencies):
+            hint = f" Did you mean `{near[0]}`?" if near else ""
+            print_warning(f"`{name}` is not a parameter of this notebook: labkit does not use it.{hint}")
+    return misspelt
+
+
+def required_parameters(namespace: Mapping[str, Any], *names: str) -> list[str]:
+    """Return the values of `names` as strings, for a notebook that runs no experiment.
+
+    Raises BadInput if one is unset or misspelt.
+    """
+    values = read_parameters(namespace, names).values
+    problems = [unknown_parameter_message(name, names) for name in values if name not in names]
+    problems += [f"{name}: it is not set; run the parameter cell first" for name in names if values.get(name) is None]
+    if problems:
+        raise BadInput(problems)
+    return [str(values[name]) for name in names]
+
+
+def unknown_parameter_message(name: str, known: Iterable[str]) -> str:
+    """Return the error message for an unknown parameter name, with a suggestion."""
+    near = difflib.get_close_matches(name, known, n=1)
+    hint = f", did you mean {near[0]!r}?" if near else f"; there are: {', '.join(known)}"
+    return f"unknown parameter {name!r}{hint}"
+
+
+def print_warning(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def _variable_names(tree: ast.AST, context: type[ast.expr_context]) -> list[str]:
+    """Return the variable names that `tree` reads (`ast.Load`) or assigns (`ast.Store`)."""
+    names = (node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, context))
+    return list(dict.fromkeys(names))
+
+
+def _bound_names(source: str) -> list[str]:
+    """Return every name that a cell binds, by any kind of statement."""
+    try:
+        return _variable_names(ast.parse(source), ast.Store)
+    except SyntaxError:
+        return []
+
+
+def _assignments(source: str) -> dict[str, ast.expr]:
+    """Return a cell's top-level assignments to plain names, as name -> expression."""
+    try:
+        statements = ast.parse(source).body
+    except SyntaxError:  # IPython's history includes cells with syntax errors
+        return {}
+    return {
+        target.id: statement.value
+        for statement in statements
+        if isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None
+        for target in (statement.targets if isinstance(statement, ast.Assign) else [statement.target])
+        if isinstance(target, ast.Name)
+    }

@@ -1,0 +1,112 @@
+"""A run's figures and report link as notebook output, and `labkit.collect`, which reads the figures back."""
+
+from __future__ import annotations
+
+import html
+import json
+import math
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pandas as pd
+
+from labkit.analysis.report import notebook_json, run_summary
+from labkit.errors import BadInput
+from labkit.results.schema import Scalar
+from labkit.results.schema.answer import Answer, KeyFigure
+from labkit.results.store import Run
+
+FIGURES_MIME = "application/vnd.labkit.figures+json"
+_RUN_COLUMNS = ("notebook", "run", "experiment", "valid", "disturbed", "problem")
+_TEXT_COLUMNS = ("label", "measure", "unit", "of", "against")
+_NUMBER_COLUMNS = ("value", "low", "high", "before", "change", "change_low", "change_high")
+
+
+class LinkedPath(type(Path())):  # type: ignore[misc]  # Path cannot be subclassed before Python 3.12
+    """The path of an HTML page, which a notebook displays as a link."""
+
+    def _repr_html_(self) -> str | None:
+        # Jupyter resolves a link relative to the notebook's folder, which is the kernel's working directory.
+        link = f'<a href="{quote(os.path.relpath(self))}">Open the report</a>: <code>{html.escape(str(self))}</code>'
+        return link if self.suffix == ".html" else None
+
+
+def figures_json(run: Run, answer: Answer, changed: Mapping[str, Scalar]) -> dict[str, Any]:
+    """Return the JSON that a notebook stores with a displayed run. `changed` holds the non-default parameters."""
+    return {
+        "run": run.id,
+        "experiment": run.experiment,
+        "valid": not answer.problems,
+        "problems": list(answer.problems),
+        "disturbed": run_summary.was_disturbed(run),
+        "parameters": run.parameters,
+        "changed": list(changed),
+        "figures": [_figure_record(row, answer.sides) for row in answer.rows],
+    }
+
+
+def _figure_record(row: KeyFigure, sides: tuple[str, str]) -> dict[str, Any]:
+    compared = row.before is not None
+    limits = (None, None, row.low, row.high) if compared else (row.low, row.high, None, None)
+    numbers = (row.value, *limits[:2], row.before, row.change, *limits[2:])
+    against, of = sides if compared else ("", "")
+    # The unit follows the comma, as in `p99, ms`. A measure without a comma is a rate or a count, and is its own unit.
+    texts = (row.label, row.measure, row.measure.rpartition(", ")[2], of, against)
+    finite = [number if number is not None and math.isfinite(number) else None for number in numbers]
+    return dict(zip((*_TEXT_COLUMNS, *_NUMBER_COLUMNS), (*texts, *finite), strict=True))
+
+
+def collect(folder: str | Path) -> pd.DataFrame:
+    """Collect the figures of all executed notebooks below a folder, one row per figure. The runs are not needed.
+
+    notebook, run, experiment: str. valid, disturbed: bool, None if unknown. problem: str, why the run is invalid or the
+    notebook did not finish; a notebook without figures gets one row with the reason. label, measure, unit: str, the
+    quantity measured. value, low, high: float, the value and its 95 % confidence interval. In a comparison, `value`
+    belongs to the candidate named in `of`, and `before` to the baseline named in `against`. The interval then refers to
+    value ÷ before − 1, in the columns change, change_low and change_high. These are followed by one column for each
+    parameter that any notebook set.
+
+    Raises BadInput if the folder has no notebook.
+    """
+    root = Path(folder)
+    notebooks = {
+        str(path.relative_to(root)): _read_notebook(path)
+        for path in sorted(root.rglob("*.ipynb"))
+        if ".ipynb_checkpoints" not in path.parts
+    }
+    if not notebooks:
+        raise BadInput(f"there is no notebook in {root.resolve()}")
+    columns = [*_RUN_COLUMNS, *_TEXT_COLUMNS, *_NUMBER_COLUMNS]
+    names = [
+        name
+        for name in dict.fromkeys(n for content in notebooks.values() for n in content["changed"])
+        if name not in columns
+    ]
+    rows = [
+        {name: content["parameters"].get(name) for name in names} | content | {"notebook": notebook} | figure
+        for notebook, content in notebooks.items()
+        for figure in content.get("figures") or [{}]
+    ]
+    return pd.DataFrame(rows, columns=[*columns, *names]).astype(dict.fromkeys(_NUMBER_COLUMNS, float))
+
+
+def _read_notebook(path: Path) -> dict[str, Any]:
+    """Return a notebook's last stored figures plus a `problem`, or papermill's parameters if it has no figures."""
+    empty: dict[str, Any] = {"valid": None, "disturbed": None, "parameters": {}, "changed": []}
+    try:
+        document = notebook_json.read(path)
+        outputs, papermill = list(notebook_json.all_outputs(document)), document["metadata"].get("papermill", {})
+    except (OSError, ValueError, KeyError, TypeError) as error:  # e.g. the job was killed while saving
+        why = "it is not JSON" if isinstance(error, json.JSONDecodeError) else f"{type(error).__name__}: {error}"
+        return empty | {"problem": f"the notebook cannot be read: {why}"}
+    errors = [f"{output['ename']}: {output['evalue']}".rstrip(": ") for output in outputs if "ename" in output]
+    if papermill and not papermill.get("end_time"):
+        errors.append("the notebook did not end: its job was killed, or is still running")
+    if payloads := [output["data"][FIGURES_MIME] for output in outputs if FIGURES_MIME in output.get("data", {})]:
+        return dict(payloads[-1], problem="; ".join(payloads[-1]["problems"] or errors[:1]))
+    parameters = papermill.get("parameters") or {}
+    problem = errors[0] if errors else "the notebook holds no figures of a run"
+    return empty | {"parameters": parameters, "changed": list(parameters), "problem": problem}

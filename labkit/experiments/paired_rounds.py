@@ -1,0 +1,116 @@
+"""Paired rounds: the alternating order of the arms, and the parameters that divide a load's duration into rounds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
+
+from labkit._internal.units import count
+from labkit.experiments.load_parameters import RepeatDisturbedParameters
+from labkit.experiments.parameters import Adjustment, param
+
+MIN_ROUND_S = 0.5
+_MIN_ROUNDS = 3  # needed for a confidence interval
+T = TypeVar("T")
+
+
+def order_in_round(number: int, items: Iterable[T]) -> list[T]:
+    """Return the items in their order for a round: reversed in odd rounds, so that no item is always first."""
+    return list(items)[:: -1 if number % 2 else 1]
+
+
+class PairedRoundsParameters(RepeatDisturbedParameters):
+    """Parameters of a load whose `duration_s` is divided into `rounds` paired rounds."""
+
+    if TYPE_CHECKING:  # each experiment declares these fields itself
+        duration_s: float
+        rounds: int
+
+    @property
+    def block_s(self) -> float:
+        """Measured seconds of one block: one workload on one arm in one round."""
+        return self.duration_s / self.rounds
+
+    @property
+    def least_s(self) -> float:
+        """The minimum length of a round, in seconds."""
+        return MIN_ROUND_S
+
+    def fitting(self) -> Iterator[Adjustment]:
+        """Fix rounds that are too short: use fewer rounds (at least 3), else a longer duration, else even fewer."""
+        yield from super().fitting()
+        why = f"as a round takes at least {self.least_s:g} s"
+        if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.least_s)) < self.rounds:
+            yield "rounds", max_rounds, why
+        if self.block_s < self.least_s:
+            is_given = self.rounds != type(self).model_fields["rounds"].default
+            yield "duration_s", float(math.ceil(self.least_s * (self.rounds if is_given else _MIN_ROUNDS))), why
+            yield "rounds", max(1, int(self.duration_s / self.least_s)), why
+
+    def conflicts(self) -> list[str]:
+        problems = super().conflicts()
+        if self.block_s < MIN_ROUND_S:
+            problems.append(
+                f"rounds: {count(self.rounds, 'round')} of {self.block_s:.2g} s: too short to measure; at least "
+                f"{MIN_ROUND_S:g} s per round, so raise duration_s to {self.rounds * MIN_ROUND_S:g} or lower rounds"
+            )
+        return problems
+
+
+class InterleavingParameters(PairedRoundsParameters):
+    """Parameters of a load in rounds for absolute figures, then in short interleaved turns to compare throughput."""
+
+    longest_default_turns_s: ClassVar[float] = 5.0
+
+    comparison: Literal["auto", "turns", "rounds"] = param(
+        "auto", "how the throughput change is measured; auto: in short interleaved turns, unless you give rounds"
+    )
+    turns_s: float = param(
+        0.0, "seconds of interleaved turns of each workload on each arm; 0: a few, at most duration_s", low=0, high=3600
+    )
+
+    @property
+    def interleaves(self) -> bool:
+        """Whether the arms are compared in interleaved turns."""
+        if self.comparison == "rounds" or len(self.measured) < 2:
+            return False
+        has_default_rounds = self.rounds == type(self).model_fields["rounds"].default
+        return self.comparison == "turns" or bool(self.turns_s) or (has_default_rounds and self.suits_turns)
+
+    @property
+    def suits_turns(self) -> bool:
+        """Whether the other parameters describe a load that can be paused."""
+        return self.generators == 1
+
+    @property
+    def seconds_in_turns(self) -> float:
+        return self.turns_s or min(self.duration_s, self.longest_default_turns_s)
+
+    def model_post_init(self, context: object, /) -> None:
+        if (
+            self.model_fields_set & {"rounds", "comparison", "turns_s"} == {"rounds"}
+            and self.interleaves
+            and not self.run_id
+        ):
+            vars(self)["comparison"] = "rounds"  # the user gave rounds, which happen to equal the default
+        super().model_post_init(context)
+
+    def fitting(self) -> Iterator[Adjustment]:
+        """Keep the choice of turns when the default of `rounds` is overridden to fit a short duration."""
+        interleaves = self.interleaves
+        yield from super().fitting()
+        if interleaves and not self.interleaves:
+            yield "comparison", "turns", ""
+
+    def conflicts(self) -> list[str]:
+        problems = super().conflicts()
+        if 0 < self.turns_s < 1:
+            problems.append(f"turns_s: {self.turns_s:g} s give too few turns; use at least 1")
+        return problems
+
+    def adapted(self) -> list[str]:
+        notices = super().adapted()
+        if self.comparison == "rounds" and self.turns_s and self.rounds < _MIN_ROUNDS:
+            notices.append(f"comparison: rounds, but a confidence interval needs {_MIN_ROUNDS} of them; raise rounds")
+        return notices

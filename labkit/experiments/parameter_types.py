@@ -1,0 +1,135 @@
+"""Field types for parameters that are given as text, parsed once, and serialized back to the same text.
+
+level: Level                                               one value of a Literal
+fault: Annotated[PrimaryFault, one_of(*FAULTS)]            one of the given objects, written as its `str`
+mode: Annotated[Replication, TextForm(Replication.parse)]  the result of a parse function
+levels: OneOrMore[Level]                                   a tuple of any of these, separated by commas
+
+Wrap a single non-string type in `Parsed[…]`, so that type checkers allow callers to pass its text.
+
+In labkit 0.1 these parameters were plain strings, so each parsed value can still be used like its text.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
+
+from pydantic import AfterValidator, BeforeValidator, Field, GetCoreSchemaHandler, PlainSerializer
+from pydantic_core import core_schema
+
+from labkit.errors import BadInput
+
+T = TypeVar("T")
+
+if TYPE_CHECKING:
+
+    class Parsed(Generic[T]):
+        """A parameter that is set as text and read as a T. Only a descriptor can express that to type checkers."""
+
+        def __get__(self, parameters: object, owner: type | None = None) -> T: ...
+
+        def __set__(self, parameters: object, given: T | str | Sequence[str | int]) -> None: ...
+
+else:
+    Parsed = Annotated[T, "given as text"]
+
+
+@dataclass(frozen=True)
+class TextForm:
+    """A pydantic annotation that converts a value from and to text.
+
+    `parse` may raise BadInput. `choices` lists all valid texts, if there is a fixed set.
+    """
+
+    parse: Callable[[str], Any]
+    write: Callable[[Any], str] = str
+    choices: tuple[str, ...] = ()
+
+    def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
+        del source, handler  # `parse` builds the value, so pydantic's own schema is not needed
+
+        def read(value: object) -> Any:
+            try:
+                return self.parse(value if isinstance(value, str) else self.write(value))
+            except BadInput as error:
+                raise ValueError(*error.problems) from error
+
+        writing = core_schema.plain_serializer_function_ser_schema(self.write)
+        return core_schema.no_info_plain_validator_function(read, serialization=writing)
+
+
+def one_of(*values: object) -> TextForm:
+    """Return a `TextForm` that accepts exactly these values, each written as its `str`."""
+    known = {str(value): value for value in values}
+
+    def parse(text: str) -> object:
+        # The original report calls the primary `master`.
+        word = re.sub(r"\bmaster\b", "primary", text)
+        if word not in known:
+            raise BadInput(f"{text!r} is not among {', '.join(known)}")
+        return known[word]
+
+    return TextForm(parse, choices=tuple(known))
+
+
+class CommaSeparatedTuple(tuple[T, ...]):
+    """A tuple that also equals its comma-separated text and has the methods of `str`."""
+
+    def __str__(self) -> str:
+        return ",".join(map(str, self))
+
+    def __eq__(self, other: object) -> bool:
+        return str(self) == other if isinstance(other, str) else super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = tuple.__hash__
+
+    def __add__(self, other: Any) -> Any:
+        return str(self) + other if isinstance(other, str) else super().__add__(other)
+
+    def __radd__(self, other: str) -> str:
+        return other + str(self)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or not hasattr(str, name):
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}", name=name, obj=self)
+        return getattr(str(self), name)
+
+
+def split_list(text: str) -> list[str]:
+    """Split a list at commas, or at semicolons as spreadsheets write them."""
+    return [item.strip() for item in text.replace(";", ",").split(",") if item.strip()]
+
+
+def join_list(values: object) -> str:
+    """Join a tuple or list with commas. Convert any other value with `str`."""
+    return str(CommaSeparatedTuple(values) if isinstance(values, tuple | list) else values)
+
+
+def _require_distinct(values: tuple[T, ...]) -> CommaSeparatedTuple[T]:
+    if len(set(values)) < len(values):
+        raise ValueError(f"{join_list(values)!r} names one thing twice")
+    return CommaSeparatedTuple(values)
+
+
+ZeroOrMore = Annotated[
+    Parsed[tuple[T, ...]],
+    BeforeValidator(lambda value: split_list(join_list(value))),
+    AfterValidator(_require_distinct),
+    PlainSerializer(join_list),
+]
+"""A comma-separated list of distinct values, which may be empty."""
+
+OneOrMore = Annotated[
+    Parsed[tuple[T, ...]],
+    BeforeValidator(lambda value: split_list(join_list(value))),
+    Field(min_length=1),
+    AfterValidator(_require_distinct),
+    PlainSerializer(join_list),
+]
+"""A comma-separated list of distinct values, with at least one."""

@@ -1,0 +1,81 @@
+"""Examples (witnesses) of anomalies: the commits involved, and the reads that saw or missed them."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from labkit._internal.names import Anomaly, ReadPolicy
+from labkit.experiments.read_consistency.policy_frames import blocks
+from labkit.results.schema import ConsistencyBlock, ExampleOperation
+from labkit.results.store import Run
+
+
+@dataclass(frozen=True)
+class Witness:
+    """The operations that demonstrate one anomaly in one block, in time order.
+
+    Commits are ordered by their start and reads by their end, so a read follows every commit that it saw, even if they
+    overlap.
+    """
+
+    anomaly: Anomaly
+    policy: ReadPolicy
+    roles: Mapping[str, str]
+    """Each node's role at the time, such as "primary"."""
+    moments: tuple[ExampleOperation, ...]
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether any operation began before an earlier one had ended."""
+        return any(later.start_ns < one.end_ns for one, later in itertools.combinations(self.moments, 2))
+
+    @property
+    def commits(self) -> dict[int, tuple[str, int]]:
+        """For each register, the label of its commit (A or B) and the version written, which is the newest one seen."""
+        newest: dict[int, int] = {}
+        for moment in self.moments:
+            for register, version in moment.versions.items():
+                newest[register] = max(version, newest.get(register, 0))
+        return {register: (chr(ord("A") + place), newest[register]) for place, register in enumerate(newest)}
+
+    def seen(self, moment: ExampleOperation) -> dict[str, bool]:
+        """Return whether an operation saw each commit, by label, for the registers that it accessed."""
+        commits = self.commits
+        return dict(sorted((commits[r][0], version >= commits[r][1]) for r, version in moment.versions.items()))
+
+
+def witness(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = None) -> Witness | None:
+    """Return the worst example of an anomaly, optionally under one policy; None if the anomaly never occurred.
+
+    The worst example is the read that missed the oldest commit. Examples from the steady scenario are preferred.
+    """
+    examples = [
+        (block, found)
+        for block in blocks(run)
+        if policy in (None, block.policy)
+        for found in block.found
+        if found.anomaly == anomaly and found.witness
+    ]
+    if not examples:
+        return None
+    block, worst = max(examples, key=lambda example: (example[0].scenario == "steady", example[1].worst_ms or 0))
+    moments = sorted(worst.witness, key=lambda moment: moment.start_ns if moment.did == "wrote" else moment.end_ns)
+    return Witness(anomaly, block.policy, _node_roles(block, moments), tuple(moments))
+
+
+def _node_roles(block: ConsistencyBlock, moments: Sequence[ExampleOperation]) -> dict[str, str]:
+    """Return each node's role when its operations ended; "replica, then primary" if it was promoted between them."""
+    promoted_ns = math.inf if block.promoted_ns is None else block.promoted_ns
+    after_promotion = any(moment.end_ns >= promoted_ns for moment in moments)
+    roles: dict[str, dict[str, None]] = {}
+    for moment in sorted(moments, key=lambda moment: moment.end_ns):
+        role = "replica"
+        if moment.node == block.primary:
+            role = "old primary" if after_promotion else "primary"
+        elif moment.node == block.promoted and moment.end_ns >= promoted_ns:
+            role = "primary"
+        roles.setdefault(moment.node, {})[role] = None
+    return {node: ", then ".join(node_roles) for node, node_roles in roles.items()}

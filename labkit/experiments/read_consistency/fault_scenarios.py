@@ -1,0 +1,164 @@
+"""The faults that read-consistency injects while sessions read, and the repair of the cluster afterwards."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import assert_never
+
+import psycopg
+
+from labkit._internal.names import ReadScenario
+from labkit._internal.replication import Replication
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.ha.failover import FailoverSteps, Policy, faults, rejoining
+from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.results.schema import Disturbance
+
+DEADLINE_S = 60.0
+_CONFLICT_TABLE = "labkit_held"
+_STANDBY_DELAY_SETTING = "max_standby_streaming_delay"
+
+
+@dataclass
+class Scenario:
+    """One fault scenario on a cluster.
+
+    `now_ns` is the run's clock, and `follow` redirects the sessions to a new primary.
+    """
+
+    kind: ReadScenario
+    cluster: Cluster
+    now_ns: Callable[[], int]
+    follow: Callable[[Node], None]
+    disturbances: list[Disturbance] = field(default_factory=list)
+    promoted: Node | None = None
+    promoted_ns: int | None = None
+    """The time at which the sessions were redirected to the promoted node, on the run's clock."""
+    _failed_primary: Node | None = None
+    _replication: Replication | None = None
+
+    def play(self, duration_s: float) -> None:
+        """Run for `duration_s` seconds, with the fault active in the middle half. Raises ClusterError, WaitTimeout."""
+        if self.kind == "steady":
+            time.sleep(duration_s)  # a fixed sleep on purpose: this is the duration of the block
+            return
+        primary, replica = self.cluster.primary(), self.cluster.replicas()[-1]  # slow, so look them up first
+        time.sleep(duration_s / 4)
+        ends = time.monotonic() + duration_s / 2
+        match self.kind:
+            case "replica-behind":
+                self._pause_wal_receiver(replica, primary, duration_s / 2)
+            case "replay-held":
+                self._block_replay(replica, primary, duration_s / 2)
+            case "replica-dies":
+                self._kill_and_restart(replica, duration_s / 2)
+            case "failover":
+                self._fail_over(primary)
+            case _:
+                assert_never(self.kind)
+        time.sleep(max(0.0, ends - time.monotonic()) + duration_s / 4)
+
+    def repair(self) -> None:
+        """Rejoin a failed primary and wait until all replicas have caught up. Call this after the sessions have ended.
+
+        Raises ClusterError, WaitTimeout.
+        """
+        if self._failed_primary is not None and self.promoted is not None:
+            rejoining.rejoin(self.cluster, self._failed_primary, self.promoted, self._replication, DEADLINE_S)
+        if self.kind != "steady":
+            self.cluster.wait_streaming(DEADLINE_S)
+            self.cluster.wait_for_catchup(DEADLINE_S)
+
+    @contextlib.contextmanager
+    def _record_disturbance(self, cause: str, node: Node) -> Iterator[None]:
+        from_ns = self.now_ns()
+        yield
+        self.disturbances.append(Disturbance(cause=cause, node=node.name, from_ns=from_ns, to_ns=self.now_ns()))
+
+    def _pause_wal_receiver(self, replica: Node, primary: Node, held_s: float) -> None:
+        """Stop the replica from receiving WAL for `held_s` seconds, while it keeps serving reads."""
+        with self._record_disturbance("no WAL received", replica):
+            try:
+                faults.stop_receiving(replica, DEADLINE_S)
+                time.sleep(held_s)
+            finally:
+                with replica.session() as connection:
+                    replica.follow(primary, connection)
+                    replica.wait_following(primary, connection, DEADLINE_S)
+
+    def _block_replay(self, replica: Node, primary: Node, held_s: float) -> None:
+        """Block WAL replay on the replica with a lock conflict.
+
+        A query on the replica reads a table that the primary then locks. Replay waits for that query until
+        max_standby_streaming_delay cancels it.
+        """
+        with primary.session() as writer:
+            writer.execute("SET synchronous_commit = local")
+            writer.execute(f"CREATE TABLE IF NOT EXISTS {_CONFLICT_TABLE} ()")
+        replica.configure({_STANDBY_DELAY_SETTING: f"{round(held_s * 1000)}ms"})
+        try:
+            with replica.connect(autocommit=False) as reader, primary.session() as writer:
+                wait_until(lambda: _has_conflict_table(replica), DEADLINE_S, f"the table {_CONFLICT_TABLE}", replica)
+                reader.execute(f"SELECT FROM {_CONFLICT_TABLE}")
+                with self._record_disturbance("replay held by a query", replica):
+                    writer.execute("SET synchronous_commit = local")
+                    with writer.transaction():
+                        writer.execute(f"LOCK TABLE {_CONFLICT_TABLE} IN ACCESS EXCLUSIVE MODE")
+                    wait_until(lambda: _is_cancelled(reader), held_s + DEADLINE_S, "the query to be cancelled", replica)
+        finally:
+            replica.configure({_STANDBY_DELAY_SETTING: None})
+            with primary.session() as writer:
+                writer.execute("SET synchronous_commit = local")
+                writer.execute(f"DROP TABLE IF EXISTS {_CONFLICT_TABLE}")
+
+    def _kill_and_restart(self, replica: Node, down_s: float) -> None:
+        with self._record_disturbance("replica killed", replica):
+            try:
+                faults.inject(replica, "kill")
+                time.sleep(down_s)
+            finally:
+                replica.control.start()
+                replica.wait_ready(DEADLINE_S)
+
+    def _fail_over(self, old: Node) -> None:
+        """Kill the primary, and promote a replica with the built-in failover."""
+        self._failed_primary = old
+        with self._record_disturbance("primary killed", old), FailureDetector(old, self.cluster.replicas()) as watch:
+            self._replication = watch.replication
+            faults.inject(old, "kill")
+            watch.wait_for_failure(DEADLINE_S)
+            steps = FailoverSteps(
+                self.cluster,
+                old,
+                Policy(accept_data_loss=True),
+                primary_lsn=watch.primary_lsn,
+                replication=watch.replication,
+                timeline=watch.timeline,
+                sessions=watch.take_sessions(),
+            )
+            with contextlib.closing(steps):
+                self.promoted = steps.run(self._redirect_sessions)
+
+    def _redirect_sessions(self, new: Node) -> None:
+        self.promoted_ns = self.now_ns()
+        self.follow(new)
+
+
+def _has_conflict_table(replica: Node) -> bool:
+    with replica.session() as connection:
+        return connection.execute("SELECT to_regclass(%s)", [_CONFLICT_TABLE]).fetchone() != (None,)
+
+
+def _is_cancelled(reader: sql.Connection) -> bool:
+    """Return whether the server has cancelled the reader's open transaction or terminated its session."""
+    try:
+        reader.execute("SELECT 1")
+    except psycopg.Error:
+        return True
+    return False

@@ -1,0 +1,63 @@
+"""The anomalies that each read policy rules out. docs/consistency.md gives the reasons. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Set
+from typing import get_args
+
+from labkit._internal.names import PRIMARY_ONLY, Anomaly, ReadPolicy
+from labkit._internal.replication import Replication
+from labkit.results.schema import ConsistencyBlock
+
+ANOMALIES: tuple[Anomaly, ...] = get_args(Anomaly)
+POLICIES: tuple[ReadPolicy, ...] = get_args(ReadPolicy)
+DEFAULT_POLICIES = tuple(policy for policy in POLICIES if policy != "wait-for-lsn")
+"""The policies that work on every supported PostgreSQL version."""
+
+ANOMALY_LABELS: Mapping[Anomaly, str] = {
+    "stale-own-write": "own write missed",
+    "older-than-before": "older than before",
+    "reply-before-original": "reply without original",
+    "long-fork": "commits in opposite orders",
+    "unseen-write": "old write missed",
+}
+"""The label of each anomaly in tables and plots."""
+
+_SESSION_ANOMALIES: Set[Anomaly] = {"stale-own-write", "older-than-before", "reply-before-original"}
+_RULED_OUT_BY_POLICY: Mapping[ReadPolicy, Set[Anomaly]] = {
+    PRIMARY_ONLY: frozenset(ANOMALIES),
+    "round-robin": frozenset(),
+    # Holds while the session's replica is up: all replicas show commits in WAL order, and no read goes to the primary.
+    "sticky-replica": {"older-than-before", "reply-before-original", "long-fork"},
+    "primary-after-write": frozenset(),  # assumes a maximum replica lag, which nothing enforces
+    "token-skip": _SESSION_ANOMALIES,
+    "token-wait": _SESSION_ANOMALIES,
+    "wait-for-lsn": _SESSION_ANOMALIES,
+    "token-any": frozenset(),
+    "remote-apply": frozenset(),  # unless commits wait for all replicas; see `ruled_out`
+}
+_RULED_OUT_BY_REMOTE_APPLY: Set[Anomaly] = {"stale-own-write", "unseen-write"}
+
+
+def ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
+    """Return the anomalies that a block's policy rules out in its scenario; none if a failover may lose commits."""
+    commits_survive = all(Replication.parse(block.mode, level).guaranteed_replicas for level in block.levels)
+    if block.scenario == "failover" and not commits_survive:
+        return frozenset()
+    if block.policy == "sticky-replica" and block.scenario != "steady":
+        return frozenset()
+    if block.policy == "remote-apply":
+        all_apply = Replication.parse(block.mode, "remote_apply").guaranteed_replicas == len(block.nodes) - 1
+        return _RULED_OUT_BY_REMOTE_APPLY if all_apply else frozenset()
+    if block.on_primary:  # the primary may not yet show a commit that is already visible on a replica
+        return {
+            anomaly
+            for anomaly in _RULED_OUT_BY_POLICY[block.policy]
+            if not is_allowed_after_fallback(block.policy, anomaly)
+        }
+    return _RULED_OUT_BY_POLICY[block.policy]
+
+
+def is_allowed_after_fallback(policy: ReadPolicy, anomaly: Anomaly) -> bool:
+    """Return whether the policy rules out the anomaly only as long as no read falls back to the primary."""
+    return _RULED_OUT_BY_POLICY[policy] is _SESSION_ANOMALIES and anomaly in _SESSION_ANOMALIES - {"stale-own-write"}

@@ -1,0 +1,264 @@
+"""DataFrames of a read-consistency run: anomaly rates, staleness, the cost of each policy, and stalls."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Literal
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal.names import PRIMARY_ONLY, Anomaly
+from labkit.analysis.frames.diagnostics import ERROR_LIMIT
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.statistics import intervals
+from labkit.errors import RunUnreadable
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, ruled_out_anomalies
+from labkit.results.checkers.consistency import PAUSE_NS
+from labkit.results.schema import WRONG_ANSWER, AnomalySummary, ConsistencyBlock
+from labkit.results.store import Run
+
+ABSENT_BELOW_RATE = 1e-3
+"""An anomaly that never occurred counts as absent once the upper bound on its rate is below this."""
+MEASURES = (
+    "reads_per_s",
+    "read_p50_ms",
+    "read_p99_ms",
+    "commits_per_s",
+    "commit_p50_ms",
+    "commit_p99_ms",
+    "write_read_p50_ms",
+    "write_read_p99_ms",
+    "on_primary",
+)
+Span = tuple[int, int]
+
+
+def blocks(run: Run) -> list[ConsistencyBlock]:
+    """Return the run's completed blocks. Raises RunUnreadable if there are none."""
+    completed = [block for block in run.blocks_of(ConsistencyBlock) if block.is_complete]
+    if not completed:
+        raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
+    return completed
+
+
+def unavailable_nodes(run: Run, block: ConsistencyBlock) -> list[str]:
+    """Return the nodes that were up when the run began but not throughout this block. Injected faults do not count."""
+    return [node.name for node in run.record.nodes if node.name in block.gone or node.name not in block.nodes]
+
+
+def describe_failures(block: ConsistencyBlock) -> str:
+    """Describe a block's failed or timed-out operations; empty if there were hardly any, or a fault was injected."""
+    if block.disturbances:
+        return ""
+    failed = sum(block.sqlstates.values())
+    attempted = block.reads + block.commits + failed
+    if block.sqlstates.get(WRONG_ANSWER) or failed > ERROR_LIMIT * attempted:
+        worst = max(block.sqlstates, key=lambda state: (state == WRONG_ANSWER, block.sqlstates[state]))
+        return (
+            f"with {block.policy} {failed:,} of {attempted:,} operations failed in round {block.round + 1}, such as "
+            f"{block.problems[worst]}"
+        )
+    no_commits = f"with {block.policy} no commit succeeded on {block.primary} in round {block.round + 1}"
+    return "" if block.commits else no_commits
+
+
+def _has_failures(run: Run, group: Iterable[ConsistencyBlock]) -> bool:
+    """Return whether failed operations or an unavailable node make the blocks' anomaly counts meaningless.
+
+    Without its replicas a policy reads from the primary and misses no writes. The control needs no replicas.
+    """
+    return any(
+        describe_failures(block) or (block.policy != PRIMARY_ONLY and unavailable_nodes(run, block)) for block in group
+    )
+
+
+def anomalies(run: Run) -> pd.DataFrame:
+    """Return one row per scenario, policy and anomaly, pooled over all rounds.
+
+    scenario, policy, anomaly: str. levels: str, the writers' synchronous_commit, on which the rate depends, such as
+    `on` or `on and off, mixed`. chances: int, operations that could have shown the anomaly; count: int, those that did.
+    share, low, high: float, the rate and its 95 % confidence interval over rounds. ruled_out: bool, whether the policy
+    guarantees its absence. verdict: str, `seen`, `absent` (shown to be rarer than `ABSENT_BELOW_RATE`) or `unknown`;
+    more: int, further operations needed for a verdict. worst_ms: float, the age of the oldest missed commit; NaN if
+    none was missed. spoiled: bool, a server was unavailable or operations failed, so nothing is counted.
+    """
+    rows = []
+    for (scenario, policy), group in _group_blocks(run).items():
+        spoiled = _has_failures(run, group)
+        counted = [] if spoiled else group
+        for anomaly in ANOMALIES:
+            found = pool_anomaly_counts(counted, anomaly)
+            rounds = _counts_per_block(counted, anomaly)
+            low, high = intervals.clustered_proportion_interval([r.count for r in rounds], [r.chances for r in rounds])
+            more = max(0, intervals.trials_needed(ABSENT_BELOW_RATE) - found.chances)
+            verdict = "seen" if found.count else "unknown" if more else "absent"
+            rows.append(
+                {"scenario": scenario, "policy": policy, "anomaly": anomaly, "levels": _describe_commit_levels(group)}
+                | {"chances": found.chances, "count": found.count}
+                | {"share": found.count / found.chances if found.chances else np.nan, "low": low, "high": high}
+                | {"ruled_out": all(anomaly in ruled_out_anomalies(block) for block in group), "verdict": verdict}
+                | {"more": 0 if found.count or spoiled else more, "spoiled": spoiled}
+                | {"worst_ms": np.nan if found.worst_ms is None else found.worst_ms}
+            )
+    return pd.DataFrame(rows)
+
+
+def _describe_commit_levels(group: Iterable[ConsistencyBlock]) -> str:
+    levels = dict.fromkeys(level for block in group for level in block.levels)
+    return " and ".join(levels) + ", mixed" * (len(levels) > 1)
+
+
+def first_scenario(frame: pd.DataFrame) -> pd.DataFrame:
+    """Return the rows of the first scenario, which is `steady` if that scenario was requested."""
+    first: pd.DataFrame = frame[frame["scenario"] == frame["scenario"].iloc[0]]
+    return first
+
+
+def first_reads(run: Run) -> pd.DataFrame:
+    """Return how often the first read after a session's write missed it, by scenario, policy and commit level.
+
+    scenario, policy, level: str. reads, missed: int. share, low, high: float, the rate and its 95 % confidence interval
+    over rounds. pause_ms: float, from the commit's acknowledgement to the read, the median of the rounds' medians. The
+    frame is empty if the run did not count first reads.
+    """
+    rows = []
+    for (scenario, policy), group in _group_blocks(run).items():
+        counts = [first for block in group for first in block.first_reads if not _has_failures(run, group)]
+        for level, at_level in group_by(counts, lambda first: first.level).items():
+            reads, missed = [first.reads for first in at_level], [first.missed for first in at_level]
+            share = (sum(missed) / sum(reads), *intervals.clustered_proportion_interval(missed, reads))
+            pause_ms = float(np.median([first.pause_p50_ms for first in at_level]))
+            rows.append((scenario, policy, level, sum(reads), sum(missed), *share, pause_ms))
+    columns = ["scenario", "policy", "level", "reads", "missed", "share", "low", "high", "pause_ms"]
+    return pd.DataFrame(rows, columns=columns)
+
+
+def anomaly_rate_ratio(
+    pairs: Sequence[tuple[ConsistencyBlock, ConsistencyBlock]], anomaly: Anomaly
+) -> tuple[float, ...]:
+    """Return the ratio of an anomaly's rate in the second to the first block of each pair, with its 95 % CI.
+
+    Adds 0.5 to each count, so that a round without the anomaly also has a ratio.
+    """
+    sides = (_counts_per_block(side, anomaly) for side in zip(*pairs, strict=True))
+    before, after = ([(found.count + 0.5) / (found.chances + 1) for found in side] for side in sides)
+    return tuple(map(float, intervals.paired_ratio(before, after)))
+
+
+def pool_anomaly_counts(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> AnomalySummary:
+    """Sum an anomaly's counts over several blocks, and keep the witness of the first block that has one."""
+    per_block = _counts_per_block(group, anomaly)
+    worst = [found.worst_ms for found in per_block if found.worst_ms is not None]
+    return AnomalySummary(
+        anomaly=anomaly,
+        chances=sum(found.chances for found in per_block),
+        count=sum(found.count for found in per_block),
+        versions=dict(sum((Counter(found.versions) for found in per_block), Counter())),
+        ms=dict(sum((Counter(found.ms) for found in per_block), Counter())),
+        worst_ms=max(worst) if worst else None,
+        witness=next((found.witness for found in per_block if found.witness), []),
+    )
+
+
+def _counts_per_block(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> list[AnomalySummary]:
+    return [found for block in group for found in block.found if found.anomaly == anomaly]
+
+
+def staleness(run: Run) -> pd.DataFrame:
+    """Return how stale the reads were, with one row per scenario and policy.
+
+    scenario, policy: str. share: float, the share of reads that missed a commit already acknowledged to any session.
+    versions_p50, versions_p99: float, how many versions of a register these reads were behind. ms_p50, ms_p99,
+    ms_worst: float, the time since the first missed commit was acknowledged; NaN if none was missed. Percentiles are
+    rounded up to the bounds of the run's histogram buckets.
+    """
+    rows = []
+    for (scenario, policy), group in _group_blocks(run).items():
+        found = pool_anomaly_counts(
+            group, "unseen-write"
+        )  # its histograms cover every stale read, regardless of bound_ms
+        reads = sum(span.operations for block in group for span in block.served if span.what == "reads")
+        worst = np.nan if found.worst_ms is None else found.worst_ms
+        row = {"scenario": scenario, "policy": policy, "ms_worst": worst}
+        row["share"] = sum(found.versions.values()) / reads if reads else np.nan
+        for percent in (50, 99):
+            row[f"versions_p{percent}"] = _histogram_percentile(found.versions, percent)
+            row[f"ms_p{percent}"] = min(_histogram_percentile(found.ms, percent), worst)
+        rows.append(row)
+    return pd.DataFrame(rows)
+
+
+def _histogram_percentile(counts: Mapping[Any, int], percent: int) -> float:
+    """Return a percentile of a histogram that maps upper bucket bounds to counts; NaN if it is empty."""
+    if not counts:
+        return np.nan
+    bounds = sorted(counts)
+    up_to = np.cumsum([counts[bound] for bound in bounds])
+    return float(bounds[int(np.searchsorted(up_to, up_to[-1] * percent / 100))])
+
+
+def costs(run: Run) -> pd.DataFrame:
+    """Return throughput and latency, with one row per scenario and policy.
+
+    workload, scenario, policy: str. rounds: int. Each of `MEASURES` is the mean over rounds (for a p99, the median),
+    with its 95 % confidence interval in `_low` and `_high`, NaN for fewer than three rounds. `on_primary` is the share
+    of reads that the primary served. `ratio`, `ratio_low`, `ratio_high`: reads per second divided by those of the
+    primary alone, over paired rounds.
+    """
+    rows = []
+    cells = _group_blocks(run)
+    for (scenario, policy), group in cells.items():
+        row = {"workload": group[0].workload, "scenario": scenario, "policy": policy, "rounds": len(group)}
+        for name in MEASURES:
+            values = [value for block in group if (value := getattr(block, name)) is not None]
+            estimate = intervals.median if name.endswith("p99_ms") else intervals.mean
+            middle, low, high = map(float, estimate(values)) if values else (np.nan,) * 3
+            row |= {name: middle, f"{name}_low": low, f"{name}_high": high}
+        alone = {block.round: block.reads_per_s for block in cells.get((scenario, PRIMARY_ONLY), [])}
+        pairs = [(alone[block.round], block.reads_per_s) for block in group if block.round in alone]
+        ratio, low, high = np.nan, np.nan, np.nan
+        if pairs and policy != PRIMARY_ONLY:
+            ratio, low, high = map(float, intervals.paired_ratio(*zip(*pairs, strict=True)))
+        rows.append(row | {"ratio": ratio, "ratio_low": low, "ratio_high": high})
+    return pd.DataFrame(rows)
+
+
+def stalls(run: Run) -> pd.DataFrame:
+    """Return the longest stalls, with one row per block in which a fault was injected.
+
+    block, round: int. scenario, policy, cause: str. disturbed_s: float, the duration of the fault. reads_s, commits_s:
+    float, the longest time without a completed session read, and without an acknowledged commit.
+    """
+    rows = []
+    for block in blocks(run):
+        if not block.disturbances:
+            continue
+        longest = [
+            max((end - begin for begin, end in pauses(block, what)), default=0) / 1e9 for what in _OPERATION_KINDS
+        ]
+        begins, ends = min(d.from_ns for d in block.disturbances), max(d.to_ns for d in block.disturbances)
+        cause = "; ".join(dict.fromkeys(f"{each.cause} ({each.node})" for each in block.disturbances))
+        place = (block.block, block.round, block.scenario, block.policy)
+        rows.append((*place, cause, (ends - begins) / 1e9, *longest))
+    columns = ["block", "round", "scenario", "policy", "cause", "disturbed_s", "reads_s", "commits_s"]
+    return pd.DataFrame(rows, columns=columns)
+
+
+_OPERATION_KINDS: Sequence[Literal["reads", "commits"]] = ("reads", "commits")
+
+
+def pauses(block: ConsistencyBlock, what: Literal["reads", "commits"]) -> list[Span]:
+    """Return the time spans longer than `PAUSE_NS` in which no node completed a session's read, or a commit."""
+    gaps, reached = [], block.from_ns
+    for span in sorted((span for span in block.served if span.what == what), key=lambda span: span.from_ns):
+        if span.from_ns - reached > PAUSE_NS:
+            gaps.append((reached, span.from_ns))
+        reached = max(reached, span.to_ns)
+    return [*gaps, (reached, block.to_ns)] if block.to_ns - reached > PAUSE_NS else gaps
+
+
+def _group_blocks(run: Run) -> dict[tuple[str, str], list[ConsistencyBlock]]:
+    """Group the blocks by scenario and policy, in the order in which each pair was first measured."""
+    return group_by(blocks(run), lambda block: (block.scenario, block.policy))

@@ -1,0 +1,197 @@
+"""Causes of a speed difference between primary and replicas, from failed requests, EXPLAIN and server statistics."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from labkit._internal.units import count
+from labkit.analysis.answers import formatting
+from labkit.analysis.answers.explain_diagnosis import NON_CAUSES, Cause, Explanation, diagnose
+from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit.analysis.statistics import intervals
+from labkit.results.schema.answer import FollowUp
+from labkit.results.schema.events import ExplainSkipped, ServersCompared, StatementExplained
+from labkit.results.store import Run
+
+REPORT_SECTION = "Why do your queries differ?"
+_REPLAY_CONFLICT_SQLSTATE = "40001"
+"""On a replica, where nothing is written or serializable, this SQLSTATE has no other cause."""
+_MIN_MISS_RATIO_GAP, _MIN_PAGES = 0.1, 1000
+_MIN_CPU_SLOWDOWN = 1.15
+_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE = 0.2, 0.1
+_MAX_CAUSES = 2
+"""The maximum number of causes described in a summary. The report's table lists all of them."""
+_CAUSE_PHRASES: dict[Cause, str] = {
+    "visibility check": "it scans a table, and a replica checks each row where the primary trusts whole pages",
+    "colder cache": "fewer of its pages are in shared_buffers there",
+    "another plan": "it has a different plan there",
+    "less CPU": "that server gets less CPU",
+}
+
+
+@dataclass(frozen=True)
+class SlowdownCause:
+    """A cause that makes one server slower, with its evidence in one sentence."""
+
+    cause: str
+    is_replica: bool  # whether the slower server is the replica
+    says: str
+
+
+def explanations(run: Run) -> list[Explanation]:
+    """Return an explanation for each statement that ran under EXPLAIN on the primary and on a replica.
+
+    The list is empty unless the workload consisted of scripts.
+    """
+    return [diagnose(each) for each in run.events_of(StatementExplained)]
+
+
+def explain_difference(run: Run, *, replicas_lost: bool) -> FollowUp:
+    """Build the follow-up question on why the replicas were slower or faster, or on why no cause was found."""
+    evidence: dict[str, str] = {}
+    for item in _all_causes(run):
+        if item.is_replica == replicas_lost:
+            evidence.setdefault(item.cause, item.says)
+    ranked = sorted(evidence.items(), key=lambda item: item[0] != "replay conflicts")
+    more = f" Also: {', '.join(cause for cause, _ in ranked[_MAX_CAUSES:])}." if ranked[_MAX_CAUSES:] else ""
+    answer = " ".join(says for _, says in ranked[:_MAX_CAUSES]) + more or _describe_inconclusive(
+        run, replicas_lost=replicas_lost
+    )
+    question = "Why is a replica slower?" if replicas_lost else "Why are the replicas faster?"
+    return FollowUp(question=question, answer=answer, section=REPORT_SECTION)
+
+
+def has_slower_replica(run: Run) -> bool:
+    """Return whether any cause was found that slows a replica, even if the arms do not differ significantly."""
+    return any(cause.is_replica for cause in _all_causes(run))
+
+
+def _all_causes(run: Run) -> list[SlowdownCause]:
+    return [*replay_conflicts(run), *_statement_causes(run), *server_causes(run)]
+
+
+def server_causes(run: Run) -> Iterator[SlowdownCause]:
+    """Yield the server-wide causes: less CPU, a colder cache, a longer round trip."""
+    for compared in run.events_of(ServersCompared):
+        yield from _cpu_causes(compared)
+        yield from _cache_causes(compared)
+    yield from _round_trip_causes(run)
+
+
+def replay_conflicts(run: Run) -> list[SlowdownCause]:
+    """Return one cause if replay conflicts cancelled requests on a replica, and otherwise an empty list."""
+    replicas = {node.name for node in run.record.nodes if node.role == "replica"}
+    cancelled = Counter[str]()
+    for block in counted_blocks(run):
+        if _REPLAY_CONFLICT_SQLSTATE in block.sqlstates and block.reported is None:
+            for _, rows in run.tables.located_batches("ops", ("node", "sqlstate"), block.block):
+                cancelled.update(
+                    node for node in rows.loc[rows["sqlstate"] == _REPLAY_CONFLICT_SQLSTATE, "node"] if node in replicas
+                )
+    sentence = f"Replay conflicts cancelled {count(cancelled.total(), 'request')} on {', '.join(sorted(cancelled))}"
+    hint = "see hot_standby_feedback and max_standby_streaming_delay"
+    return [SlowdownCause("replay conflicts", True, f"{sentence}: {hint}.")] if cancelled else []
+
+
+def _statement_causes(run: Run) -> Iterator[SlowdownCause]:
+    """Yield the causes that EXPLAIN found, starting with the statement whose execution times differ most."""
+    for each in run.events_of(ExplainSkipped):
+        if each.is_conflict:
+            yield SlowdownCause("replay conflicts", True, f"EXPLAIN of {each.statement}: {each.why}.")
+    for explained in sorted(
+        explanations(run), key=lambda each: -abs(each.ratio - 1) * min(each.measured.primary.took_ms)
+    ):
+        name, replica = explained.measured.statement, explained.measured.replica
+        differs = explained.is_ratio_known and not explained.low <= 1 <= explained.high
+        causes = [cause for cause in (explained.cause, *explained.also) if cause not in NON_CAUSES]
+        if "replay conflicts" in causes:
+            causes.remove("replay conflicts")
+            cancelled = f"{count(replica.cancelled, 'execution')} of {name} on {replica.node}"
+            yield SlowdownCause("replay conflicts", True, f"Replay conflicts cancelled {cancelled}.")
+        if explained.is_held_up and not (
+            differs and explained.ratio > 1
+        ):  # at best the replica may even be the faster one
+            causes.remove("less CPU")
+            yield SlowdownCause(
+                "less CPU", True, f"{replica.node} gets less CPU: on average {name} takes longer there."
+            )
+        if causes:
+            side = replica if explained.ratio > 1 else explained.measured.primary
+            takes = f"{name} takes {formatting.two_digits(max(explained.ratio, 1 / explained.ratio))} times as long on {side.node}"
+            yield SlowdownCause(
+                causes[0], side is replica, f"{takes}: {'; '.join(_CAUSE_PHRASES[each] for each in causes)}."
+            )
+
+
+def _cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
+    for slow, fast in ((compared.replica, compared.primary), (compared.primary, compared.replica)):
+        if not slow.crowd_ms:
+            return
+        times, low, _ = map(float, intervals.paired_ratio(fast.crowd_ms, slow.crowd_ms))
+        if low > _MIN_CPU_SLOWDOWN:
+            takes = (
+                f"a statement that reads no table takes {formatting.two_digits(times)} times as long as on {fast.node}"
+            )
+            sentence = f"{slow.node} has less CPU: in {count(compared.sessions, 'session')} at once, {takes}."
+            yield SlowdownCause("less CPU", slow is compared.replica, sentence)
+
+
+def _cache_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
+    """Yield a cause if one server read clearly more of its pages from outside shared_buffers during the load.
+
+    EXPLAIN cannot show this: it reads the same pages repeatedly, while the load varies its parameter values.
+    """
+    sides = compared.primary, compared.replica
+    if min(side.hit + side.read for side in sides) < _MIN_PAGES:
+        return
+    (less, fast), (more, slow) = sorted(
+        ((side.read / (side.hit + side.read), side) for side in sides), key=lambda each: each[0]
+    )
+    if more - less > _MIN_MISS_RATIO_GAP:
+        fetched = (
+            f"it fetched {100 * more:.0f} % of its pages from outside shared_buffers, {fast.node} {100 * less:.0f} %"
+        )
+        yield SlowdownCause(
+            "colder cache",
+            slow is compared.replica,
+            f"{slow.node} has a colder cache: during the load {fetched} (at an unknown cost).",
+        )
+
+
+def _round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
+    """Yield a cause if one server has a clearly longer network round trip, which EXPLAIN's timings exclude."""
+    explained = run.events_of(StatementExplained)
+    if not explained or explained[0].primary.round_trip_ms is None:
+        return
+    first = explained[0]  # a statement of the most frequent script
+    near, far = sorted((first.primary, first.replica), key=lambda side: side.round_trip_ms or 0.0)
+    near_ms, far_ms = near.round_trip_ms or 0.0, far.round_trip_ms or 0.0
+    if far_ms - near_ms > max(_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE * (near_ms + min(near.took_ms))):
+        takes = f"a round trip takes {formatting.duration(far_ms)}, to {near.node} {formatting.duration(near_ms)}"
+        yield SlowdownCause("longer round trip", far is first.replica, f"{far.node} is further away: {takes}.")
+
+
+def _describe_inconclusive(run: Run, *, replicas_lost: bool) -> str:
+    explained, left_out = explanations(run), run.events_of(ExplainSkipped)
+    for result in explained:
+        if result.cause == "cannot tell":
+            return f"Inconclusive. EXPLAIN of {result.measured.statement}: {str(result).removeprefix('Inconclusive. ')}"
+    if left_out:
+        return f"Inconclusive. {describe_missing_explain(left_out[0])}"
+    where = "slower" if replicas_lost else "faster"
+    sentence = (
+        f"Inconclusive. Run alone under EXPLAIN, no statement is {where} on {explained[0].measured.replica.node}."
+    )
+    return sentence if replicas_lost else f"{sentence} More servers may have shared the work."
+
+
+def describe_missing_explain(event: ExplainSkipped) -> str:
+    """Return a sentence that says why there is no EXPLAIN result."""
+    return f"No EXPLAIN{event.statement and f' of {event.statement}'}: {' '.join(event.why.split()).rstrip('.')}."
+
+
+def was_explain_attempted(run: Run) -> bool:
+    """Return whether the run tried to EXPLAIN statements, or recorded why it did not."""
+    return bool(run.events_of(StatementExplained) or run.events_of(ExplainSkipped))

@@ -1,0 +1,23 @@
+"""Lookup of the run that `run_id` names. It is separate from run_setup.py so that reading a run needs no psycopg."""
+
+from __future__ import annotations
+
+from labkit._internal import paths
+from labkit._internal.remedies import advice
+from labkit.errors import BadInput
+from labkit.experiments.server_parameters import ServerParameters
+from labkit.results.store import Run, RunStore, open_run
+
+
+def open_recorded_run(p: ServerParameters) -> Run:
+    """Open the recorded run that `p.run_id` names.
+
+    Raises RunNotFound, RunUnreadable, or BadInput if the run belongs to another experiment.
+    """
+    run = open_run(p.run_id, p.experiment)
+    if run.experiment != p.experiment:
+        available = [name for root in (paths.sample_runs(), paths.runs()) for name in RunStore(root).ids(p.experiment)]
+        remedy = advice(f"runs of that experiment: {', '.join(available[-5:])}")
+        message = f"run_id: {run.id} is a run of {run.experiment}, not of {p.experiment}"
+        raise BadInput(message, remedy=remedy if available else ())
+    return run

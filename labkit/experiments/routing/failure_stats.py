@@ -1,0 +1,189 @@
+"""The effect of failures on each route over all trials, and the route recommendations, computed from a stored run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal.names import RouteFault
+from labkit._internal.units import count
+from labkit.analysis.answers import formatting
+from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.routing_trials import trials
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.experiments.routing.route_costs import cost_per_route
+from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.checkers.fault_impact import BIN_NS, HANGS_NS
+from labkit.results.schema import RouteBlock
+from labkit.results.schema.routing import WRITES
+from labkit.results.store import Run
+
+_FAILURE_LABELS: Mapping[str, str] = {
+    "killed": "a replica is killed, and back",
+    "paused": "a replica hangs",
+    "behind": "a replica is behind",
+    "failover": "failover by labkit's own steps",
+    "patroni-failover": "failover by Patroni",
+}
+
+
+def is_write_trial(kind: str) -> bool:
+    """Return whether a trial kind refers to the writes during a failure rather than the reads."""
+    return kind.endswith(WRITES)
+
+
+def describe_failure(kind: str) -> str:
+    """Return the description of a kind of failure."""
+    return _FAILURE_LABELS[kind.removesuffix(WRITES)]
+
+
+def failure_title(kind: str) -> str:
+    """Return the description of a kind of failure, with ", writes" appended if the kind refers to writes."""
+    return describe_failure(kind) + ", writes" * is_write_trial(kind)
+
+
+@once_a_run
+def failure_summary(run: Run) -> pd.DataFrame:
+    """Return one row per kind of failure and route, over all trials.
+
+    Columns:
+        trouble, route: str. trials: int.
+        errors, hanging, bad_s: the means per trial. longest_s: the maximum over all trials.
+        misled: the mean share of requests that reached a wrong node.
+        even_s: the median time until the load was balanced again, inf if it mostly was not.
+        watched: the number of trials in which rebalancing could be observed. never: those of them without rebalancing.
+    """
+    rows = []
+    for (trouble, route), group in trials(run).groupby(["trouble", "route"], sort=False):
+        even = group["even_s"].dropna()
+        rows.append(
+            {"trouble": trouble, "route": route, "trials": len(group)}
+            | {name: float(group[name].mean()) for name in ("errors", "hanging", "bad_s", "misled")}
+            | {"longest_s": float(group["longest_s"].max())}
+            | {"even_s": float(np.median(even)) if len(even) else np.nan, "never": int(np.isinf(even).sum())}
+            | {"watched": len(even)}
+        )
+    columns = ["trouble", "route", "trials", "errors", "hanging", "bad_s", "misled", "longest_s"]
+    return pd.DataFrame(rows, columns=[*columns, "even_s", "never", "watched"])
+
+
+@once_a_run
+def error_timeline(run: Run) -> pd.DataFrame:
+    """Return one row per kind of failure, route and 0.1 s bin in which requests were due, over all trials.
+
+    Columns:
+        trouble, route: str. requests: int.
+        second: the start of the bin, relative to the start of the failure.
+        bad: the share of the requests that failed or took longer than a second.
+    """
+    columns, parts = ["start_ns", "latency_ns", "outcome"], []
+    for block in run.blocks_of(RouteBlock):
+        if block.trouble_ns is None:
+            continue
+        for rows in run.batches("ops", columns, block.block):
+            bins = (rows["start_ns"] - block.trouble_ns) // BIN_NS
+            bad = (rows["outcome"] != "ok") | (rows["latency_ns"] > HANGS_NS)
+            counts = bad.groupby(bins).agg(["size", "sum"]).rename_axis("bin").reset_index()
+            parts.append(counts.assign(trouble=block.kind, route=block.arm))
+    if not parts:
+        return pd.DataFrame(columns=["trouble", "route", "second", "requests", "bad"])
+    totals = pd.concat(parts).groupby(["trouble", "route", "bin"], sort=False)[["size", "sum"]].sum().reset_index()
+    return pd.DataFrame(
+        {"trouble": totals["trouble"], "route": totals["route"], "second": totals["bin"] * BIN_NS / 1e9}
+        | {"requests": totals["size"], "bad": totals["sum"] / totals["size"]}
+    )
+
+
+def disrupted_seconds(run: Run) -> dict[str, float]:
+    """Return each route's seconds with failed or hanging reads: the mean per kind of failure, summed over kinds."""
+    summary = failure_summary(run)
+    reads = summary[~summary["trouble"].map(is_write_trial).astype(bool)]
+    return {str(route): float(seconds) for route, seconds in reads.groupby("route", sort=False)["bad_s"].sum().items()}
+
+
+@once_a_run
+def route_tradeoffs(run: Run) -> pd.DataFrame:
+    """Return one row per route with its CPU cost in normal operation and its disruption during failures.
+
+    Columns:
+        route: str.
+        cpu_us: the total CPU per request of the first workload, with all replicas alike.
+        bad_s: the seconds with failed or hanging reads, as in `disrupted_seconds`. NaN if there were no trials.
+    """
+    normal = cost_per_route(run)
+    alike = normal[(normal["condition"] == "alike") & (normal["workload"] == normal["workload"].iloc[0])]
+    return pd.DataFrame(
+        {
+            "route": alike["route"],
+            "cpu_us": alike["cpu_us"],
+            "bad_s": alike["route"].map(disrupted_seconds(run)).astype(float),
+        }
+    ).reset_index(drop=True)
+
+
+@dataclass(frozen=True)
+class RouteChoice:
+    """A recommendation: a goal (`want`), the routes that meet it best (`take`), and the evidence (`because`)."""
+
+    want: str
+    take: str
+    because: str
+
+
+def recommend_routes(run: Run) -> list[RouteChoice]:
+    """Recommend a route for each goal from this run's results. Tied routes are named together."""
+    summary, normal = failure_summary(run), cost_per_route(run)
+    candidates = [
+        _recommend_fastest(normal, "alike", "Most answers in normal operation"),
+        _recommend_fastest(normal, "slowed", "Most answers while one replica is slow"),
+    ]
+    candidates += [
+        _recommend_lowest(summary, "killed", "bad_s", "Reads go on when a replica dies", _format_disruption),
+        _recommend_lowest(summary, "paused", "bad_s", "Reads go on when a replica hangs", _format_disruption),
+        _recommend_lowest(summary, "behind", "misled", "No answers from old data", _format_stale_share),
+        _recommend_lowest(summary, "killed", "even_s", "An even load once a replica is back", _format_rebalance_time),
+    ]
+    return [choice for choice in candidates if choice is not None]
+
+
+def _recommend_fastest(normal: pd.DataFrame, condition: str, want: str) -> RouteChoice | None:
+    """Recommend the route with the most requests/s on the first workload, if it significantly beats round-robin."""
+    rows = normal[normal["condition"] == condition]
+    rows = rows[rows["workload"] == rows["workload"].iloc[0]] if len(rows) else rows
+    if not rows["relative_low"].notna().any():
+        return None
+    better = rows[rows["relative_low"] > 0]
+    if better.empty:
+        return RouteChoice(want, ROUND_ROBIN, "no significant gain on any other route")
+    best = next(iter_rows(better.sort_values("relative", ascending=False)))
+    return RouteChoice(want, best.route, f"{formatting.change(best.relative)} requests/s against {ROUND_ROBIN}")
+
+
+def _recommend_lowest(
+    summary: pd.DataFrame, trouble: RouteFault, column: str, want: str, format_value: Callable[[float], str]
+) -> RouteChoice | None:
+    rows = summary[(summary["trouble"] == trouble) & summary[column].notna()]
+    if rows.empty or np.isinf(lowest := float(rows[column].min())):
+        return None
+    best = rows[rows[column] == lowest]
+    tried = count(int(best["trials"].min()), "trial")
+    return RouteChoice(
+        want,
+        ", ".join(best["route"]),
+        f"{format_value(lowest)}, {tried}; the worst: {format_value(float(rows[column].max()))}",
+    )
+
+
+def _format_disruption(seconds: float) -> str:
+    return f"{formatting.number(seconds, 2)} s with requests that failed or hung"
+
+
+def _format_stale_share(share: float) -> str:
+    return f"{formatting.percent(share)} stale reads"
+
+
+def _format_rebalance_time(seconds: float) -> str:
+    return "not by the end" if np.isinf(seconds) else f"after {formatting.number(seconds, 2)} s"

@@ -1,0 +1,261 @@
+"""Failure trials: all routes read from the replicas at the same time while one replica or the primary fails.
+
+During a failover, the routes that can reach the primary also carry writes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from labkit._internal.names import RouteFault
+from labkit.clusters.capabilities import Killable
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.waiting import wait_until
+from labkit.errors import ClusterError, LoadError
+from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.routing.parameters import Routing
+from labkit.experiments.routing.replica_conditions import lag_replica
+from labkit.experiments.routing.route_setup import OpenRoutes
+from labkit.experiments.run_sampling import record_host_cpu
+from labkit.ha.failover import FailoverSteps
+from labkit.ha.failover.rejoining import rejoin
+from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.loadgen.generator import blocks, write_load
+from labkit.loadgen.generator.arrivals import OpenLoop
+from labkit.loadgen.generator.background import BackgroundJob
+from labkit.loadgen.generator.blocks import RoutingStrategy, TargetProvider
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.generator.threaded_loads import ConcurrentLoads, run_concurrent_loads
+from labkit.loadgen.routing.routes import ReadRoute
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.base import Workload
+from labkit.metrics.wal_positions import WalPositionRecorder
+from labkit.results import layout
+from labkit.results.checkers import fault_impact as checker
+from labkit.results.schema import Cell, FaultImpact, LoadBlock
+from labkit.results.schema.events import TrialSetupFailed
+from labkit.results.store import Run
+
+_START_TIMEOUT_S = 60.0
+_RECOVERY_TIMEOUT_S = 60.0
+_STOP_TIMEOUT_S = 10.0
+_ATTEMPTS = 3
+FAILOVERS: Sequence[RouteFault] = ("failover", "patroni-failover")
+"""The failures that affect the primary. All others affect a replica."""
+_READ_ONLY = "25006"
+"""The SQLSTATE read_only_sql_transaction, which a replica returns for a write."""
+
+
+@dataclass
+class InjectedFault:
+    """The node and timing of an injected fault, in ns since the run's epoch.
+
+    `wrong_ns` is the period in which the node should not have served reads.
+    """
+
+    node: str = ""
+    from_ns: int = 0
+    back_ns: int | None = None
+    wrong_ns: tuple[int, int] | None = None
+
+
+def run_trial(
+    reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRoutes, failure: RouteFault, number: int, p: Routing
+) -> None:
+    """Inject one failure while every route carries `rate` requests per second, then restore the cluster.
+
+    If the loads fail to start, retry, because no fault has been injected yet. Raises ClusterError, LoadError.
+    """
+    for attempt in range(1, _ATTEMPTS + 1):
+        try:
+            _attempt_trial(reads, routes, active, failure, number, p)
+        except _LoadStartFailed as error:
+            if attempt == _ATTEMPTS:
+                raise error.cause from None
+            reads.run.note(TrialSetupFailed(block=len(reads.run.blocks), reason=str(error.cause)))
+        else:
+            return
+
+
+class _LoadStartFailed(Exception):
+    """The loads of a trial failed to start. `cause` holds the error."""
+
+    def __init__(self, cause: LoadError) -> None:
+        self.cause = cause
+
+
+def _attempt_trial(
+    reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRoutes, failure: RouteFault, number: int, p: Routing
+) -> None:
+    run, first = reads.run, len(reads.run.blocks)
+    stop_file = layout.new_stop_path(run.path)
+    read_workload = reads.loads[p.asked[0]]
+    streams: list[tuple[ReadRoute, TargetProvider, Workload]] = [
+        (route, active.to_replicas(route, p.pool), read_workload) for route in routes
+    ]
+    if failure in FAILOVERS:
+        write_load.create_table(active.cluster, rows := AppendRows())
+        streams += [
+            (route, target, rows) for route in routes if (target := active.to_primary(route, p.pool)) is not None
+        ]
+    specs = [
+        _build_load_spec(reads.run, target, load, first + i, failure, p) for i, (_, target, load) in enumerate(streams)
+    ]
+    loads = ConcurrentLoads(specs, stop_file.with_suffix(".begun"), stop_file)
+    with contextlib.ExitStack() as stack:
+        stack.callback(loads.begun.unlink, missing_ok=True)
+        future = stack.enter_context(
+            BackgroundJob(reads.generators, run_concurrent_loads, loads, _STOP_TIMEOUT_S)
+        ).future
+        wait_until(lambda: loads.begun.exists() or future.done(), _START_TIMEOUT_S, "the loads to begin")
+        if future.done() and isinstance(cause := future.exception(), LoadError):
+            for spec in specs:
+                for part in (spec.part, layout.partial_path(spec.part)):
+                    part.unlink(missing_ok=True)
+            raise _LoadStartFailed(cause)
+        if failure in FAILOVERS:
+            stack.enter_context(WalPositionRecorder(active.cluster.nodes, run, first))
+        began_s = time.monotonic()
+        _sleep_until(began_s + p.before_s)
+        with _FAULT_INJECTORS[failure](active.cluster, active.replicas[-1], run, p) as fault:
+            _sleep_until(began_s + p.trial_s(failure))
+            results = future.result(p.timeout_s + _START_TIMEOUT_S)
+    facts = {"trouble": failure, "node": fault.node, "trouble_ns": fault.from_ns, "back_ns": fault.back_ns}
+    load_blocks = [
+        blocks.build_block(run, spec, Cell(workload=load.name, arm=str(route), round=number), [result], **facts)
+        for (route, _, load), spec, result in zip(streams, specs, results, strict=True)
+    ]
+    checked_blocks = [
+        block.changed(through=_assess_block(run, block, fault, len(active.replicas)).as_json()) for block in load_blocks
+    ]
+    run.note_block(*checked_blocks)  # in one call, because each call rewrites all blocks of the run
+    record_host_cpu(run, reads.sampler)
+    reads.bar.update(reads.bar.done + p.trial_s(failure))
+
+
+def _build_load_spec(
+    run: Run, target: TargetProvider, load: Workload, block: int, failure: RouteFault, p: Routing
+) -> LoadSpec:
+    paced = OpenLoop(p.rate, "constant")
+    spec = blocks.build_block_spec(
+        run, block, load, target.targets, paced, p.trial_s(failure), p.timeout_s, p.seed + block
+    )
+    return target.apply_routing(spec) if isinstance(target, RoutingStrategy) else spec
+
+
+def _sleep_until(moment_s: float) -> None:
+    time.sleep(max(0.0, moment_s - time.monotonic()))
+
+
+def _assess_block(run: Run, block: LoadBlock, fault: InjectedFault, replicas: int) -> FaultImpact:
+    columns = ["node", "start_ns", "latency_ns", "outcome", "sqlstate"]
+    parts = list(run.batches("ops", columns, block.block))
+    reads = checker.RouteRequests(
+        np.concatenate([part["start_ns"].to_numpy() for part in parts]),
+        np.concatenate([part["latency_ns"].to_numpy() for part in parts]),
+        np.concatenate([(part["outcome"] == "ok").to_numpy() for part in parts]),
+        np.concatenate([(part["node"] == fault.node).to_numpy() for part in parts]),
+    )
+    if block.workload != AppendRows.name:
+        return checker.measure_impact(reads, fault.from_ns, fault.back_ns, block.to_ns, replicas, fault.wrong_ns)
+    refused = np.concatenate([(part["sqlstate"] == _READ_ONLY).to_numpy() for part in parts])
+    outcome = checker.measure_impact(reads, fault.from_ns, None, block.to_ns, replicas)
+    return outcome.model_copy(update={"misled": float(refused[reads.asked_ns >= fault.from_ns].mean())})
+
+
+# --- faults ---------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def _kill_or_pause(
+    cluster: Cluster, node: Node, run: Run, p: Routing, *, paused: bool = False
+) -> Iterator[InjectedFault]:
+    """Kill and restart the node's server, or pause and resume it. A paused server keeps its connections open."""
+    control = _require_killable(node)
+    stop, restore = (control.pause, control.resume) if paused else (control.kill, node.control.start)
+    fault = InjectedFault(node.name, run.now_ns())
+    stop()
+    try:
+        time.sleep(p.trouble_s)
+    finally:
+        restore()
+    if not paused:
+        node.wait_ready(_RECOVERY_TIMEOUT_S)
+    fault.back_ns = run.now_ns()
+    yield fault
+    cluster.wait_streaming(_RECOVERY_TIMEOUT_S)
+
+
+@contextlib.contextmanager
+def _inject_lag(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[InjectedFault]:
+    """Make the replica serve stale data for `behind_s` seconds."""
+    fault = InjectedFault(node.name, run.now_ns())
+    with lag_replica(cluster, node, 2 * p.max_lag_bytes):
+        since_ns = run.now_ns()
+        time.sleep(p.behind_s)
+        fault.wrong_ns = since_ns, run.now_ns()
+    fault.back_ns = run.now_ns()
+    yield fault
+
+
+@contextlib.contextmanager
+def _failover(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[InjectedFault]:
+    """Kill the primary and have the cluster's HA manager, or else the built-in failover, promote a replica.
+
+    From then on the new primary should serve no reads. Afterwards the old primary rejoins as a replica.
+    """
+    del node
+    old = cluster.primary()
+    fault = InjectedFault(from_ns=run.now_ns())
+    _require_killable(old).kill()
+    new = _await_new_primary(cluster, old)
+    promoted_ns = run.now_ns()
+    fault.node = new.name
+    fault.wrong_ns = promoted_ns, promoted_ns + int((p.trouble_s + p.after_s) * 1e9)
+    yield fault
+    if isinstance(cluster, ManagedCluster):
+        cluster.wait_healthy()
+    else:
+        rejoin(cluster, old, new)
+        cluster.wait_streaming(_RECOVERY_TIMEOUT_S)
+
+
+def _await_new_primary(cluster: Cluster, old: Node) -> Node:
+    """Wait for the HA manager to promote a replica, or run the built-in failover. Return the new primary."""
+    if isinstance(cluster, ManagedCluster):
+
+        def find_primary() -> Node | None:
+            return next((node for node in cluster.without(old.name).nodes if role_or_none(node) == "primary"), None)
+
+        new = wait_until(find_primary, _RECOVERY_TIMEOUT_S, f"{cluster.title} to promote a replica", interval_s=0.05)
+        assert new is not None
+        return new
+    steps = FailoverSteps(cluster, old)
+    try:
+        return steps.run()
+    finally:
+        steps.close()
+
+
+def _require_killable(node: Node) -> Killable:
+    if not isinstance(node.control, Killable):
+        raise ClusterError("its provider cannot kill or pause it", node=node.name)
+    return node.control
+
+
+_FAULT_INJECTORS: dict[
+    RouteFault, Callable[[Cluster, Node, Run, Routing], contextlib.AbstractContextManager[InjectedFault]]
+] = {
+    "killed": _kill_or_pause,
+    "paused": functools.partial(_kill_or_pause, paused=True),
+    "behind": _inject_lag,
+    "failover": _failover,
+    "patroni-failover": _failover,
+}

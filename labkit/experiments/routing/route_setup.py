@@ -1,0 +1,101 @@
+"""Setting up the routes of a run: starts the balancers and the replica watcher that they need."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from labkit._internal.progress import print_notice
+from labkit.clusters.cluster import Cluster
+from labkit.errors import ClusterError, ProviderUnavailable
+from labkit.experiments.routing.parameters import Routing
+from labkit.loadgen.generator.blocks import TargetProvider
+from labkit.loadgen.routing import ServingNodes
+from labkit.loadgen.routing.balancers import balancer
+from labkit.loadgen.routing.balancers.runner import RunningBalancer
+from labkit.loadgen.routing.load_targets import WatchedNodes, primary_via_libpq, replicas_via_libpq, via_balancer
+from labkit.loadgen.routing.replica_watcher import watch_replicas
+from labkit.loadgen.routing.routes import ReadRoute
+from labkit.results import layout
+from labkit.results.schema import SkippedCase
+from labkit.results.store import Run
+
+
+def find_usable_routes(routes: Sequence[ReadRoute]) -> tuple[dict[ReadRoute, str], list[SkippedCase]]:
+    """Return the usable routes with their balancer's version, and the routes whose balancer is unavailable."""
+    versions: dict[ReadRoute, str] = {}
+    missing = []
+    for route in routes:
+        try:
+            versions[route] = balancer(route.balancer).check(route.mode) if route.balancer else ""
+        except ProviderUnavailable as error:
+            print_notice(f"not tried: {route} ({error.reason})")
+            missing.append(SkippedCase(what=str(route), reason=error.reason))
+    return versions, missing
+
+
+class OpenRoutes:
+    """The open routes of a run. `replicas` holds the nodes that were replicas when the routes were opened."""
+
+    def __init__(self, cluster: Cluster, running: Mapping[ReadRoute, RunningBalancer], route_file: Path) -> None:
+        self.cluster, self.replicas = cluster, cluster.replicas()
+        self._running, self._route_file = running, route_file
+
+    def to_replicas(self, route: ReadRoute, connections: int) -> TargetProvider:
+        """Return the load target for reads on a route, with `connections` connections in total."""
+        if route in self._running:
+            return via_balancer(str(route), self._running[route].read(), self.cluster.nodes, connections)
+        if route.policy is None:
+            return replicas_via_libpq(self.replicas, connections)
+        if route.watched:
+            return WatchedNodes(self.replicas, connections, route.policy, self._route_file)
+        return ServingNodes(self.replicas, connections, route.policy)
+
+    def to_primary(self, route: ReadRoute, connections: int) -> TargetProvider | None:
+        """Return the load target for writes on a route, or None if the route cannot reach the primary."""
+        if route.policy is not None:
+            return None
+        if not route.balancer:
+            return primary_via_libpq(self.cluster.nodes, connections)
+        try:
+            conninfo = self._running[route].write()
+        except ClusterError:
+            return None
+        return via_balancer(str(route), conninfo, self.cluster.nodes, connections)
+
+
+def _remove_pids(pids: list[int], ended: Sequence[int]) -> None:
+    pids[:] = [pid for pid in pids if pid not in ended]
+
+
+_ROUTE_FILE_NUMBERS = itertools.count()
+
+
+@contextlib.contextmanager
+def open_routes(
+    run: Run, cluster: Cluster, routes: Sequence[ReadRoute], p: Routing, connections: int, pids: list[int]
+) -> Iterator[OpenRoutes]:
+    """Run the balancers and the replica watcher that the routes need during the with-block.
+
+    Meanwhile `pids` holds the balancers' process IDs for the sampler. Raises ClusterError with the balancer's own
+    message if one fails to start.
+    """
+    logs = layout.log_path(run.path, "balancer").parent
+    route_file = layout.route_path(run.path, next(_ROUTE_FILE_NUMBERS))
+    replicas = cluster.replicas()
+    with contextlib.ExitStack() as stack:
+        running = {}
+        for route in routes:
+            if route.balancer:
+                limit = p.max_lag_bytes if route.checks_lag else None
+                started = balancer(route.balancer).start(
+                    cluster, logs, route.mode, max_lag_bytes=limit, connections=connections
+                )
+                running[route] = stack.enter_context(started)
+                pids.extend(started.pids)
+                stack.callback(_remove_pids, pids, started.pids)  # runs before the processes exit
+        if any(route.watched for route in routes):
+            stack.enter_context(watch_replicas(cluster.nodes, replicas, route_file, p.max_lag_bytes))
+        yield OpenRoutes(cluster, running, route_file)

@@ -1,0 +1,127 @@
+"""Measuring the routes in normal operation, in rounds that continue until each comparison is precise enough."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from labkit._internal.names import ReplicaCondition
+from labkit.analysis.statistics import intervals
+from labkit.experiments.measured_rounds import measure_rounds
+from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.routing.parameters import Routing
+from labkit.experiments.routing.replica_conditions import apply_condition
+from labkit.experiments.routing.route_setup import OpenRoutes
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.blocks import PlannedBlock, TargetProvider
+from labkit.loadgen.routing.routes import ReadRoute
+from labkit.loadgen.workloads.base import Workload
+from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.schema import Cell, LoadBlock
+
+LAG_DETECTION_S = 1.5
+"""The time that balancers and the replica watcher get to detect lag. They check every few tenths of a second."""
+MIN_ROUNDS = 10
+"""The minimum number of rounds before the measurement of a route may stop early."""
+_CONDITION_LABELS: Mapping[ReplicaCondition, str] = {
+    "alike": "replicas alike",
+    "slowed": "one slowed",
+    "behind": "one behind",
+}
+
+
+def workload_label(load: str, state: ReplicaCondition) -> str:
+    """Return the name under which frames and figures show a workload in a replica condition."""
+    return f"{load}, {_CONDITION_LABELS[state]}"
+
+
+def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRoutes, p: Routing) -> None:
+    """Measure each workload on every route for at most `rounds` rounds, stopping early once `precision` is reached.
+
+    The last replica is the one that is slowed or lagging. Raises ClusterError, LoadError, LoadInterrupted.
+    """
+    targets = {route: active.to_replicas(route, p.connections) for route in routes}
+    pending = {(state, load): targets for state in p.conditions for load in reads.loads.values()}
+    repeats = p.repeat_disturbed
+    for r in itertools.count():
+        for state in p.conditions:
+            pending_loads = {
+                load: pending_routes for (load_state, load), pending_routes in pending.items() if load_state == state
+            }
+            if not pending_loads:
+                continue
+            with apply_condition(state, active.cluster, active.replicas[-1], p.max_lag_bytes):
+                if state == "behind":
+                    time.sleep(LAG_DETECTION_S)
+                for load, pending_routes in pending_loads.items():
+                    before = len(reads.run.blocks)
+                    plan = _plan_round(reads, load, state, pending_routes, r, p)
+                    measure_rounds(reads, plan, repeats)
+                    repeats -= (len(reads.run.blocks) - before) // len(plan) - 1
+        pending = {
+            (state, load): imprecise
+            for (state, load), pending_routes in pending.items()
+            if (imprecise := _imprecise_routes(reads, workload_label(load.name, state), pending_routes, p.precision))
+        }
+        if not pending or r + 1 >= p.rounds:
+            return
+
+
+def _plan_round(
+    reads: ReadLoad,
+    load: Workload,
+    state: ReplicaCondition,
+    targets: Mapping[ReadRoute, TargetProvider],
+    r: int,
+    p: Routing,
+) -> list[PlannedBlock[TargetProvider]]:
+    """Plan one round of a workload, in alternating order. Number it after all earlier rounds, including repeats."""
+    name = workload_label(load.name, state)
+    number = 1 + max((block.round for block in _workload_blocks(reads, name)), default=-1)
+    return [
+        PlannedBlock(
+            Cell(workload=name, arm=str(route), round=number, phase=state), load, target, ClosedLoop(p.vus), p.block_s
+        )
+        for route, target in order_in_round(r, targets.items())
+    ]
+
+
+def _workload_blocks(reads: ReadLoad, name: str) -> list[LoadBlock]:
+    return [block for block in reads.run.blocks_of(LoadBlock) if block.workload == name]
+
+
+def _imprecise_routes(
+    reads: ReadLoad, name: str, targets: Mapping[ReadRoute, TargetProvider], precision: float
+) -> dict[ReadRoute, TargetProvider]:
+    """Return the routes whose throughput ratio to round-robin does not yet have a narrow enough confidence interval.
+
+    Round-robin itself is included as long as any other route is.
+    """
+    rates: dict[str, dict[int, float]] = {}
+    for block in _workload_blocks(reads, name):
+        if block.counts:
+            rates.setdefault(block.arm, {})[block.round] = block.measured / block.measured_s
+    reference = rates.pop(ROUND_ROBIN)
+    finished = {
+        route
+        for route, rounds in rates.items()
+        if is_precise_enough([(reference[r], rounds[r]) for r in rounds if r in reference], precision)
+    }
+    pending = {route: target for route, target in targets.items() if str(route) not in finished}
+    return pending if len(pending) > 1 else {}
+
+
+def is_precise_enough(pairs: Sequence[tuple[float, float]], precision: float) -> bool:
+    """Return whether the ratio of the paired rates has a confidence interval within ± `precision` of its estimate.
+
+    Always False before `MIN_ROUNDS` rounds, because a few rounds may agree by chance. With this minimum, 95 % intervals
+    that are checked after every round have 93 to 95 % coverage. Checking from the third round would give 91 to 94 %.
+    """
+    if len(pairs) < MIN_ROUNDS:
+        return False
+    middle, low, high = (float(limit) for limit in intervals.paired_ratio(*np.transpose(pairs)))
+    return (high - low) / 2 <= precision * middle  # False if the limits are NaN

@@ -1,0 +1,196 @@
+"""The implementation of `Run.answer`, `Run.table()` and the other methods that work on any run, even a failed one."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+
+from labkit._internal import paths
+from labkit._internal.units import count
+from labkit.analysis import frames
+from labkit.analysis.frames import block_timeline, request_table
+from labkit.analysis.frames.request_stats import sweep_steps
+from labkit.errors import LabkitError, RunDamaged, RunUnreadable
+from labkit.experiments import catalogue
+from labkit.results import layout
+from labkit.results.checkers import completeness
+from labkit.results.schema import LoadBlock, ManagedBlock, TrialBlock
+from labkit.results.schema.answer import Answer
+from labkit.results.schema.base import VerdictText
+from labkit.results.store import Run
+
+_HEADLINE_COLUMNS = ["workload", "arm", "requests_per_s", "p99_ms"]
+
+
+def answer(run: Run) -> Answer:
+    """Return the run's answer. If no block finished or a required table is missing, the answer explains that."""
+    try:
+        return catalogue.build_answer(run)
+    except RunDamaged:
+        raise
+    except RunUnreadable as error:
+        conclusion = "Nothing was measured." if completeness.no_results_error(run) else "Its result is unknown."
+        return Answer(
+            question=catalogue.kind_of_run(run).question,
+            says="It is still running." if run.state == "running" else conclusion,
+            short="no answer",
+            problems=tuple(completeness.find_problems(run)) or (error.reason,),
+        )
+
+
+def problem(run: Run) -> str | None:
+    """Return the reason why a run did not pass, or None if it passed."""
+    if run.record.problem:
+        return run.record.problem
+    try:
+        invalid = answer(run).problems
+    except LabkitError as error:
+        invalid = (error.reason,)
+    return "; ".join([*describe_lost_rows(run), *invalid]) or None
+
+
+def describe_lost_rows(run: Run) -> list[str]:
+    """Return a list with one phrase that counts the lost acknowledged rows, or an empty list if none were lost."""
+    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
+    lost = [trial.counts.lost for trial in trials if trial.counts is not None and trial.counts.lost]
+    if not lost:
+        return []
+    where = f"in {len(lost)} of {len(trials)} trials" if len(trials) > 1 else f"({trials[0].cell})"
+    return [f"{count(sum(lost), 'acknowledged row is', 'acknowledged rows are')} lost {where}"]
+
+
+def text(run: Run) -> str:
+    """Return the text for `print(run)`: the run's name, its answer, and the reason if it did not pass."""
+    try:
+        heading = answer(run).heading
+    except LabkitError:  # `problem` gives the reason below
+        heading = "It has no answer."
+    return f"{run.label or run.id}: {heading}" + (f"\nNot passed: {why}" if (why := problem(run)) else "")
+
+
+def report(run: Run, path: str | Path | None) -> Path:
+    """Render the report to `path`, else into the run's directory, or into the data directory if that is read-only.
+
+    A run inside the installed package counts as read-only.
+    """
+    if path is not None:
+        return catalogue.render_report_to(run, Path(path).expanduser())
+    derived = run.path / layout.DERIVED
+    installed = run.path.resolve().is_relative_to(paths.PACKAGE)
+    if installed or not os.access(derived if derived.exists() else run.path, os.W_OK):
+        return catalogue.render_report_to(run, paths.data() / "reports" / f"{run.id}{layout.PAGE_SUFFIX}")
+    return catalogue.report(run)
+
+
+def table(run: Run) -> pd.DataFrame:
+    """Return the report's figures, one row per workload and arm (and per step of a sweep). Warn if there are none."""
+    frame = _figures_or_block_medians(run, sweep_steps) if block_timeline.is_sweep(run) else _experiment_headline(run)
+    if frame.empty:
+        warnings.warn(f"{run.id} has no figures: {problem(run)}", stacklevel=4)
+    if "vus" not in frame:
+        users = block_timeline.timed_blocks(run).groupby(["workload", "arm"])["vus"].first().to_dict()
+        frame["vus"] = [users.get(key, float("nan")) for key in zip(frame["workload"], frame["arm"], strict=True)]
+    if "verdict" in frame:  # with pandas' string dtype, the verdict "false" would be truthy
+        frame["verdict"] = pd.Series([VerdictText(word) for word in frame["verdict"]], frame.index, dtype=object)
+    return frame.assign(passed=_passed_column(run, frame))
+
+
+def _passed_column(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool:
+    """Return the `passed` column. If lost rows are the run's only problem, the arms that lost no rows pass."""
+    if "losing" in rows and rows["losing"].any() and problem(run) == "".join(describe_lost_rows(run)):
+        return rows["losing"] == 0
+    return problem(run) is None
+
+
+def _experiment_headline(run: Run) -> pd.DataFrame:
+    return _figures_or_block_medians(run, lambda run: catalogue.kind_of_run(run).findings.headline(run))
+
+
+def _figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
+    """Return `figures_of(run)`. If a required table is missing, warn and use the medians of the blocks in run.json."""
+    if completeness.no_results_error(run):
+        return pd.DataFrame(columns=_HEADLINE_COLUMNS)
+    try:
+        frame = figures_of(run)
+    except RunDamaged:
+        raise
+    except RunUnreadable as error:
+        warnings.warn(f"{error.reason}; only the figures in its run.json are known", stacklevel=2)
+        keys = ["workload", "arm", *["vus"] * (figures_of is sweep_steps)]
+        frame = (
+            block_timeline.timed_blocks(run)
+            .groupby(keys, sort=False)[block_timeline.METRIC_COLUMNS]
+            .median()
+            .reset_index()
+        )
+    return pd.DataFrame(columns=_HEADLINE_COLUMNS) if frame.empty else frame
+
+
+def headline(run: Run) -> pd.DataFrame:
+    """Return the main figures of any run, one row per workload and arm. The frame is empty if nothing was measured.
+
+    workload, arm: str. requests_per_s, p99_ms: float. The other columns depend on the experiment; `frames.headline`
+    lists those of a read load. Unlike `run.table()`, this pools all rates of max-throughput and all steps of a sweep.
+    """
+    is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
+    return _figures_or_block_medians(run, frames.headline) if is_load else _experiment_headline(run)
+
+
+def requests(run: Run) -> pd.DataFrame:
+    """Return one row per measured request. Warn if there are none."""
+    frame = request_table.requests(run)
+    _warn_if_empty(run, frame)
+    return frame
+
+
+def per_second(run: Run) -> pd.DataFrame:
+    """Return the measured requests aggregated by second. Warn if there are none."""
+    frame = request_table.per_second(run)
+    _warn_if_empty(run, frame)
+    return frame
+
+
+def resources(run: Run) -> pd.DataFrame:
+    """Return each node's resource usage during the load. Warn if there are no samples."""
+    if (frame := frames.by_node(run)).empty:
+        warnings.warn(f"{run.id} has no samples of its nodes during a load", stacklevel=3)
+    return frame
+
+
+def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, Any]) -> Any:
+    """Plot the given metrics over time, with the arms side by side."""
+    from labkit.analysis import plots  # loads matplotlib
+
+    return plots.side_by_side(run, metrics, **options)
+
+
+def mime_bundle(run: Run) -> dict[str, Any]:
+    """Return the run's notebook representations, by MIME type."""
+    return catalogue.mime_bundle(run)
+
+
+def display(run: Run, bundle: Mapping[str, Any]) -> None:
+    """Show a run in a notebook's cell."""
+    catalogue.display_run(run, bundle)
+
+
+def _warn_if_empty(run: Run, frame: pd.DataFrame) -> None:
+    """Warn about an empty frame, because any assertion about all of its rows would pass silently."""
+    if not frame.empty:
+        return
+    if nothing := completeness.no_results_error(run):
+        warnings.warn(nothing.reason, stacklevel=4)
+        return
+    available = [
+        "run.answer",
+        "run.table()",
+        "run.blocks",
+        *(f'run.table("{name}")' for name in layout.list_tables(run.path)),
+    ]
+    why = request_table.explain_missing_requests(run)
+    warnings.warn(f"{run.id} has no per-request data: {why}. It has {', '.join(available)}", stacklevel=4)

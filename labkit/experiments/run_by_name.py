@@ -1,0 +1,87 @@
+"""`labkit.run` and `labkit.from_notebook`, which look an experiment up by its name."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import os
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Executor
+from typing import Any
+
+from labkit.analysis.thresholds import parser
+from labkit.errors import BadInput
+from labkit.experiments import catalogue, quick_preset, threshold_checks
+from labkit.experiments.parameters import Parameters
+from labkit.experiments.recorded_run import open_recorded_run
+from labkit.experiments.server_parameters import ServerParameters
+from labkit.results import labels
+from labkit.results.store import Run
+
+
+def run(
+    name: str | Parameters,
+    *,
+    executor: Executor | None = None,
+    label: str = "",
+    note: str = "",
+    expect: str | Sequence[str] = (),
+    **parameters: object,
+) -> Run:
+    """Run an experiment on real servers, and return the recorded run.
+
+        run = labkit.run("failover", mode="ANY 1")
+        assert run.passed, run.problem
+
+    The experiments and their parameters are the same as for the command `labkit run`. `name` may also be the result of
+    `from_notebook`. With `run_id`, nothing is executed and that recorded run is returned. `quick=True` runs the short
+    version. `executor` runs the load generators elsewhere, if the experiment supports it: see docs/more_load.md.
+    `label` names the run, and `note` is stored with it. `expect` takes thresholds; RunError is raised if one is broken.
+
+    Raises BadInput, listing every problem, before anything starts, and another LabkitError if the run cannot finish. A
+    run that finishes but does not pass is returned, unless `fail_if` is given here: see `verdicts`.
+    """
+    values = {key: os.fspath(value) if isinstance(value, os.PathLike) else value for key, value in parameters.items()}
+    if isinstance(name, ServerParameters):
+        checked = name.replace(**values) if values else name
+    elif isinstance(name, str):
+        parameter_class = catalogue.get_experiment(name).parameters
+        checked = parameter_class.build(quick_preset.apply_preset(parameter_class, values))
+    else:
+        raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
+    thresholds, problems = parser.parse_thresholds([expect] if isinstance(expect, str) else expect)
+    problems += threshold_checks.problems_with_parameters(thresholds, checked) if thresholds else []
+    if problems := [
+        *problems,
+        *labels.find_problems(label, note),
+        *labels.find_ignored(checked.as_dict(), label, note),
+    ]:
+        raise BadInput(problems)
+    with labels.label_new_runs(label, note):
+        result = open_recorded_run(checked) if checked.run_id else _execute(checked, executor)
+    if thresholds:
+        threshold_checks.require_thresholds(thresholds, result)
+    if "fail_if" in values:  # only if passed here: a notebook shows its figures first, and fails in its last cell
+        catalogue.verdicts(result, checked.fail_if)
+    return result
+
+
+def _execute(parameters: ServerParameters, executor: Executor | None) -> Run:
+    """Import the experiment's drive.py and call its entry function."""
+    experiment = catalogue.get_experiment(parameters.experiment)
+    drive = getattr(
+        importlib.import_module(f"{experiment.package}.drive"),
+        experiment.drive or experiment.package.rpartition(".")[2],
+    )
+    if executor is not None and "executor" not in inspect.signature(drive).parameters:
+        raise BadInput(f"executor: {experiment.name} runs its load on this machine; leave it out")
+    result: Run = drive(parameters) if executor is None else drive(parameters, executor=executor)
+    return result
+
+
+def from_notebook(name: str, namespace: Mapping[str, Any]) -> Any:
+    """Return an experiment's parameters as set by a notebook's cells, each as an attribute. Pass `globals()`.
+
+    Raises BadInput listing every problem, including misspelt names.
+    """
+    return catalogue.get_experiment(name).parameters.from_notebook(namespace)

@@ -1,0 +1,226 @@
+"""`labkit.compare`: the changes between two runs, or two sets of runs, of any experiment."""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import traceback
+import warnings
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pandas as pd
+
+from labkit.analysis.frames import block_timeline, disturbed_blocks
+from labkit.analysis.frames.measured_blocks import groups
+from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics.compare import METRICS, one_run
+from labkit.errors import BadInput
+from labkit.experiments.run_api import describe_lost_rows
+from labkit.results.checkers import completeness
+from labkit.results.run_selection import RunReference, resolve_runs
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run
+
+if TYPE_CHECKING:
+
+    class ByMetric(pd.DataFrame):
+        """A DataFrame whose `.loc[metric, column]` is typed as Any: it is a Series, but pandas' stubs say scalar."""
+
+        @property
+        def loc(self) -> Any: ...
+
+else:
+    ByMetric = pd.DataFrame
+
+RowKey = tuple[str, str, float]
+"""Workload, arm, and the number of users in a sweep's step (0 outside a sweep)."""
+_METRICS = (*METRICS, "rto_ms", "lost", "losing", "crashes")
+_METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto_ms", "rto_p50_ms"))
+"""Pairs of a metric and another column name that some experiments use for it. The first match in a table wins."""
+
+
+def compare(before: RunReference | Sequence[RunReference], after: RunReference | Sequence[RunReference]) -> ByMetric:
+    """Return the changes in the figures of `run.table()`. Each side is a run, its name, several runs, or their label.
+
+        assert labkit.compare(before, after).loc["p99_ms", "relative_high"].max() < 0.1
+
+    There is one row per metric, workload and arm that both sides have. The index is the metric: requests_per_s, p99_ms,
+    rto_ms, lost and others. Sides with one arm each, such as failovers, are compared even if the arms differ. Otherwise
+    a warning names the arms that a run lacks. A sweep has one row per step, and the column vus.
+
+    workload, arm: str. before, after: float, in the metric's unit; for several runs, their geometric mean, or their
+    arithmetic mean if one is 0. difference: after − before. relative: float, after ÷ before − 1. relative_low,
+    relative_high: its confidence limits. unit: str, the unit of repetition behind the limits. n: int, the number of
+    such units on the smaller side.
+
+    With three or more runs per side, the unit is "run" and the limits are a 95 % confidence interval. With fewer, the
+    unit is "round" (a round or a trial), and a warning says that the limits exclude the noise between runs. The limits
+    are -1 and inf, so that an assertion on them fails, if a side has fewer than three units, if the units are rounds
+    and a run was disturbed, or if a figure is 0.
+
+    Raises BadInput if the runs belong to different experiments, have nothing in common, or are incomplete or invalid. A
+    run that lost rows is compared even if it is invalid; the limits are then -1 and inf.
+    """
+    sides = [resolve_runs(before), resolve_runs(after)]
+    _check_comparable(*sides)
+    all_runs = [run for side in sides for run in side]
+    run_tables = [[_normalized_table(run) for run in side] for side in sides]
+    tables = [pd.concat(side) for side in run_tables]
+    pairs = _match_rows(sides, tables)
+    by_run = min(map(len, sides)) >= intervals.MIN_ROUNDS
+    units = tables if by_run else [pd.concat([_per_round_table(run) for run in side]) for side in sides]
+    distrust_reasons = _distrust_reasons(all_runs, by_run)
+    for message in (*_missing_arm_warnings(sides, run_tables, pairs), *_interval_warnings(distrust_reasons, by_run)):
+        warnings.warn(message, stacklevel=_caller_stacklevel())
+    metrics = [name for name in _METRICS if all(name in table and table[name].notna().any() for table in tables)]
+    loads = [block for run in all_runs for block in run.blocks if isinstance(block, LoadBlock) and not by_run]
+    factor = max((block.widening for block in loads), default=1.0)
+    rows = [
+        {"metric": metric, "workload": keys[0][0], "arm": " → ".join(dict.fromkeys(key[1] for key in keys))}
+        | ({"vus": keys[0][2]} if block_timeline.is_sweep(all_runs[0]) else {})
+        | _change_columns(
+            _metric_values(tables, keys, metric),
+            _metric_values(units, keys, metric),
+            factor,
+            trusted=not distrust_reasons,
+        )
+        | {"unit": "run" if by_run else "round"}
+        for metric, keys in itertools.product(metrics, pairs)
+    ]
+    return ByMetric(rows).set_index("metric")
+
+
+def _caller_stacklevel() -> int:
+    """Return the `stacklevel` of the first frame outside labkit. It varies, because `labkit.compare` forwards calls."""
+    names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return next((level for level, name in enumerate(names) if not name.startswith("labkit.")), 1)
+
+
+def _check_comparable(before: Sequence[Run], after: Sequence[Run]) -> None:
+    all_runs = [*before, *after]
+    problems = [f"{name} names no run" for name, side in (("before", before), ("after", after)) if not side]
+    if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
+        problems.append(f"these are runs of {' and '.join(kinds)}; only runs of the same experiment compare")
+    problems += dict.fromkeys(why for run in all_runs if (why := _why_not_comparable(run)))
+    if len(all_runs) > 2:  # a run that counts twice would narrow the interval
+        problems += [twice for pair in itertools.combinations(all_runs, 2) if (twice := one_run(*pair))]
+    if problems:
+        raise BadInput(problems, subject="comparison")
+
+
+def _why_not_comparable(run: Run) -> str | None:
+    if nothing := completeness.no_results_error(run):
+        return nothing.reason
+    if missing := completeness.find_problems(run):
+        return f"{run.id} is not complete: {'; '.join(missing)}"
+    if run.answer.problems and not describe_lost_rows(run):
+        return f"{run.id} is not valid: {'; '.join(run.answer.problems)}"
+    return None
+
+
+def _distrust_reasons(runs: Sequence[Run], by_run: bool) -> list[str]:
+    """Return the reasons why these runs give no trustworthy confidence limits, if any."""
+    reasons = [f"{run.id} is not valid" for run in runs if run.answer.problems]
+    reasons += [f"other programs disturbed {run.id}" for run in runs if not by_run and disturbed_blocks(run)]
+    return list(dict.fromkeys(reasons))
+
+
+def _interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> list[str]:
+    if distrust_reasons:
+        hint = "" if by_run else "; a 95 % interval takes three valid runs a side"
+        return [f"No change is ruled out, as {' and '.join(distrust_reasons)}{hint}."]
+    too_few_runs = (
+        "With fewer than three runs a side the limits leave out the noise between runs, and are not a 95 % CI."
+    )
+    return [] if by_run else [too_few_runs]
+
+
+def _missing_arm_warnings(
+    sides: Sequence[Sequence[Run]], tables: Sequence[Sequence[pd.DataFrame]], pairs: Sequence[tuple[RowKey, RowKey]]
+) -> Iterator[str]:
+    """Yield a warning for each run that lacks a workload, arm or step that another run has."""
+    all_keys = dict.fromkeys(key for side in tables for table in side for key in _row_keys(table))
+    if len(all_keys) == 2 and pairs[0][0] != pairs[0][1]:
+        return
+    for run, table in zip(itertools.chain(*sides), itertools.chain(*tables), strict=True):
+        if missing := [key for key in all_keys if key not in _row_keys(table)]:
+            named = [f"{workload}, {arm}" + (f", vus {vus:g}" if vus else "") for workload, arm, vus in missing]
+            yield f"{run.id} lacks these, so they are left out of its comparison: {'; '.join(named)}."
+
+
+def _row_keys(table: pd.DataFrame) -> list[RowKey]:
+    return list(dict.fromkeys(zip(table["workload"], table["arm"], table["step"], strict=True)))
+
+
+def _normalized_table(run: Run) -> pd.DataFrame:
+    table = run.table()
+    table["step"] = table["vus"] if block_timeline.is_sweep(run) else 0.0
+    return table.assign(**{metric: table[column] for metric, column in reversed(_METRIC_ALIASES) if column in table})
+
+
+def _per_round_table(run: Run) -> pd.DataFrame:
+    """Return the figures behind `run.table()`, with one row per round or trial."""
+    if not isinstance(run.blocks[0], LoadBlock):
+        blocks = block_timeline.timed_blocks(run).assign(step=0.0)
+        return blocks[blocks["phase"].isin(blocks["phase"].head(1))]  # the table covers only the first scenario
+    in_steps = block_timeline.is_sweep(run)
+    rows = [
+        {"workload": workload, "arm": arm, "step": step} | figures(round_blocks)
+        for workload, arm, blocks in groups(run)
+        for (step, _), round_blocks in group_by(
+            blocks, lambda b: (b.facts.vus if in_steps else 0.0, b.facts.round)
+        ).items()
+        if run.record.found_per_s is None  # the trials of a search are at different rates
+    ]
+    return pd.DataFrame(rows, columns=["workload", "arm", "step", *METRICS])
+
+
+def _match_rows(sides: Sequence[Sequence[Run]], tables: Sequence[pd.DataFrame]) -> list[tuple[RowKey, RowKey]]:
+    """Match the rows of the baseline with those of the candidate. Raises BadInput if none match."""
+    first, second = map(_row_keys, tables)
+    if len(first) == len(second) == 1 and first[0][::2] == second[0][::2]:
+        return [(first[0], second[0])]
+    if common := [(key, key) for key in first if key in second]:
+        return common
+    raise BadInput(f"{', '.join(run.id for side in sides for run in side)} have no workload and arm in common")
+
+
+def _metric_values(frames: Sequence[pd.DataFrame], keys: tuple[RowKey, RowKey], metric: str) -> list[intervals.Vector]:
+    """Return a metric's values for the baseline and for the candidate, with NaN for unknown values."""
+    values: list[intervals.Vector] = []
+    for frame, (workload, arm, step) in zip(frames, keys, strict=True):
+        rows = frame[(frame["workload"] == workload) & (frame["arm"] == arm) & (frame["step"] == step)]
+        values.append(np.asarray(rows.reindex(columns=[metric])[metric].astype(float), np.float64))
+    return values
+
+
+def _change_columns(
+    values: Sequence[intervals.Vector], units: Sequence[intervals.Vector], factor: float, *, trusted: bool
+) -> dict[str, Any]:
+    before, after = map(_typical_value, values)
+    with np.errstate(divide="ignore", invalid="ignore"):
+        relative = 0.0 if before == after else float(np.divide(after, before)) - 1
+    n = min(map(len, units))
+    limits = intervals.widen(intervals.unpaired_ratio(*units), factor) if n >= intervals.MIN_ROUNDS else (np.nan,) * 3
+    _, low, high = map(float, limits)
+    # Use -1 and inf, not NaN: `max` skips NaN, so an arm without an interval would pass any assertion.
+    known = trusted and not np.isnan([low, high, relative]).any()
+    return {
+        "before": before,
+        "after": after,
+        "difference": after - before,
+        "relative": relative,
+        # A pooled percentile may lie outside the interval of the typical round.
+        "relative_low": min(low - 1, relative) if known else -1.0,
+        "relative_high": max(high - 1, relative) if known else np.inf,
+        "n": n,
+    }
+
+
+def _typical_value(values: intervals.Vector) -> float:
+    """Return the geometric mean, or the arithmetic mean if a value is not positive."""
+    return float(np.exp(np.log(values).mean()) if len(values) > 1 and (values > 0).all() else values.mean())

@@ -1,0 +1,40 @@
+"""Selection of the baseline and candidate runs for the notebook that compares runs."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from labkit._internal import paths
+from labkit.analysis.statistics import compare
+from labkit.errors import BadInput, RunError
+from labkit.experiments import notebook_parameters
+from labkit.results.store import Run, RunStore
+
+
+def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], list[Run]]:
+    """Return the baseline and candidate runs that a notebook's parameters `a` and `b` name. Pass `globals()`.
+
+    If `previous` and `latest` cannot be compared, use the newest two runs that can: the user's own, or else samples.
+    Raises BadInput (also for a misspelt parameter), RunNotFound and RunUnreadable.
+    """
+    names = notebook_parameters.required_parameters(namespace, a, b)
+    try:
+        return compare.sides(*names)
+    except (BadInput, RunError):
+        for pair in _candidate_pairs() if names == ["previous", "latest"] else ():
+            with contextlib.suppress(BadInput, RunError):
+                (older,), (newer,) = sides = compare.sides(*pair)
+                origin = "samples that come with labkit" if newer.path.is_relative_to(paths.sample_runs()) else "yours"
+                print(f"The newest runs that can be compared are {origin}: A is {older.id}, B is {newer.id}.")
+                return sides
+        raise
+
+
+def _candidate_pairs() -> Iterator[tuple[str, str]]:
+    """Yield every (older, newer) pair of runs of the same experiment, newest first, the user's runs before samples."""
+    for root in (paths.runs(), paths.sample_runs()):
+        runs = [path for path in RunStore(root).paths() if path.parent.name in compare.COMPARABLE][::-1]
+        for position, newer in enumerate(runs, start=1):
+            yield from ((str(older), str(newer)) for older in runs[position:] if older.parent == newer.parent)

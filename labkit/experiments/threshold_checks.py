@@ -1,0 +1,114 @@
+"""Threshold checks: validation against the parameters before a run starts, and evaluation on the finished run."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from labkit._internal.names import PRIMARY_ONLY
+from labkit.analysis.statistics import compare
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.analysis.thresholds import evaluation, parser, subjects
+from labkit.analysis.thresholds.parser import Threshold
+from labkit.analysis.thresholds.results import ThresholdReport
+from labkit.analysis.thresholds.subjects import Subject
+from labkit.errors import BadInput, RunError
+from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
+from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
+from labkit.experiments.failover.parameters import Failover
+from labkit.experiments.managed_failover.parameters import ManagedFailover
+from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.experiments.recorded_run import open_recorded_run
+from labkit.results.run_selection import RunReference, open_exact_run, resolve_runs
+from labkit.results.store import Run
+
+if TYPE_CHECKING:
+    from labkit.experiments.server_parameters import ServerParameters
+
+
+def expect(
+    run: RunReference | Sequence[RunReference],
+    *thresholds: str,
+    against: RunReference | Sequence[RunReference] = (),
+    strict: bool = False,
+) -> ThresholdReport:
+    """Judge each threshold by a run's 95 % confidence interval. The verdict is held, broken, or cannot tell.
+
+        assert labkit.expect(run, "p99 < 50 ms", "errors < 0.1 %", "replicas: requests/s > +20 %")
+        assert labkit.expect("with index", "p99 < +10 %", against="before")
+
+    `run` and `against` are each a run, its name, several runs, or their label. Without `against`, a label means its
+    newest run. A limit with a sign is a relative change: from the runs in `against`, or else from the run's own
+    baseline arm. docs/thresholds.md lists all thresholds.
+
+    The result is true unless a threshold is broken or a run is invalid; with `strict`, it is true only if all
+    thresholds held. It has the methods `table()` and `junit(path)`. Raises BadInput listing every invalid threshold.
+    """
+    parsed, problems = parser.parse_thresholds(thresholds)
+    baseline_runs = resolve_runs(against, open_exact_run)
+    # As in `labkit report`: earlier runs of a label must not hide what the newest one broke.
+    runs = [open_exact_run(run)] if isinstance(run, str) and not baseline_runs else resolve_runs(run, open_exact_run)
+    problems += ["name a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["name a run"] * (not runs)
+    if runs:
+        problems += problems_with_runs(parsed, runs, baseline_runs)
+    if problems:
+        raise BadInput(problems, subject="thresholds")
+    return evaluation.evaluate_thresholds(parsed, runs, baseline_runs, strict=strict)
+
+
+def problems_with_runs(thresholds: Sequence[Threshold], runs: Sequence[Run], against: Sequence[Run] = ()) -> list[str]:
+    """Return the reasons why the thresholds cannot be evaluated on these recorded runs. Raises RunUnreadable."""
+    all_runs = [*against, *runs]
+    if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
+        return [f"these are runs of {' and '.join(kinds)}; only runs of the same experiment compare"]
+    # A run that is compared with itself would always pass.
+    duplicates = [why for pair in itertools.combinations(all_runs, 2) if (why := compare.one_run(*pair))]
+    return duplicates + evaluation.find_inapplicable(thresholds, runs, against)
+
+
+def problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameters) -> list[str]:
+    """Return the reasons, known in advance, why the thresholds will not apply to a run with these parameters."""
+    if p.run_id:
+        open_exact_run(p.run_id, p.experiment)
+        return problems_with_runs(thresholds, [open_recorded_run(p)])
+    if getattr(p, "resume", ""):
+        return subjects.find_inapplicable(thresholds, p.experiment, None, None)
+    planned, compared = _planned_subjects(p), None
+    if subjects.has_trials(p.experiment):
+        compared = []
+    elif planned is not None:
+        arms = [each.names[1] for each in planned]
+        compared = [each for each in planned if each.names[1] != (PRIMARY_ONLY if PRIMARY_ONLY in arms else arms[0])]
+    problems = subjects.find_inapplicable(thresholds, p.experiment, planned, compared)
+    name = next((name for name in ("rounds", "kills", "trials") if hasattr(p, name)), "")
+    if not problems and (repeated := getattr(p, name, 1)) < MIN_ROUNDS and (name or isinstance(p, Failover)):
+        remedy = f"set {name} to {MIN_ROUNDS} or more, not {repeated}" if name else "run durability-matrix for that"
+        unit = "rounds" if name == "rounds" else "trials"
+        message = f"it is judged by a confidence interval, which needs {MIN_ROUNDS} {unit}; {remedy}"
+        problems += [parser.format_problem(each.text, message) for each in thresholds if not each.is_exact]
+    return problems
+
+
+def _planned_subjects(p: ServerParameters) -> list[Subject] | None:
+    """Return the workloads, arms or trials that the run will measure, or None if that is known only at run time."""
+    if isinstance(p, ConcurrencySweep):
+        return [Subject.for_load(name, str(arm), vus) for name in p.asked for arm in p.measured for vus in p.levels]
+    if type(p) is ReadScaling:
+        return [Subject.for_load(name, str(arm)) for name in p.asked for arm in p.measured]
+    if isinstance(p, DurabilityMatrix):
+        return [Subject((str(mode), mode.level, str(fault))) for mode, fault in p.cells]
+    if isinstance(p, Failover):
+        return [Subject((str(p.mode), p.level, str(p.fault)))]
+    if isinstance(p, ManagedFailover) and "external" not in p.manager:
+        tried = itertools.product(p.manager, p.presets, p.modes, [p.level], p.faults)
+        return [Subject(tuple(map(str, names))) for names in tried]
+    return None
+
+
+def require_thresholds(thresholds: Sequence[Threshold], run: Run) -> None:
+    """Raise RunError, with the verdicts, unless the run passes the thresholds."""
+    if not (decisions := evaluation.evaluate_thresholds(thresholds, [run])):
+        error = RunError(f"run {run.id}\n{decisions}")
+        error.exit_code = 1
+        raise error

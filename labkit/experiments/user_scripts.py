@@ -1,0 +1,321 @@
+"""Preparation of the user's pgbench scripts: table setup, validation on the servers, and safety settings."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from labkit._internal.names import INSERT
+from labkit._internal.progress import print_notice, show_waiting
+from labkit._internal.remedies import Remedy, advice
+from labkit.clusters import stall_diagnosis, table_ownership
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.errors import BadInput, ClusterError
+from labkit.experiments.capacity_checks import check_connections, check_sessions, resolve_arms
+from labkit.experiments.load_parameters import ReadLoadParameters, ScriptParameters, WorkloadOrScriptParameters
+from labkit.ha import up_down
+from labkit.loadgen.dataset import DatasetSpec, pgbench
+from labkit.loadgen.generator import server_limits
+from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.routing import ServingNodes
+from labkit.loadgen.routing.arms import Arm
+from labkit.loadgen.workloads.script import validation
+from labkit.loadgen.workloads.script.builtin_scripts import BUILTINS
+from labkit.loadgen.workloads.script.script_files import parse_variable_definitions, read_setup
+from labkit.loadgen.workloads.script.setup_runner import mark_pages_all_visible, run_setup
+from labkit.loadgen.workloads.script.steps import Script, ValuesFromQuery
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+from labkit.results.store import Run, save_script
+
+_CATCHUP_TIMEOUT_S = 600.0
+_DEFAULT_PGBENCH_SCALE = 10
+"""The default scale of pgbench's tables, which gives a million accounts."""
+
+
+@dataclass(frozen=True)
+class ReadWriteSplit(ServingNodes):
+    """An arm's nodes, where read-only scripts go to `readers` and writing scripts go to `writer`."""
+
+    readers: tuple[str, ...] = ()
+    writer: str = ""
+
+    def apply_routing(self, load: LoadSpec) -> LoadSpec:
+        assert isinstance(load.workload, ScriptWorkload)
+        split = replace(load.workload, readers=self.readers, writer=self.writer)
+        return replace(super().apply_routing(load), workload=split)
+
+
+def prepare_workload(
+    p: ReadLoadParameters, run: Run, cluster: Cluster, serving: Mapping[Arm, ServingNodes]
+) -> tuple[ScriptWorkload | None, Mapping[Arm, ServingNodes]]:
+    """Create the scripts' tables, validate the scripts on the servers, and return the workload and each arm's nodes.
+
+    The workload is None for a built-in load. On attached servers, first print how much load they will get.
+
+    Raises BadInput listing every statement that a server rejects, or if an arm has replicas but all scripts write.
+    """
+    if isinstance(p, WorkloadOrScriptParameters):
+        _announce_load(p, cluster)
+        if p.own is not None:
+            _save_scripts_and_create_tables(p, run, cluster)
+            load, serving = validate_for_arms(p, cluster, serving)
+            _announce_writes(p, load, cluster)
+            return load, serving
+    return None, serving if PROVIDER_DECLARATIONS[p.provider].owns_servers else _with_safety_settings(
+        p, cluster, serving
+    )
+
+
+def lock_users_table(
+    p: ReadLoadParameters, cluster: Cluster, data: DatasetSpec
+) -> contextlib.AbstractContextManager[None]:
+    """Keep other jobs from replacing the users table of attached servers."""
+    return table_ownership.reserve_table(
+        [] if PROVIDER_DECLARATIONS[p.provider].owns_servers else [cluster.primary()], "users", data.fingerprint
+    )
+
+
+def _with_safety_settings(
+    p: ReadLoadParameters, cluster: Cluster, serving: Mapping[Arm, ServingNodes]
+) -> Mapping[Arm, ServingNodes]:
+    """Return the same arms for a built-in load on attached servers: with a timeout, and read-only unless it inserts."""
+    settings = f"-c statement_timeout={server_limits.statement_timeout_ms(cluster.nodes, p.timeout_s)}"
+    if INSERT not in p.asked:
+        settings = f"-c default_transaction_read_only=on {settings}"
+    return {arm: replace(arm_nodes, settings=settings) for arm, arm_nodes in serving.items()}
+
+
+def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
+    """Print how much load attached servers are about to get."""
+    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        print_notice(f"asks the attached servers for {p.pace}; Ctrl-C ends all load from this machine within a second")
+        for message in server_limits.timeout_warnings(cluster.nodes, p.timeout_s):
+            print_notice(message)
+
+
+def _announce_writes(p: ScriptParameters, load: ScriptWorkload, cluster: Cluster) -> None:
+    """Print which scripts write to attached servers."""
+    if load.writes and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        writing = (script.name for script, writes in zip(load.scripts, load.writing, strict=True) if writes)
+        print_notice(f"writes on {cluster.primary().name}: {', '.join(writing)}")
+
+
+def prepare_for_sessions(p: ScriptParameters, run: Run, cluster: Cluster) -> ScriptWorkload:
+    """Prepare the scripts for client sessions, whose read policy picks the node for each read-only script.
+
+    Raises BadInput listing every statement that a server rejects, or if all scripts write.
+    """
+    _announce_load(p, cluster)
+    _save_scripts_and_create_tables(p, run, cluster)
+    load = validate_for_sessions(p, cluster)
+    _announce_writes(p, load, cluster)
+    return load
+
+
+def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Cluster) -> None:
+    """Save the scripts' text in the run, and create their tables."""
+    assert p.own is not None
+    for name, text in p.own.texts:
+        save_script(run, name, text)
+    if setup := _table_source(p, cluster):
+        if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+            print_notice(f"creates tables on {cluster.primary().name} and leaves them there: {setup}")
+        with show_waiting("creating the tables", about_s=3):
+            create_tables(setup, cluster)
+
+
+def _table_source(p: ScriptParameters, cluster: Cluster) -> str:
+    """Return the SQL file or pgbench scale from which to create tables, or an empty string.
+
+    On labkit's own servers, pgbench's built-in scripts get the default scale if their tables do not exist yet.
+    """
+    is_built_in = p.own is not None and any(script.name in BUILTINS for script in p.own.scripts)
+    if (
+        p.setup
+        or not is_built_in
+        or not PROVIDER_DECLARATIONS[p.provider].owns_servers
+        or pgbench.read_scale(cluster.primary()) is not None
+    ):
+        return p.tables_from
+    return str(_DEFAULT_PGBENCH_SCALE)
+
+
+def validate_for_arms(
+    p: WorkloadOrScriptParameters, cluster: Cluster, serving: Mapping[Arm, ServingNodes]
+) -> tuple[ScriptWorkload, Mapping[Arm, ServingNodes]]:
+    """Validate the scripts without writing, and route writing scripts to the primary. The tables must exist.
+
+    Raises BadInput and ClusterError.
+    """
+    primary = cluster.primary()
+    replicas = {
+        node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes if node.name != primary.name
+    }
+    load, write_messages = _validate_scripts(p, primary, [*replicas.values()])
+    if replicas and all(load.writing):
+        arms = ", ".join(
+            str(arm) for arm, arm_nodes in serving.items() if {node.name for node in arm_nodes.nodes} & {*replicas}
+        )
+        raise BadInput(write_messages, remedy=advice(f"leave out arms with replicas, which take no writes: {arms}"))
+    if replicas and write_messages:
+        serving = {arm: _split_reads_and_writes(arm_nodes, primary) for arm, arm_nodes in serving.items()}
+        check_connections(p, serving)
+    return load, serving
+
+
+def validate_for_sessions(p: ScriptParameters, cluster: Cluster) -> ScriptWorkload:
+    """Validate the scripts for client sessions, without writing. Raises BadInput and ClusterError."""
+    load, write_messages = _validate_scripts(p, cluster.primary(), cluster.replicas())
+    if all(load.writing):
+        raise BadInput(
+            write_messages, remedy=advice("add a script that only reads: a read policy does not affect writes")
+        )
+    return load
+
+
+def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Node]) -> tuple[ScriptWorkload, list[str]]:
+    """Validate the scripts on the servers; return the workload and a message per writing statement. Raises BadInput."""
+    mix, owned = p.own, PROVIDER_DECLARATIONS[p.provider].owns_servers
+    assert mix is not None
+    variables = {"random_seed": p.seed, "default_seed": p.seed, **parse_variable_definitions(p.define)}
+    if "scale" not in variables and any("scale" in script.uses for script in mix.scripts):
+        variables["scale"] = pgbench.read_scale(primary) or 1
+    timeout_s = server_limits.statement_timeout_ms([primary, *replicas], p.timeout_s) / 1000
+    try:
+        validated = validation.validate_scripts(mix.scripts, [primary, *replicas], variables, timeout_s)
+    except BadInput as error:
+        remedy = _missing_table_advice(error.problems, owned=owned) if not p.tables_from else ()
+        raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=remedy) from error
+    write_messages = [f"workload: {message}" for messages in validated.refused for message in messages]
+    if write_messages and not owned and not p.setup:
+        remedy = advice("to let it write to existing tables, set `setup` to none")
+        raise BadInput(
+            [f"{message}; without `setup` labkit only reads on attached servers" for message in write_messages],
+            remedy=remedy,
+        )
+    if write_messages:
+        stall_diagnosis.check_sync_replicas(primary)
+    load = ScriptWorkload(
+        mix.name,
+        validated.scripts,
+        mix.weights,
+        tuple(variables.items()),
+        writing=validated.writes,
+        first=safety_statements(primary, timeout_s, writes=owned or bool(write_messages)),
+    )
+    return load, write_messages
+
+
+def _missing_table_advice(problems: Sequence[str], *, owned: bool) -> Remedy | tuple[()]:
+    """Return advice on creating tables if any of the problems is a missing table."""
+    if any(", a replica, " in problem for problem in problems):  # the tables exist on the primary
+        return ()
+    if any('relation "pgbench_' in problem for problem in problems):
+        return advice("to create pgbench's tables, set `setup` to a scale, such as 10")
+    if owned and any(': relation "' in problem for problem in problems):  # a missing table, not a missing column
+        return advice("to create your tables, set `setup` to a file of SQL statements")
+    return ()
+
+
+def _split_reads_and_writes(serving: ServingNodes, primary: Node) -> ServingNodes:
+    """Keep an arm's nodes for reads, and send writes to the primary, which gets its share of the connections."""
+    names = tuple(node.name for node in serving.nodes)
+    nodes = serving.nodes if primary.name in names else [*serving.nodes, primary]
+    return ReadWriteSplit(nodes, serving.connections, serving.policy, readers=names, writer=primary.name)
+
+
+def safety_statements(node: Node, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
+    """Return the statements that each load connection runs first: a timeout, and read-only mode unless `writes`."""
+    with node.connect("app") as connection:
+        return validation.session_settings(connection, timeout_s, writes=writes)
+
+
+def dry_run(p: ScriptParameters) -> str:
+    """Describe which statements a run would send to which servers, after validating them as before a real load.
+
+    Each statement runs once, in a read-only transaction. None runs if `setup` would have to create tables first. Raises
+    BadInput listing every problem, and ClusterError.
+    """
+    if p.own is None:
+        raise BadInput(
+            "a dry run shows what a script would send, and `workload` names none; try -p workload=select-only"
+        )
+    cluster = _running_cluster(p)
+    serving: Mapping[Arm, ServingNodes] = {}
+    if isinstance(p, WorkloadOrScriptParameters):
+        serving = resolve_arms(p, cluster)
+    else:
+        check_sessions(p, cluster)
+    if setup := _table_source(p, cluster):
+        lines = [f"Before the load, setup {setup} creates tables on {cluster.primary().name}."]
+        scripts = [*([] if setup.isdigit() else [read_setup(setup)]), *p.own.scripts]
+        lines += [line for script in scripts for line in (f"{script.name}:", *_describe_statements(script))]
+        last = "Nothing was sent: the statements are validated once these tables exist."
+        return "\n".join([*lines, *_describe_load(p, serving, cluster), last])
+    if isinstance(p, WorkloadOrScriptParameters):
+        load, serving = validate_for_arms(p, cluster, serving)
+    else:
+        load = validate_for_sessions(p, cluster)
+    lines = []
+    for script, writes in zip(load.scripts, load.writing, strict=True):
+        lines += [f"{script.name} {'writes' if writes else 'only reads'}:", *_describe_statements(script)]
+    lines += ["Each connection runs first:", *(f"  {sql}" for sql in load.first)] if load.first else []
+    last = "Nothing was measured. Each statement was run once, in a read-only transaction."
+    return "\n".join([*lines, *_describe_load(p, serving, cluster), last])
+
+
+def _describe_load(p: ScriptParameters, serving: Mapping[Arm, ServingNodes], cluster: Cluster) -> list[str]:
+    """Return lines that describe the offered load and its connections. `serving` is empty for client sessions."""
+    primary, lines = cluster.primary(), [f"Load: {p.pace}", "Connections:"]
+    for arm, arm_nodes in serving.items():
+        is_split = isinstance(arm_nodes, ReadWriteSplit) and len(arm_nodes.nodes) > 1
+        writes_note = f"; writes go only to {primary.name}" if is_split else ""
+        targets = ", ".join(f"{count} to {node.name} ({node.host}:{node.port})" for node, count in arm_nodes.by_node)
+        lines.append(f"  {arm}: {targets}{writes_note}")
+    if not serving:
+        nodes = ", ".join(f"{node.name} ({node.host}:{node.port})" for node in cluster.nodes)
+        lines.append(f"  up to {p.to_each_node} to each of {nodes}")
+        lines.append(
+            f"Sessions also write a table of their own on {primary.name}, {registers.TABLE}; the run drops it."
+        )
+    return lines
+
+
+def _describe_statements(script: Script) -> list[str]:
+    """Return a script's statements with their line numbers, starting with the one-off queries that fetch values."""
+    once = [
+        f"  {step.line}: once, before the load: {step.query}"
+        for step in script.steps
+        if isinstance(step, ValuesFromQuery)
+    ]
+    return once + [f"  {step.line}: {' '.join(step.sql.split())}" for step in script.statements]
+
+
+def _running_cluster(p: ScriptParameters) -> Cluster:
+    """Return the running cluster without starting any server. Raises ClusterError if it is not running."""
+    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        return up_down.up(p.cluster, p.replicas, provider=p.provider, makes_tables=p.makes_tables, seeds=p.seeds)
+    cluster = up_down.find(p.cluster, provider=p.provider)
+    if cluster is None or not all(node.control.running() for node in cluster.nodes):
+        remedy = Remedy("up", "starts it", name=p.cluster, provider=p.provider, replicas=p.replicas)
+        raise ClusterError(f"cluster {p.cluster} is not running", remedy=remedy)
+    return cluster
+
+
+def create_tables(setup: str, cluster: Cluster) -> None:
+    """Create tables on the primary, and wait until the replicas have them. Raises BadInput and ClusterError."""
+    primary = cluster.primary()
+    stall_diagnosis.check_sync_replicas(primary)
+    if setup.isdigit():
+        pgbench.create_tables(primary, int(setup))
+    else:
+        owned = PROVIDER_DECLARATIONS[cluster.provider].owns_servers
+        run_setup(read_setup(setup), primary, owned=owned, embedded=cluster.provider == "embedded")
+        if owned:
+            cluster.wait_for_catchup(_CATCHUP_TIMEOUT_S)
+            mark_pages_all_visible(primary)
+    cluster.wait_for_catchup(_CATCHUP_TIMEOUT_S)

@@ -1,0 +1,109 @@
+"""Detection of diverged nodes, whose WAL history differs from the primary's even if timeline IDs and LSNs match.
+
+Divergence results from manual promotions. Diverged nodes are recorded in the journal until they rejoin, because the WAL
+that shows the divergence is eventually recycled, and fencing hides that a node was a primary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from labkit.clusters import sql, timeline_history
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.timeline_history import TimelineHistory
+from labkit.ha.failover import journal, offline_state
+from labkit.ha.failover.rules import SurveyedReplica
+
+
+def find_diverged(
+    cluster: Cluster, primary: Node, sessions: Mapping[str, sql.Connection], *, last: bool = False
+) -> set[str]:
+    """Return the names of the nodes that have diverged from `primary`. Nodes without a session are read from disk.
+
+    A primary that has no session and is not known to be the `last` one may have had a successor. The other nodes are
+    then compared with that successor.
+    """
+    histories = {
+        node.name: timeline_history.read_from_server(sessions[node.name])
+        if node.name in sessions
+        else offline_state.read_history(node)
+        for node in cluster.nodes
+    }
+    recorded, reference = read_diverged(cluster), histories.pop(primary.name)
+    if reference is None:
+        return recorded - {primary.name}
+    others = {name: other for name, other in histories.items() if other is not None}
+    successors = set()
+    if primary.name not in sessions and not last:
+        successors = {name for name, other in others.items() if _descends_from(other, reference)} - recorded
+    if unresponsive := sorted(successors - sessions.keys()):
+        primary = cluster.node(
+            max(unresponsive, key=lambda name: (others[name].timeline, _has_primary_data(cluster.node(name))))
+        )
+        reference = others.pop(primary.name)
+    diverged = {name for name, other in others.items() if reference.conflicts_with(other)}
+    diverged |= {
+        name for name, other in others.items() if other.timeline > reference.timeline and name not in successors
+    }
+    unsure = {name for name, other in others.items() if reference.conflicts_with(other) is None}
+    if primary.name in recorded:  # a diverged node was promoted by hand, so the other nodes are now the diverged ones
+        recorded = unsure - recorded
+    # A timeline has only one primary. Any node that streamed from a second one has a replication slot there.
+    for name in others.keys() - recorded:
+        node, half_copied = cluster.node(name), journal.read_rejoin(cluster, name).begun
+        if others[name].timeline == reference.timeline and not half_copied and _has_primary_data(node):
+            diverged |= {name} | unsure.intersection(offline_state.read_slot_names(node))
+    return diverged | recorded
+
+
+def _descends_from(other: TimelineHistory, reference: TimelineHistory) -> bool:
+    return (
+        other.timeline > reference.timeline
+        and other.includes_timeline(reference.timeline)
+        and not reference.conflicts_with(other)
+    )
+
+
+def _has_primary_data(node: Node) -> bool:
+    return offline_state.has_standby_signal(node) is False
+
+
+def find_rival_nodes(cluster: Cluster, diverged: set[str], unresponsive: Iterable[Node], last: Node) -> list[str]:
+    """Return the `diverged` and `unresponsive` nodes that have commits of a second primary, not yet abandoned."""
+    abandoned = {name for name in read_diverged(cluster) if not _has_primary_data(cluster.node(name))}
+    earlier = {node.name for node in unresponsive if _has_unabandoned_commits(node, last)}
+    return sorted(name for name in (diverged - abandoned) | earlier if not journal.read_rejoin(cluster, name).begun)
+
+
+def _has_unabandoned_commits(node: Node, last: Node) -> bool:
+    """Return whether `node` is an unfenced earlier primary that may have commits which `last` never had."""
+    if node is last or not _has_primary_data(node):
+        return False
+    last_history, node_history = offline_state.read_history(last), offline_state.read_history(node)
+    if last_history is None or node_history is None or (shared := last_history.common_wal_end(node_history)) is None:
+        return False
+    if not shared or (end := offline_state.read_primary_wal_end(node)) is None:
+        return True
+    loss = offline_state.measure_loss(node, end, SurveyedReplica(last.name, received=shared))
+    return loss is not None and loss.commits != 0
+
+
+def read_diverged(cluster: Cluster) -> set[str]:
+    return {node.name for node in cluster.nodes if journal.read_rejoin(cluster, node.name).stray}
+
+
+def record_diverged(cluster: Cluster, names: Iterable[str]) -> None:
+    """Record exactly these nodes as diverged in the journal."""
+    now = set(names)
+    for name in now ^ read_diverged(cluster):
+        journal.write_rejoin(cluster, name, replace(journal.read_rejoin(cluster, name), stray=name in now))
+
+
+def refresh_diverged(cluster: Cluster, primary: Node) -> set[str]:
+    """Find, record and return the nodes that have diverged from a running primary. Raises ClusterError."""
+    with primary.session() as connection:
+        diverged = find_diverged(cluster, primary, {primary.name: connection})
+    record_diverged(cluster, diverged)
+    return diverged

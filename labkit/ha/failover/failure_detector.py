@@ -1,0 +1,131 @@
+"""Failure detection as in an HA manager: poll the primary, and confirm a failure with a second, new connection."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Sequence
+from typing import Self
+
+import psycopg
+
+from labkit._internal.lsn import parse_lsn
+from labkit._internal.replication import Replication
+from labkit.clusters import sql, sync_replication
+from labkit.clusters.node import Node
+from labkit.errors import ClusterError, WaitTimeout
+from labkit.ha.failover.liveness import is_responding
+
+_STATUS_QUERY = b"""
+SELECT concat_ws(' ', pg_current_wal_flush_lsn(), current_setting('synchronous_commit'),
+                 current_setting('synchronous_standby_names'))
+"""
+_SLOW_LOGIN_S = 2.0
+"""The login timeout for a server that is known to be alive. On a busy machine a login takes longer than a query."""
+_STREAMING_QUERY = b"SELECT string_agg(application_name, ' ') FROM pg_stat_replication WHERE state = 'streaming'"
+
+
+class FailureDetector:
+    """A context manager that polls a primary's LSN over one open connection, to detect its failure.
+
+    It polls every `interval_s`, and a query times out after `patience_s`. `primary_lsn` and `replication` (the
+    synchronous replication setting) come from the last response. `timeline` is the primary's timeline.
+
+    A broken connection alone is no failure: a new connection must also get no response within `patience_s`. A server
+    that rejects the login because it is starting or has too many clients counts as alive.
+
+    It also keeps a connection to each replica in `others`, so that a failover need not connect first. `take_sessions`
+    hands them over.
+    """
+
+    def __init__(
+        self, node: Node, others: Sequence[Node] = (), interval_s: float = 0.02, patience_s: float = 1.0
+    ) -> None:
+        self.node, self.interval_s, self.patience_s = node, interval_s, patience_s
+        self._connection = node.connect()
+        self._others = {other.name: other.connect() for other in others}
+        self.replication = sync_replication.read_setting(self._connection)
+        self.timeline = sql.newest_timeline(self._connection)
+        self._last_settings = ""
+        self.primary_lsn: int | None = None
+        self.probe()
+
+    def probe(self) -> str:
+        """Query the primary once. Return "" if it responded, otherwise the error message."""
+        try:
+            lsn, settings = sql.query_with_timeout(self._connection, _STATUS_QUERY, self.patience_s).split(" ", 1)
+        except (psycopg.Error, ClusterError) as error:
+            return str(error).strip().splitlines()[0]
+        self.primary_lsn = parse_lsn(lsn)
+        if settings != self._last_settings:
+            level, _, names = settings.partition(" ")
+            self.replication, self._last_settings = Replication.from_setting(names, level), settings
+        return ""
+
+    def streaming_replicas(self) -> set[str] | None:
+        """Return the application_name of every streaming replica, or None if the primary does not respond."""
+        try:
+            return set(sql.query_with_timeout(self._connection, _STREAMING_QUERY, self.patience_s).split())
+        except (psycopg.Error, ClusterError):
+            return None
+
+    def detect_failure(self) -> str:
+        """Probe the primary, retrying with a new connection. Return why it counts as failed, or "" if it is alive."""
+        problem = self.probe()
+        refusal = self._try_reconnect(self.patience_s) if problem else ""
+        return f"{problem}; {refusal}" if refusal else ""
+
+    def wait_for_failure(self, deadline_s: float = 30.0) -> str:
+        """Wait until the primary neither responds nor accepts connections, and return the reason.
+
+        Raises WaitTimeout if it keeps responding.
+        """
+        deadline = time.monotonic() + deadline_s
+        while time.monotonic() < deadline:
+            if problem := self.detect_failure():
+                return problem
+            time.sleep(self.interval_s)
+        raise WaitTimeout(
+            f"timed out after {deadline_s:g} s waiting for it to fail: it still responds", node=self.node.name
+        )
+
+    def _try_reconnect(self, patience_s: float) -> str:
+        """Try to replace the connection with a new one. Return why the server did not respond, or "" if it did."""
+        try:
+            fresh = self.node.connect(connect_timeout=patience_s)
+        except ClusterError as error:
+            hangs = isinstance(error.__cause__, psycopg.errors.ConnectionTimeout)
+            if hangs and patience_s < _SLOW_LOGIN_S and is_responding(self.node):
+                return self._try_reconnect(_SLOW_LOGIN_S)
+            return error.reason if hangs or not is_responding(self.node) else ""
+        with contextlib.suppress(psycopg.Error):
+            self._connection.close()
+        self._connection = fresh
+        return ""
+
+    def keep_connections(self, others: Sequence[Node]) -> None:
+        """Keep connections to exactly these replicas, skipping those that do not respond."""
+        wanted = {other.name: other for other in others}
+        for name in self._others.keys() - wanted.keys():
+            self._others.pop(name).close()
+        for name in wanted.keys() - self._others.keys():
+            with contextlib.suppress(ClusterError):
+                self._others[name] = wanted[name].connect(connect_timeout=2)
+
+    def take_sessions(self) -> dict[str, sql.Connection]:
+        """Hand over the connections to the replicas, by node name. The caller must close them."""
+        taken, self._others = self._others, {}
+        return taken
+
+    def close(self) -> None:
+        """Close all connections that were not handed over."""
+        for other in self._others.values():
+            other.close()
+        with contextlib.suppress(psycopg.Error):
+            self._connection.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,76 @@
+"""Liveness checks and client-side timeouts. A server that responds at all, even with an error, counts as alive."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+import threading
+from collections.abc import Iterator, Mapping
+
+import psycopg
+
+from labkit.clusters.node import Node
+from labkit.clusters.sql import Connection
+from labkit.errors import ClusterError, WaitTimeout
+from labkit.loadgen.generator.cancellation import is_query_in_flight
+
+# The server replies to an SSLRequest with one byte, before it checks authentication or max_connections
+# (ProcessStartupPacket in backend_startup.c).
+_SSL_REQUEST = struct.pack("!ii", 8, 80877103)
+_RESPONSE_TIMEOUT_S = 0.25
+_POLLS_PER_TIMEOUT = 20  # how often a busy connection is checked before it times out
+STATEMENT_TIMEOUT_S = 5.0
+"""The timeout for a few short statements."""
+
+
+def is_responding(node: Node, timeout_s: float = _RESPONSE_TIMEOUT_S) -> bool:
+    """Return whether a server responds, even if it refuses connections because it is starting or is full."""
+    try:
+        with socket.create_connection((node.host, node.port), timeout_s) as connection:
+            connection.sendall(_SSL_REQUEST)
+            return connection.recv(1) != b""
+    except OSError:
+        return False
+
+
+@contextlib.contextmanager
+def enforce_timeout(timeout_s: float, sessions: Mapping[str, Connection]) -> Iterator[None]:
+    """Time out statements on `sessions` (node name -> connection): a hung server ignores statement_timeout.
+
+    A connection that stays busy for `timeout_s` without a pause is shut down. An idle one never is, however long the
+    block takes. Raises WaitTimeout after a timeout, and ClusterError for any other error of a statement.
+    """
+    ended = threading.Event()
+    timed_out: list[str] = []
+    broken_before = {name for name, session in sessions.items() if session.broken}
+
+    def watchdog() -> None:
+        busy_polls: dict[str, int] = {}
+        while not ended.wait(timeout_s / _POLLS_PER_TIMEOUT):
+            busy = {name: conn for name, conn in list(sessions.items()) if is_query_in_flight(conn.pgconn)}
+            busy_polls = {name: busy_polls.get(name, 0) + 1 for name in busy}
+            for name in (name for name, polls in busy_polls.items() if polls > _POLLS_PER_TIMEOUT):
+                timed_out.append(name)
+                _shut_down_socket(busy[name])
+
+    threading.Thread(target=watchdog, daemon=True).start()
+    try:
+        yield
+    except (psycopg.Error, ClusterError) as error:
+        if timed_out:
+            raise WaitTimeout(
+                f"timed out after {timeout_s:.0f} s waiting for a response", node=timed_out[-1]
+            ) from error
+        if isinstance(error, ClusterError):
+            raise
+        node = next((name for name, session in sessions.items() if session.broken and name not in broken_before), None)
+        raise ClusterError(str(error).strip().partition("\n")[0], node=node) from error
+    finally:
+        ended.set()
+
+
+def _shut_down_socket(session: Connection) -> None:
+    with contextlib.suppress(psycopg.Error, OSError), socket.socket(fileno=os.dup(session.fileno())) as duplicate:
+        duplicate.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,93 @@
+"""Rows that were committed on the old primary but had reached no replica before the failover."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+import numpy as np
+
+from labkit._internal.lsn import parse_lsn
+from labkit.clusters import sql
+from labkit.clusters.base_backup_capability import SupportsBaseBackup
+from labkit.clusters.capabilities import Isolatable, Repairable
+from labkit.clusters.node import Node
+from labkit.errors import ClusterError
+from labkit.ha.failover import readback
+from labkit.ha.failover.offline_state import run_waldump
+from labkit.ha.failover.readback import Int64Array
+from labkit.results.store import Run
+
+_COMMIT = re.compile(r"tx:\s+(\d+), lsn: ([0-9A-F]+/[0-9A-F]+),.* COMMIT (\S+ \S+ UTC)")
+
+
+@dataclass(frozen=True)
+class UnreplicatedRows:
+    """Rows that only the failed primary has, as parallel arrays. A commit LSN is -1 if the commit is not in its WAL."""
+
+    keys: Int64Array
+    xids: Int64Array
+    commit_lsns: Int64Array
+    commit_utc: list[str]
+
+
+def read_old_primary(old: Node, deadline_s: float = 60.0) -> tuple[Int64Array, Int64Array, int, int]:
+    """Start the fenced old primary in isolation, and return its keys, xids, last LSN and timeline.
+
+    It follows no primary, replays its own WAL to the end, and accepts no writes. Afterwards it is stopped cleanly, as
+    pg_rewind requires. Raises WaitTimeout, and ClusterError if it was not fenced.
+    """
+    old.control.start()
+    if isinstance(old.control, Isolatable):
+        old.control.rejoin_network()  # safe, because the node is fenced
+    try:
+        old.wait_ready(deadline_s)
+        with old.session() as connection:
+            if sql.role(connection) == "primary":
+                raise ClusterError("it came back as a primary: it was not fenced", node=old.name)
+            keys, xids = readback.read_rows(connection)
+            last = sql.wal_position(connection).replayed or 0
+            return keys, xids, last, sql.newest_timeline(connection)
+    finally:
+        old.control.stop("fast")
+
+
+def find(
+    old: Node, own: tuple[Int64Array, Int64Array, int, int], surviving: Int64Array, forked_at: int
+) -> UnreplicatedRows:
+    """Return the rows of `old` that are not in `surviving`, with their commit records from pg_waldump.
+
+    `own` comes from `read_old_primary`. `forked_at` is the LSN up to which the new primary had received WAL. Raises
+    ClusterError.
+    """
+    keys, xids, last, timeline = own
+    only_here = ~np.isin(keys, surviving)
+    keys, xids = keys[only_here], xids[only_here]
+    commits = _read_commit_records(old, forked_at, last, timeline) if len(keys) and last > forked_at else {}
+    row_commits = [commits.get(xid, (-1, "")) for xid in xids.tolist()]
+    return UnreplicatedRows(
+        keys, xids, np.array([lsn for lsn, _ in row_commits], np.int64), [utc for _, utc in row_commits]
+    )
+
+
+def _read_commit_records(old: Node, start: int, end: int, timeline: int) -> dict[int, tuple[int, str]]:
+    assert isinstance(old.control, Repairable)
+    if isinstance(old.control, SupportsBaseBackup) and not old.control.has_program("pg_waldump"):
+        return {}
+    text = run_waldump(old.control, timeline, start, end, "--rmgr=Transaction")
+    return {int(xid): (parse_lsn(lsn), utc) for xid, lsn, utc in _COMMIT.findall(text)}
+
+
+def record(run: Run, block: int, unreplicated: UnreplicatedRows) -> None:
+    """Write the rows to the run's `ghosts` table."""
+    timestamps, codes = np.unique(np.array(unreplicated.commit_utc, dtype=str), return_inverse=True)
+    with run.writer("ghosts", block) as writer:
+        writer.write(
+            {
+                "block": np.full(len(unreplicated.keys), block, np.int32),
+                "key": unreplicated.keys,
+                "xid": unreplicated.xids,
+                "commit_lsn": unreplicated.commit_lsns,
+                "commit_utc": (codes.astype(np.int32), [str(timestamp) for timestamp in timestamps]),
+            }
+        )

@@ -1,0 +1,152 @@
+"""The base class of HA managers for embedded servers: finding a cluster, taking it over, undoing a failed takeover."""
+
+from __future__ import annotations
+
+import sys
+from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import Generic, TypeVar
+
+from labkit._internal import interrupts, paths
+from labkit._internal.remedies import Remedy, advice
+from labkit._internal.units import count
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers import checks
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import binaries
+from labkit.errors import ClusterError
+from labkit.ha.managers import manager_record
+from labkit.ha.managers.declarations import MANAGER_DECLARATIONS, ManagerDeclaration
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.ha.managers.manager_record import ManagerRecord
+
+C = TypeVar("C", bound=ManagedCluster, covariant=True)
+_FIRST_MAJOR_WITH_REQUIRE_AUTH = 16
+
+
+class EmbeddedManager(ABC, Generic[C]):
+    """Creates, takes over and finds the clusters of one HA manager.
+
+    Subclasses implement the abstract methods, which receive the cluster from the embedded provider and its `stored`
+    manager record. `extension` names the PostgreSQL extension that the manager needs, if any.
+    """
+
+    declared: ManagerDeclaration
+    extension = ""
+
+    @abstractmethod
+    def check(self) -> str:
+        """Return the manager's programs and their versions. Raises ProviderUnavailable, listing all missing ones."""
+
+    @abstractmethod
+    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
+        """Validate a request, and return it adjusted to the manager's needs. Raises BadInput, ProviderUnavailable."""
+
+    @abstractmethod
+    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> C:
+        """Wrap an embedded cluster, running or not, in this manager's ManagedCluster class."""
+
+    @abstractmethod
+    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> C:
+        """Put a running cluster under the manager's control, and wait until it is healthy."""
+
+    @abstractmethod
+    def resume(self, cluster: Cluster, stored: ManagerRecord) -> C | None:
+        """Start the stopped components of an already managed cluster. Return None if it needs a new takeover."""
+
+    @abstractmethod
+    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
+        """Undo what `take_over` has done so far."""
+
+    def plan_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
+        """Return the manager-specific fields of a new manager record, such as ports."""
+        return {}
+
+    def find(self, name: str) -> C | None:
+        """Return the cluster, running or not; None if this manager has no cluster of that name."""
+        cluster, stored = EmbeddedProvider().find(name), manager_record.read(name)
+        return (
+            self.wrap_cluster(cluster, stored) if cluster and stored and stored.manager == self.declared.name else None
+        )
+
+    def up(self, spec: ManagedSpec) -> C:
+        """Create or start the cluster; idempotent. An existing unmanaged cluster is taken over with its data.
+
+        Raises BadInput, ProviderUnavailable, ClusterError, WaitTimeout. After an error, a newly created cluster is
+        deleted and an unfinished takeover is undone. In a cluster that was already managed, running processes keep
+        running.
+        """
+        self.declared.timings(spec.preset, spec.timings)
+        spec, embedded = self.validate_spec(spec), EmbeddedProvider(self.extension)
+        name, timing_fields = spec.name, {"preset": spec.preset, "timings": dict(spec.timings)}
+        with _lock(f"{name}.{self.declared.name}"):
+            existing, stored = embedded.find(name), manager_record.read(name)
+            if existing is not None and stored is not None:
+                self._check_compatible(spec, stored, existing)
+                stored = stored.with_changes(**timing_fields)
+                with _lock(name):
+                    if managed := self.resume(existing, stored):
+                        manager_record.write(name, stored.with_changes(ready=True))
+                        return managed
+            cluster = embedded.up(ClusterSpec(name, spec.replicas, settings=spec.settings))
+            try:
+                with _lock(name):
+                    ready = existing is not None and stored is not None and stored.ready
+                    stored = ManagerRecord(self.declared.name, links=spec.links, ready=ready)
+                    stored = stored.with_changes(**timing_fields, **self.plan_record_fields(cluster, spec))
+                    manager_record.write(name, stored)
+                    managed = self.take_over(cluster, stored)
+                    manager_record.write(name, stored.with_changes(ready=True))
+                    return managed
+            except BaseException:
+                if existing is None:
+                    embedded.down(name, purge=True)
+                elif (stored := manager_record.read(name)) and not stored.ready:
+                    with interrupts.defer_sigterm(), _lock(name):
+                        self.undo_takeover(cluster, stored)
+                raise
+
+    def add_relays_if_needed(self, spec: ManagedSpec) -> ManagedSpec:
+        """Return `spec`, with relays enabled if PostgreSQL is too old for `require_auth`.
+
+        Such a libpq sends its password in clear text to any server that asks, and the relays never forward to another
+        user's process. A cluster that is already managed without relays stays that way. Raises ProviderUnavailable if
+        one of the manager's programs is missing.
+        """
+        self.check()
+        stored, cluster_state = manager_record.read(spec.name), state.read(paths.clusters(), spec.name)
+        major = int((cluster_state or binaries.find(self.extension)).version.split(".")[0])
+        needed = sys.platform == "linux" and major < _FIRST_MAJOR_WITH_REQUIRE_AUTH and (stored is None or stored.links)
+        return replace(spec, links=True) if needed else spec
+
+    def _check_compatible(self, spec: ManagedSpec, stored: ManagerRecord, cluster: Cluster) -> None:
+        """Raise ClusterError if the existing cluster is incompatible with the request."""
+        ours, replicas, fixed = self.declared, len(cluster.nodes) - 1, not self.declared.grows
+        settings = {name: str(value) for name, value in spec.settings.items()}
+        size = f"it has {count(replicas, 'replica')}, but the request is for {spec.replicas}"
+        stores = f"its DCS has {count(stored.stores, 'member')}, but the request is for {spec.stores}"
+        differences = {
+            f"it is run by {MANAGER_DECLARATIONS[stored.manager].title}, not by {ours.title}": stored.manager
+            != ours.name,
+            size: fixed and replicas != spec.replicas,
+            stores: stored.stores != spec.stores,
+            f"it has {'' if stored.links else 'no '}relays between its nodes": stored.links != spec.links,
+            "its servers have other settings": fixed
+            and manager_record.read_cluster_state(cluster.name).settings != settings,
+        }
+        if reasons := [reason for reason, differs in differences.items() if differs]:
+            remedies = [
+                advice("take another name"),
+                Remedy("recreate", "starts over without its rows", name=cluster.name),
+            ]
+            raise ClusterError(
+                f"cluster {cluster.name} does not match the request: {'; '.join(reasons)}", remedy=remedies
+            )
+
+
+def _lock(name: str) -> AbstractContextManager[None]:
+    """Take the lock of that name. `down` waits for the cluster's lock, and so sees every process started under it."""
+    return checks.lock_cluster(paths.clusters(), name, EmbeddedProvider.lock_deadline_s)

@@ -1,0 +1,89 @@
+"""Recovery of a node that does not follow the primary: an old primary, or a replica whose server has exited."""
+
+from __future__ import annotations
+
+import socket
+
+from labkit.clusters.capabilities import Repairable
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node, detached_reason, role_or_none
+from labkit.errors import ClusterError, WaitTimeout
+from labkit.ha.failover import followers, journal, rejoining, survivors
+from labkit.ha.failover.rules import format_commit_count
+
+_READY_TIMEOUT_S = 20.0
+_CONNECT_TIMEOUT_S = 1.0
+
+
+def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
+    """Start or rejoin a node so that it follows `primary`, and return a description of the action.
+
+    The description is empty if the node needs nothing or is unreachable. A node that only needs starting, or that
+    already follows the primary and is catching up, keeps its data. Raises ClusterError, WaitTimeout.
+    """
+    role = role_or_none(node)
+    if role is None and (node.control.running() or not _is_reachable(node)):
+        return ""  # paused, partitioned or still starting: the node will come back without help
+    if role is None and _try_start(cluster, node, primary):
+        return "it was started again"
+    if role == "replica" and not _is_detached(cluster, node, primary) and not _is_stuck(cluster, node, primary):
+        if not journal.read_rejoin(cluster, node.name).begun:
+            return ""
+        with rejoining.restoring_sync_afterwards(cluster, node, primary), node.session() as session:
+            node.wait_following(primary, session, _READY_TIMEOUT_S)
+        return "its interrupted rejoin was completed"
+    replication = rejoining.sync_setting_before_failover(cluster, node, primary)
+    discarded = rejoining.count_discarded_commits(cluster, node, primary)
+    method = rejoining.rejoin(cluster, node, primary, replication, _READY_TIMEOUT_S)
+    loss_note = "" if discarded == 0 else f"; this discarded what only it had, {format_commit_count(discarded)}"
+    return f"rejoined by {method}{loss_note}"
+
+
+def _try_start(cluster: Cluster, node: Node, primary: Node) -> bool:
+    """Start the node if it has data and is set to follow the primary; return whether it came up.
+
+    Raises ClusterError, WaitTimeout.
+    """
+    if not _has_data(node) or _is_detached(cluster, node, primary):
+        return False
+    node.control.start()
+    try:
+        node.wait_ready(_READY_TIMEOUT_S)
+    except WaitTimeout:
+        raise
+    except ClusterError:  # the server exited, because pg_rewind or a base backup was interrupted
+        return False
+    return True
+
+
+def _has_data(node: Node) -> bool:
+    assert isinstance(node.control, Repairable)
+    try:
+        return "PG_VERSION" in node.control.list_files(".")
+    except ClusterError:
+        return False
+
+
+def _is_detached(cluster: Cluster, node: Node, primary: Node) -> bool:
+    return detached_reason(node, [other for other in cluster.nodes if other is not primary]) is not None
+
+
+def _is_stuck(cluster: Cluster, node: Node, primary: Node) -> bool:
+    """Return whether the node has WAL that the primary never had, or needs WAL that has been removed."""
+    with node.session() as session, primary.session() as connection:
+        survivor = survivors.survey_node(node, session, {})
+        return not survivor.replay_paused and bool(
+            followers.why_needs_rejoin(cluster, survivor, session, primary, connection)
+        )
+
+
+def _is_reachable(node: Node) -> bool:
+    """Return whether a stopped node's host is reachable: a connection is refused or closed instead of timing out."""
+    try:
+        with socket.create_connection(node.peer, _CONNECT_TIMEOUT_S) as connection:
+            connection.recv(1)
+    except TimeoutError:
+        return False
+    except OSError:
+        return True
+    return True

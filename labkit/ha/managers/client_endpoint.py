@@ -1,0 +1,53 @@
+"""Checks of the `through` URI: the single address, such as a proxy's, at which clients reach attached servers."""
+
+from __future__ import annotations
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from labkit.clusters.node import Node
+from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, syntax_problem
+from labkit.errors import BadInput
+from labkit.loadgen.generator.proxied_writers import START_TIME_SQL
+
+_IDENTIFY_SERVER_SQL = f"""
+SELECT {START_TIME_SQL}, current_database(), current_setting('synchronous_commit'),
+       to_regclass(%s)::oid, has_table_privilege(to_regclass(%s), 'INSERT')"""
+
+
+def validate_uri(through: str) -> list[str]:
+    """Return the reasons why `through` is not a valid URI for one host. The messages never contain a password."""
+    if problem := syntax_problem(through):
+        return [problem]
+    keywords = conninfo_to_dict(through)
+    if "," in str(keywords.get("host", "")):
+        return ["it names several hosts; name one, or leave it out, and the writers try all servers"]
+    return ["its port is not a number"] * (not str(keywords.get("port") or 5432).isdecimal())
+
+
+def writer_conninfo(through: str) -> str:
+    """Return the writers' connection string. Its application_name lets a later run find a killed run's sessions."""
+    return make_conninfo(through, application_name="labkit")
+
+
+def check_reaches_primary(through: str, primary: Node, table: str) -> None:
+    """Raise BadInput unless `through` reaches `primary` and can write to `table` there. Raises ClusterError."""
+    with primary.session() as connection:
+        ((started, database, level, oid, _),) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table])
+    try:
+        with psycopg.connect(writer_conninfo(through), autocommit=True, connect_timeout=10) as connection:
+            (reached,) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table], prepare=False)
+    except psycopg.Error as error:
+        raise BadInput(f"through: {' '.join(str(error).split())}") from None
+    if reached[0] != started:
+        raise BadInput(f"through: it leads to another server than {primary.name}, the primary of {ATTACH_VARIABLE}")
+    if reached[1] != database:
+        raise BadInput(f"through: it leads to the database {reached[1]}, and {ATTACH_VARIABLE} to {database}")
+    if reached[2] != level:  # the run would report a synchronous_commit that its writers do not use
+        raise BadInput(
+            f"through: it commits with synchronous_commit = {reached[2]}, and {ATTACH_VARIABLE} with {level}"
+        )
+    if reached[3] != oid or not reached[4]:
+        raise BadInput(
+            f"through: its user cannot write to {table}; use the user and the search_path of {ATTACH_VARIABLE}"
+        )

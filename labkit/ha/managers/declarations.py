@@ -1,0 +1,306 @@
+"""Static descriptions of the HA managers: their timing presets, documented failover times and limits.
+
+Parameter validation reads this module, so it must not import psycopg, docker or the managers themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Literal, get_args
+
+from labkit._internal import names
+from labkit._internal.replication import Replication
+from labkit._internal.units import count
+from labkit.errors import BadInput
+
+DEFAULT_PRESET, FASTEST_PRESET = "default", "fastest"
+FENCED_SUFFIX = "-fenced"
+"""The suffix of a preset that adds fencing to another preset. Only repmgr, which has none by default, has these."""
+Component = Literal["server", "agent", "store", "links"]
+"""The targets of a fault: PostgreSQL servers, the manager's agent on each node, its DCS, and the relays between them.
+"""
+_CHECK_INTERVAL_UNITS = {
+    "loop_wait": 1,
+    "health_check_period": 0.001,
+    "monitor_interval_secs": 1,
+    "child_nodes_check_interval": 1,
+}
+"""Timings that set a manager's check interval -> their unit in seconds."""
+
+
+@dataclass(frozen=True)
+class Preset:
+    """A set of timings for one manager, with that manager's own setting names and units.
+
+    Attributes:
+        promises: fault -> the shortest and longest outage in seconds that the manager's documentation, or `source`,
+            gives for these timings. Empty if no bounds are documented.
+        phases: fault -> phase -> the same bounds for the time from the fault to the end of that phase.
+    """
+
+    timings: Mapping[str, int] = field(default_factory=dict)
+    promises: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    source: str = ""
+    phases: Mapping[str, Mapping[names.FailoverPhase, tuple[float, float]]] = field(default_factory=dict)
+
+    @property
+    def check_interval_s(self) -> float:
+        """The longest time between two of the manager's checks."""
+        return max(self.timings.get(name, 0) * unit_s for name, unit_s in _CHECK_INTERVAL_UNITS.items())
+
+
+@dataclass(frozen=True)
+class ManagerDeclaration:
+    """The static description of an HA manager.
+
+    Attributes:
+        title: the display name.
+        presets: by name. `default` has the manager's default timings, `fastest` the shortest that it accepts.
+        least: timing -> its minimum value.
+        majors: the PostgreSQL major versions that the manager is packaged for; empty for all that labkit supports.
+        store: where the manager keeps its state: etcd, a monitor, or the database itself.
+        rule: returns why a combination of individually valid timings is invalid; empty if it is valid.
+        waits: returns why a synchronous replication setting is unsupported with that many replicas; empty if it is
+            supported.
+        lacks: component -> why no fault can be injected into it.
+        grows: whether an existing cluster can be given more replicas and different settings.
+    """
+
+    name: names.Manager
+    title: str
+    store: str
+    presets: Mapping[str, Preset]
+    least: Mapping[str, int] = field(default_factory=dict)
+    majors: tuple[int, ...] = ()
+    rule: Callable[[Mapping[str, int]], str] | None = None
+    waits: Callable[[Replication, int], str] = lambda _mode, _replicas: ""
+    lacks: Mapping[Component, str] = field(default_factory=dict)
+    grows: bool = False
+
+    def timings(self, preset: str = DEFAULT_PRESET, changed: Mapping[str, int] | None = None) -> dict[str, int]:
+        """Return a preset's timings with `changed` applied. Raises BadInput, listing every invalid value."""
+        if preset not in self.presets:
+            raise BadInput(f"preset: {self.title} has no {preset!r}; there are: {', '.join(self.presets)}")
+        values = dict(self.presets[preset].timings)
+        problems = []
+        for name, value in (changed or {}).items():
+            if name not in values:
+                valid_names = ", ".join(values) or "none"
+                problems.append(f"timings: {name!r} is not a timing of {self.title}; there are: {valid_names}")
+            elif isinstance(value, bool) or not isinstance(value, int):
+                problems.append(f"timings: {name} must be a whole number, not {value!r}")
+            elif value < self.least.get(name, 0):
+                problems.append(f"timings: {name} is {value}, {self.title} takes {self.least.get(name, 0)} or more")
+            else:
+                values[name] = value
+        if not problems and self.rule and (problem := self.rule(values)):
+            problems.append(f"timings: {problem}")
+        if problems:
+            raise BadInput(problems, subject="cluster specification")
+        return values
+
+
+def _validate_patroni_timings(timings: Mapping[str, int]) -> str:
+    """Reject timings that Patroni would adjust itself, with only a log message (patroni/config.py)."""
+    ttl, loop_wait, retry_timeout = timings["ttl"], timings["loop_wait"], timings["retry_timeout"]
+    if loop_wait + 2 * retry_timeout <= ttl:
+        return ""
+    return (
+        f"loop_wait + 2 * retry_timeout must not be greater than ttl, and {loop_wait} + 2 * {retry_timeout} is greater "
+        f"than {ttl}: raise ttl to {loop_wait + 2 * retry_timeout}, or lower the others"
+    )
+
+
+def _patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> Preset:
+    """Build a Patroni preset, with the bounds from Patroni's documentation.
+
+    The outage bound is the "Worst case failover time for primary failure" under primary_start_timeout. ttl is "the
+    length of time before initiation of the automatic failover process", and is renewed every loop_wait. The
+    documentation does not say how long that process takes.
+    """
+    restart_s = primary_start_timeout + loop_wait if primary_start_timeout else 0
+    return Preset(
+        {
+            "ttl": ttl,
+            "loop_wait": loop_wait,
+            "retry_timeout": retry_timeout,
+            "primary_start_timeout": primary_start_timeout,
+        },
+        {"postgres-killed": (0, loop_wait + restart_s)},
+        "https://patroni.readthedocs.io/en/latest/dynamic_configuration.html",
+        {"node-killed": {"detected": (ttl - loop_wait, ttl)}},
+    )
+
+
+def _pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> Preset:
+    """Build a Patroni preset from a mode of Pigsty's pg_rto_plan, with the best and worst case of its published phases.
+
+    PostgreSQL killed: detection 0 to loop_wait, restart 0 to primary_start_timeout, detection by a replica 0 to
+    loop_wait, lock and promotion 0.1 to 2 s. Node killed: the lease expires after ttl - loop_wait to ttl, then as
+    above. Pigsty's last phase, the load balancer's health checks, is omitted: labkit's writers find the primary
+    themselves.
+    """
+    server = 0.1, loop_wait + primary_start_timeout + loop_wait + 2
+    node = ttl - loop_wait + 0.1, ttl + loop_wait + 2
+    return Preset(
+        _patroni_preset(ttl, loop_wait, retry_timeout, primary_start_timeout).timings,
+        {"postgres-killed": server, "node-killed": node},
+        "https://pigsty.io/docs/concept/ha/failure",
+        {
+            "postgres-killed": {"detected": (0, loop_wait), "promoted": server},
+            "node-killed": {"detected": (ttl - loop_wait, ttl + loop_wait), "promoted": node},
+        },
+    )
+
+
+def _pg_auto_failover_preset(
+    period: int, timeout: int, retries: int, delay: int, unhealthy: int, demote: int, grace: int, partition: int
+) -> Preset:
+    """Build a pg_auto_failover preset, with the bounds from its documentation. `partition` is in s, the rest in ms.
+
+    According to the FAQ, an unavailable node is replaced after `unhealthy` plus "the delay between health checks and
+    the retry policy". According to the configuration reference, the promotion then waits for `demote`.
+    """
+    checks_ms, min_outage_ms = period + retries * delay, unhealthy + demote
+    return Preset(
+        {
+            "health_check_period": period,
+            "health_check_timeout": timeout,
+            "health_check_max_retries": retries,
+            "health_check_retry_delay": delay,
+            "node_considered_unhealthy_timeout": unhealthy,
+            "primary_demote_timeout": demote,
+            "startup_grace_period": grace,
+            "network_partition_timeout": partition,
+        },
+        {"node-killed": (min_outage_ms / 1000, (min_outage_ms + checks_ms) / 1000)},
+        "https://pg-auto-failover.readthedocs.io/en/latest/faq.html",
+        {"node-killed": {"detected": (unhealthy / 1000, (unhealthy + checks_ms) / 1000)}},
+    )
+
+
+def _validate_pg_auto_failover_sync(mode: Replication, replicas: int) -> str:
+    """Return why pg_auto_failover does not support this synchronous replication setting; empty if it does.
+
+    number_sync_standbys is the k of ANY k, and the monitor rejects a k that needs every replica.
+    """
+    if mode.mode == "FIRST":
+        return "pg_auto_failover has no FIRST k; it has ANY k"
+    if mode.mode == "ANY" and mode.k >= replicas:
+        needs = f"pg_auto_failover takes ANY {mode.k} with {count(mode.k + 1, 'replica')} or more, there "
+        return f"{needs}{'is' if replicas == 1 else 'are'} {replicas}: writes must go on when one fails"
+    return ""
+
+
+def _repmgr_preset(monitor_interval_secs: int, reconnect_attempts: int, reconnect_interval: int) -> Preset:
+    """Build a repmgr preset, with the bounds from repmgr's documentation.
+
+    repmgrd checks the primary every monitor_interval_secs, then retries reconnect_attempts times "before initiating a
+    failover", with "an interval of reconnect_interval seconds between each reconnection attempt". The promotion may
+    take promote_check_timeout, 60 s. Without fencing (`_with_fencing`), a partitioned old primary keeps accepting
+    writes alongside the new one. repmgr never rejoins an old primary automatically.
+    """
+    retries_s = max(0, reconnect_attempts - 1) * reconnect_interval
+    detection = retries_s, monitor_interval_secs + retries_s
+    bounds = retries_s, detection[1] + 60
+    return Preset(
+        {
+            "monitor_interval_secs": monitor_interval_secs,
+            "reconnect_attempts": reconnect_attempts,
+            "reconnect_interval": reconnect_interval,
+        },
+        {"postgres-killed": bounds, "node-killed": bounds},
+        "https://www.repmgr.org/docs/current/repmgrd-basic-configuration.html",
+        {"postgres-killed": {"detected": detection}, "node-killed": {"detected": detection}},
+    )
+
+
+def _with_fencing(preset: Preset, check_s: int, timeout_s: int, sender_ms: int) -> Preset:
+    """Add the fencing from repmgr's manual, "Monitoring standby disconnections on the primary node", to a preset.
+
+    The primary's repmgrd checks pg_stat_replication every `check_s`, and stops its server once no replica has been
+    listed for `timeout_s`. An unresponsive replica stays listed for wal_sender_timeout. The replicas do not wait for
+    the fencing, so the sum of the three must be shorter than a failover.
+    """
+    fence = {
+        "child_nodes_check_interval": check_s,
+        "child_nodes_disconnect_timeout": timeout_s,
+        "wal_sender_timeout": sender_ms,
+    }
+    return replace(preset, timings={**preset.timings, **fence})
+
+
+_REPMGR_DEFAULT = _repmgr_preset(monitor_interval_secs=2, reconnect_attempts=6, reconnect_interval=10)
+# repmgr also accepts reconnect_attempts=0, but that is no faster: the first attempt follows the failure immediately.
+_REPMGR_FASTEST = _repmgr_preset(monitor_interval_secs=1, reconnect_attempts=1, reconnect_interval=0)
+
+BUILTIN = ManagerDeclaration(
+    "labkit",
+    "labkit's own steps",
+    "one watcher of all nodes",
+    {
+        # The interval between queries to the primary, and their timeout. After a timeout the query is retried once
+        # on a new connection, with the same timeout.
+        DEFAULT_PRESET: Preset({"interval_ms": 20, "patience_ms": 1000}),
+        FASTEST_PRESET: Preset({"interval_ms": 5, "patience_ms": 100}),
+    },
+    least={"interval_ms": 5, "patience_ms": 100},
+    lacks={"agent": "the built-in manager has one watcher for all nodes"},
+)
+PATRONI = ManagerDeclaration(
+    "patroni",
+    "Patroni",
+    "etcd",
+    {
+        DEFAULT_PRESET: _patroni_preset(30, 10, 10, 300),
+        FASTEST_PRESET: _patroni_preset(20, 1, 3, 0),
+        "pigsty-fast": _pigsty_preset(20, 5, 5, 15),
+        "pigsty-norm": _pigsty_preset(30, 5, 10, 25),
+        "pigsty-safe": _pigsty_preset(60, 10, 20, 45),
+        "pigsty-wide": _pigsty_preset(120, 20, 30, 95),
+    },
+    least={"ttl": 20, "loop_wait": 1, "retry_timeout": 3},
+    rule=_validate_patroni_timings,
+)
+PG_AUTO_FAILOVER = ManagerDeclaration(
+    "pg_auto_failover",
+    "pg_auto_failover",
+    "a monitor",
+    {
+        DEFAULT_PRESET: _pg_auto_failover_preset(5000, 5000, 2, 2000, 20_000, 30_000, 10_000, 20),
+        # pg_auto_failover accepts 1 ms for every timing. But a node reports once a second, and not at all while its
+        # server restarts, so an unhealthy timeout below 3 s would exclude replicas from elections.
+        # primary_demote_timeout is the time that an old primary gets to stop itself, and may be too short: a
+        # partitioned old primary may still accept writes when the new one starts to.
+        FASTEST_PRESET: _pg_auto_failover_preset(1000, 1000, 1, 500, 3000, 2000, 1000, 2),
+    },
+    least=dict.fromkeys(_pg_auto_failover_preset(1, 1, 1, 1, 1, 1, 1, 1).timings, 1),
+    majors=(15,),
+    waits=_validate_pg_auto_failover_sync,
+)
+REPMGR = ManagerDeclaration(
+    "repmgr",
+    "repmgr",
+    "the database",
+    {
+        DEFAULT_PRESET: _REPMGR_DEFAULT,
+        FASTEST_PRESET: _REPMGR_FASTEST,
+        DEFAULT_PRESET + FENCED_SUFFIX: _with_fencing(_REPMGR_DEFAULT, check_s=5, timeout_s=30, sender_ms=10_000),
+        FASTEST_PRESET + FENCED_SUFFIX: _with_fencing(_REPMGR_FASTEST, check_s=1, timeout_s=1, sender_ms=2000),
+    },
+    least={"monitor_interval_secs": 1, "child_nodes_check_interval": 1, "wal_sender_timeout": 1},
+    majors=(15,),
+    lacks={"store": "repmgr keeps its state in the database itself"},
+    grows=True,
+)
+EXTERNAL = ManagerDeclaration(
+    "external",
+    "the servers' own manager",
+    "unknown",
+    {DEFAULT_PRESET: Preset()},
+    lacks=dict.fromkeys(get_args(Component), "labkit injects no faults into attached servers"),
+)
+
+MANAGER_DECLARATIONS = {manager.name: manager for manager in (BUILTIN, PATRONI, PG_AUTO_FAILOVER, REPMGR, EXTERNAL)}
+assert tuple(MANAGER_DECLARATIONS) == get_args(names.Manager)

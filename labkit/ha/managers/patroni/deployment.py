@@ -1,0 +1,211 @@
+"""The processes of a Patroni cluster and their startup: etcd, the relays, and one Patroni per node."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+
+from labkit._internal import paths
+from labkit._internal.remedies import Remedy
+from labkit.clusters import sync_replication
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.relays import control
+from labkit.clusters.system import account, background_agents, local_ports, server_files
+from labkit.errors import ClusterError
+from labkit.ha.managers import manager_record
+from labkit.ha.managers.declarations import FASTEST_PRESET, PATRONI
+from labkit.ha.managers.manager_record import ManagerRecord
+from labkit.ha.managers.patroni import configuration, etcd, interpreter
+from labkit.ha.managers.patroni.cluster import PatroniCluster
+from labkit.ha.managers.patroni.etcd import Etcd
+from labkit.ha.managers.takeover_undo import restore_cluster, save_node_state
+
+PASSWORD_NAMES = [configuration.REST_USER, "etcd"]
+_STARTUP_TIMINGS = {
+    **PATRONI.presets[FASTEST_PRESET].timings,
+    "primary_start_timeout": 300,
+}  # let the leader start slowly
+_LEADER_KEY_TTL_S, _HEALTHY_TIMEOUT_S = 60, 180.0
+# Unless it has a separate ctl login, Patroni sends its REST API password with every request to another member, and so
+# to anyone who listens on a dead member's port. Those requests are read-only and need no password.
+_ANONYMOUS_CTL_LOGIN = {"PATRONI_CTL_USERNAME": "anonymous", "PATRONI_CTL_PASSWORD": "none"}
+
+
+def allocate_ports(nodes: list[str], stores: int, taken: list[int]) -> dict[str, int]:
+    """Allocate free ports for the REST APIs and the etcd members. Raises ClusterError."""
+    purposes = [f"{node}.rest" for node in nodes]
+    purposes += [f"etcd{n}.{role}" for n in range(1, stores + 1) for role in ("client", "peer")]
+    return dict(zip(purposes, local_ports.find_free_ports(len(purposes), 0, purposes, taken), strict=True))
+
+
+def start_etcd_and_relays(cluster: Cluster, stored: ManagerRecord) -> PatroniDeployment:
+    """Start etcd and any relays if necessary, and return the deployment. Raises ClusterError, WaitTimeout."""
+    direct = PatroniDeployment(cluster, stored)
+    direct.check_ports()
+    if stored.links:
+        control.start_relays(
+            direct.folder, {node.name: node.port for node in cluster.nodes}, direct.etcd.ports, direct.cluster.rest
+        )
+    deployment = PatroniDeployment(cluster, stored)
+    deployment.etcd.start(etcd.find_etcd()[0], account.choose_server_account())
+    return deployment
+
+
+class PatroniDeployment:
+    """All processes of one Patroni cluster, running or not. `cluster` comes from the embedded provider."""
+
+    def __init__(self, cluster: Cluster, stored: ManagerRecord) -> None:
+        self.known, self.folder = stored, manager_record.read_cluster_state(cluster.name).servers
+        self._passwords = state.read_passwords(paths.clusters(), cluster.name)
+        self._relays = control.find_relays(self.folder) if stored.links else None
+        rest = {node.name: stored.ports[f"{node.name}.rest"] for node in cluster.nodes}
+        self.etcd = self._build_etcd()
+        rest_password = self._passwords[configuration.REST_USER]
+        self.cluster = PatroniCluster(cluster, rest, self.etcd.agents, self._relays, rest_password)
+
+    def _build_etcd(self) -> Etcd:
+        members = range(1, self.known.stores + 1)
+        any_node = next(name.partition(".")[0] for name in self.known.ports if name.endswith(".rest"))
+        relays = [self._relays.dcs_address(any_node, n - 1) for n in members] if self._relays else []
+        return Etcd(
+            self.folder,
+            [self.known.ports[f"etcd{n}.client"] for n in members],
+            [self.known.ports[f"etcd{n}.peer"] for n in members],
+            self._passwords["etcd"],
+            [f"{host}:{port}" for host, port in relays],
+        )
+
+    def _key(self, name: str) -> str:
+        return f"/service/{self.cluster.name}/{name}"
+
+    def leader_lease(self) -> tuple[str | None, int]:
+        """Return the holder of the leader lease and its remaining whole seconds. Raises ClusterError."""
+        return self.etcd.get_with_ttl(self._key("leader"))
+
+    def has_sync_standby(self) -> bool:
+        """Return whether the sync key in etcd names a synchronous standby. Raises ClusterError."""
+        return bool(json.loads(self.etcd.get(self._key("sync")) or "{}").get("sync_standby"))
+
+    def configure(self, changes: Mapping[str, object]) -> None:
+        """Change the dynamic configuration directly in etcd, which works without any Patroni. Raises ClusterError."""
+        config = json.loads(self.etcd.get(self._key("config")) or "{}")
+        self.etcd.put(self._key("config"), json.dumps(configuration.merge_config(config, changes)))
+
+    # --- takeover and its undoing -----------------------------------------------------------------------------------
+
+    def has_config_in_etcd(self) -> bool:
+        """Return whether etcd has the dynamic configuration, which marks the cluster as Patroni's."""
+        return self.etcd.get(self._key("config")) is not None
+
+    def take_over(self) -> None:
+        """Stop the servers and write their configuration to etcd, keeping the synchronous replication setting."""
+        with self.cluster.primary().session() as connection:
+            replication = sync_replication.read_setting(connection)
+        parameters = self.cluster.primary().settings(configuration.COMMAND_LINE_SETTINGS)
+        for node in self.cluster.nodes:
+            save_node_state(node, self.known.manager)
+            # Values set by ALTER SYSTEM would override Patroni's.
+            node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
+        for node in sorted(self.cluster.nodes, key=lambda node: not server_of(node).starts_as_primary):
+            node.control.stop()
+        self.etcd.put(
+            self._key("config"),
+            json.dumps(configuration.build_dynamic_config(_STARTUP_TIMINGS, parameters, replication)),
+        )
+
+    def undo_takeover(self) -> None:
+        """Stop Patroni, etcd and the relays, and leave the servers stopped and ready for the embedded provider."""
+        background_agents.kill_all(self.folder)
+        for node in self.cluster.nodes:
+            node.control.stop()
+        for agent in self.etcd.agents:
+            server_files.kill_and_remove(agent.folder)
+        restore_cluster(self.cluster.name, self.known.manager)
+
+    # --- startup ----------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start each Patroni that is not running, and wait until the cluster is healthy.
+
+        If no agent is running and exactly one data directory is a primary's, that node is given the leader key, because
+        any node could win an election among equals. The fastest timings are then set to speed up the start;
+        `set_timings` applies the requested ones. Raises ClusterError, WaitTimeout.
+        """
+        self._check_system_identifier()
+        idle = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
+        primaries = [node for node in idle if server_of(node).starts_as_primary]
+        if len(idle) == len(self.cluster.nodes) and len(primaries) == 1:
+            self.configure(_STARTUP_TIMINGS)
+            self.etcd.put(self._key("leader"), primaries[0].name, _LEADER_KEY_TTL_S)
+        for node in idle:
+            self._start_agent(node)
+        try:
+            self.cluster.wait_healthy(_HEALTHY_TIMEOUT_S)
+        except ClusterError:
+            exited = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
+            if not exited or any(node in idle for node in exited):
+                raise
+            for node in exited:  # these agents were already exiting when they were checked above
+                self._start_agent(node)
+            self.cluster.wait_healthy(_HEALTHY_TIMEOUT_S)
+
+    def _start_agent(self, node: Node) -> None:
+        user, server = account.choose_server_account(), server_of(node)
+        python, node_state = interpreter.find_interpreter(user), server.state
+        if not server.running():
+            server.write_settings()
+        rest_port = self.known.ports[f"{node.name}.rest"]
+        text = configuration.render_node_config(
+            self.cluster.name,
+            node_state,
+            server.binaries,
+            self._passwords,
+            rest_port=rest_port,
+            etcd=self.etcd.addresses,
+            etcd_user=etcd.USER,
+            etcd_tls=self.etcd.tls,
+            server=node.peer,
+            socket=server.socket,
+            rest=self._relays.rest_address(node.name) if self._relays else (local_ports.HOST, rest_port),
+        )
+        server_files.write_secret(configuration.config_path(node_state.folder), text, user)
+        script = configuration.wrapper_path(node_state.folder)
+        script.write_text(configuration.render_wrapper(node_state, server.binaries), encoding="utf-8")
+        script.chmod(0o700)
+        node_state.log.touch()
+        for file in (script, node_state.log):
+            user.chown(file)
+        command = [*python.command, str(configuration.config_path(node_state.folder))]
+        # Patroni logs in local time, and its log is read together with the server's, which is in UTC.
+        self.cluster.agents[node.name].start(command, user, {**python.environment, **_ANONYMOUS_CTL_LOGIN})
+
+    # --- preflight checks -------------------------------------------------------------------------------------------
+
+    def check_ports(self) -> None:
+        """Raise ClusterError if another process listens on the port of a component that is not running."""
+        for node in self.cluster.nodes:
+            if not self.cluster.agents[node.name].running():
+                local_ports.check_port_free(node.name, self.known.ports[f"{node.name}.rest"])
+                if not node.control.running():
+                    local_ports.check_port_free(node.name, node.port)
+        for agent in self.etcd.agents:
+            if not agent.running():
+                for role in ("client", "peer"):
+                    local_ports.check_port_free(agent.name, self.known.ports[f"{agent.name}.{role}"])
+
+    def _check_system_identifier(self) -> None:
+        """Raise ClusterError if the system identifier that etcd has under this name belongs to another cluster."""
+        in_etcd = self.etcd.get(self._key("initialize"))
+        node = self.cluster.nodes[0]
+        control_data = server_of(node).program("pg_controldata", "-D", server_of(node).data)
+        match = re.search(r"system identifier:\s+(\d+)", control_data)
+        if in_etcd and match and in_etcd != match[1]:
+            raise ClusterError(
+                f"etcd has another cluster under the name {self.cluster.name}: its system identifier is {in_etcd}, "
+                f"that of these servers {match[1]}",
+                remedy=Remedy("recreate", "begins again, with an empty etcd", name=self.cluster.name),
+            )

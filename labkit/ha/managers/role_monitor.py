@@ -1,0 +1,121 @@
+"""A monitor that records when each node claims to be primary, and when it first accepts a commit.
+
+Leaving recovery does not prove that a node accepts writes: its manager may keep it read-only, or its commits may wait
+for a replica that does not follow yet. The load's writers cannot show the moment either, because they hang on the old
+primary until their own timeouts expire.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Sequence
+from typing import Self
+
+import psycopg
+from psycopg import pq
+
+from labkit.clusters import sql
+from labkit.clusters.node import Node
+from labkit.errors import ClusterError
+from labkit.loadgen.routing.node_polling import poll_node
+from labkit.results.schema import PrimaryClaim
+
+_POLL_INTERVAL_S = 0.05
+_CONNECT_TIMEOUT_S = 2
+
+
+class RoleMonitor:
+    """Polls pg_is_in_recovery() on every node during a with-block, in separate threads so that a hung node delays none.
+
+    A claim lasts from the first to the last of consecutive responses that say "primary". At the start of each claim,
+    one probe transaction is committed on the writers' `table`. The probe rolls back its row, so it leaves no data, but
+    it writes WAL and waits for synchronous replicas as the writers' commits do. Times are relative to the run's
+    `epoch_ns`.
+    """
+
+    def __init__(self, nodes: Sequence[Node], table: str, epoch_ns: int) -> None:
+        self._epoch_ns = epoch_ns
+        self._spans: dict[str, list[list[int]]] = {node.name: [] for node in nodes}
+        self._is_primary: dict[str, bool] = dict.fromkeys(self._spans, False)
+        insert = f"INSERT INTO {table} (key, payload) VALUES (-1, '')"
+        self._probe_sql = f"BEGIN; SAVEPOINT probe; {insert}; ROLLBACK TO probe; COMMIT".encode()
+        self._committed: dict[tuple[str, int], int] = {}
+        self._stopping = threading.Event()
+        self._threads = [
+            threading.Thread(target=work, args=[node], name=f"claims-{node.name}")
+            for work in (self._poll_role, self._probe_commits)
+            for node in nodes
+        ]
+
+    def __enter__(self) -> Self:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopping.set()
+        for thread in self._threads:
+            thread.join()
+
+    def current_primaries(self) -> list[str]:
+        """Return the nodes whose latest response says that they are primary."""
+        return [name for name, is_primary in self._is_primary.items() if is_primary]
+
+    def list_claims(self) -> list[PrimaryClaim]:
+        """Return all claims so far in time order, each with the time of its probe commit."""
+        spans = [(begin, end, name) for name, node_spans in self._spans.items() for begin, end in node_spans]
+        return [
+            PrimaryClaim(node=name, from_ns=begin, to_ns=end, committed_ns=self._committed.get((name, begin)))
+            for begin, end, name in sorted(spans)
+        ]
+
+    def _claim_start_ns(self, node: str) -> int | None:
+        """Return the start of the node's current claim; None if it does not claim to be primary."""
+        return self._spans[node][-1][0] if self._is_primary[node] else None
+
+    def _poll_role(self, node: Node) -> None:
+        spans = self._spans[node.name]
+        for in_recovery in poll_node(node.connect, b"SELECT pg_is_in_recovery()", self._stopping):
+            is_primary, at_ns = in_recovery == "f", time.monotonic_ns() - self._epoch_ns
+            if is_primary and self._is_primary[node.name]:
+                spans[-1][1] = at_ns
+            elif is_primary:
+                spans.append([at_ns, at_ns])
+            self._is_primary[node.name] = is_primary
+
+    def _probe_commits(self, node: Node) -> None:
+        while not self._stopping.wait(_POLL_INTERVAL_S):
+            since_ns = self._claim_start_ns(node.name)
+            if since_ns is None or (node.name, since_ns) in self._committed:
+                continue
+            with (
+                contextlib.suppress(ClusterError, psycopg.Error),
+                contextlib.closing(node.connect("app", connect_timeout=_CONNECT_TIMEOUT_S)) as connection,
+            ):
+                self._try_execute(connection, b"SET client_min_messages = warning")
+                while not self._try_execute(connection, self._probe_sql):
+                    self._try_execute(connection, b"ROLLBACK")
+                    if self._stopping.wait(2 * _POLL_INTERVAL_S) or self._claim_start_ns(node.name) != since_ns:
+                        break
+                else:
+                    self._committed[node.name, since_ns] = time.monotonic_ns() - self._epoch_ns
+
+    def _try_execute(self, connection: sql.Connection, statements: bytes) -> bool:
+        """Execute statements without a timeout, and return whether they succeeded without a warning.
+
+        Raises ClusterError if the monitor is stopped meanwhile, psycopg.Error.
+        """
+        warnings: list[object] = []  # if its wait for a replica is cancelled, a commit succeeds with a warning
+        connection.pgconn.notice_handler = warnings.append
+        connection.pgconn.send_query(statements)
+        succeeded = True
+        while True:
+            while not sql.wait_for_response(connection, _POLL_INTERVAL_S):
+                if self._stopping.is_set():
+                    connection.cancel_safe(timeout=_CONNECT_TIMEOUT_S)  # or the probe would keep its lock on the table
+                    raise ClusterError("no response before the monitor stopped")
+            if (result := connection.pgconn.get_result()) is None:
+                return succeeded and not warnings
+            succeeded &= result.status == pq.ExecStatus.COMMAND_OK

@@ -1,0 +1,108 @@
+"""User-supplied shell commands that inject and repair faults on attached servers.
+
+The commands and their output may contain secrets. Both are printed to standard error with secrets masked, and neither
+appears in a stored run, a report or an error.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import tempfile
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import IO
+
+from labkit._internal.masking import mask_secrets
+from labkit._internal.progress import print_notice, print_unreported
+from labkit._internal.remedies import advice
+from labkit.clusters.node import Node
+from labkit.errors import ClusterError
+
+_SHELL = "/bin/sh"
+_TERMINATE_TIMEOUT_S = 2.0
+_TAIL_BYTES, _TAIL_LINES = 65_536, 10
+
+
+def node_variables(prefix: str, node: Node | None) -> dict[str, str]:
+    """Return environment variables with a node's name, host and port. Their values are empty if `node` is None."""
+    values = (node.name, node.host, str(node.port)) if node else ("", "", "")
+    return dict(zip((prefix, f"{prefix}_HOST", f"{prefix}_PORT"), values, strict=True))
+
+
+@dataclass(frozen=True)
+class UserCommand:
+    """A user's shell command. `name` is the parameter that supplied it."""
+
+    name: str
+    text: str = field(repr=False)
+    deadline_s: float
+
+    def problems(self) -> list[str]:
+        """Return the reasons why the shell could not run the command, without running it."""
+        if "\0" in self.text:
+            return [f"{self.name}: it has a NUL character"]
+        syntax_check = subprocess.run(
+            [_SHELL, "-n", "-c", self.text], stdin=subprocess.DEVNULL, capture_output=True, check=False
+        )
+        return [f"{self.name}: {_SHELL} finds a syntax error in it; check its quotes"] * bool(syntax_check.returncode)
+
+    def show(self) -> None:
+        print_unreported(f"{self.name}: {mask_secrets(self.text)}")
+
+    def run(self, variables: Mapping[str, str], *, finish: bool = False) -> None:
+        """Run the command. Raises ClusterError if it fails or times out. With `finish`, only a second Ctrl-C stops it.
+
+        Background processes that the command leaves behind, such as a server that it started, keep running.
+        """
+        # Use a file, because a background process would keep a pipe open, and a new session, so that only labkit
+        # receives the terminal's Ctrl-C.
+        with tempfile.TemporaryFile() as output:
+            process = subprocess.Popen(
+                [_SHELL, "-c", self.text],
+                env={**os.environ, **variables},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+            try:
+                self._wait(process, output)
+            except KeyboardInterrupt:
+                if finish:
+                    print_notice(f"waiting for {self.name} to end; another Ctrl-C ends it")
+                    self._wait(process, output)
+                raise
+            finally:
+                if finish and process.poll() is None:
+                    print_notice(f"{self.name} is cut short: check your servers")
+                _terminate(process)
+
+    def _wait(self, process: subprocess.Popen[bytes], output: IO[bytes]) -> None:
+        try:
+            if not (status := process.wait(self.deadline_s)):
+                return
+            outcome = f"ended with exit status {status}" if status > 0 else f"was ended by signal {-status}"
+            hint = "correct it, or append `|| true` if it is meant to fail, as ssh is when its host dies"
+        except subprocess.TimeoutExpired:
+            outcome = f"did not end within {self.deadline_s:g} s, and was killed"
+            hint = "raise command_s, or have the command end by itself"
+        size = os.fstat(output.fileno()).st_size
+        tail = os.pread(output.fileno(), _TAIL_BYTES, max(0, size - _TAIL_BYTES)).decode(errors="replace")
+        # Skip a truncated first line: it may have lost the keyword by which a secret is recognized.
+        for line in tail.splitlines()[size > _TAIL_BYTES :][-_TAIL_LINES:]:
+            print_unreported(f"{self.name} said: {mask_secrets(line)[:500]}")
+        raise ClusterError(f"{self.name} {outcome}", remedy=advice(hint))
+
+
+def _terminate(process: subprocess.Popen[bytes]) -> None:
+    """Terminate a command that is still running, together with its process group."""
+    if process.poll() is not None:
+        return
+    for signum in (signal.SIGTERM, signal.SIGKILL):
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # PermissionError: only sudo's processes remain
+            os.killpg(process.pid, signum)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(_TERMINATE_TIMEOUT_S)

@@ -1,0 +1,117 @@
+"""`labkit.cluster()`: create a temporary cluster, prepare it for an application, and delete it afterwards."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import socket
+import sys
+from collections.abc import Iterator, Mapping
+
+from psycopg.sql import SQL, Identifier
+
+from labkit._internal import frozen_time, paths
+from labkit._internal.progress import log
+from labkit._internal.remedies import set_variable
+from labkit.clusters.node import DATABASE, USERS
+from labkit.clusters.providers import checks
+from labkit.clusters.providers.declarations import EMBEDDED
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import local_ports
+from labkit.errors import ClusterError
+from labkit.ha import leases
+from labkit.ha.temporary.cluster import TemporaryCluster
+from labkit.ha.temporary.snapshot import Trash
+
+DEFAULT_SETTINGS = {
+    "synchronous_commit": "on",  # PostgreSQL's default: a killed server keeps every acknowledged commit
+    "fsync": "off",  # matters only if the machine fails, and then the test is over
+    "shared_buffers": "32MB",
+    "wal_retrieve_retry_interval": "50ms",
+}
+"""Overrides of configs/postgresql/, which is tuned for benchmarks."""
+_HBA_ANY_ROLE = "host all all samehost scram-sha-256\n"
+passwords: set[str] = set()
+"""The passwords of all temporary clusters of this process: the pytest plugin keeps them out of its reports."""
+
+
+@contextlib.contextmanager
+def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> Iterator[TemporaryCluster]:
+    """Create a cluster on this machine for a with-block: a primary `pg1` and its replicas `pg2` ….
+
+        with labkit.cluster(replicas=2) as c:
+            c.primary().kill()
+            new = c.failover()
+
+    The cluster has its own name and ports. It is deleted at the end, even if this process is killed. `settings` are
+    PostgreSQL settings for every node. Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot
+    run servers.
+    """
+    name, all_settings = leases.unique_name(), DEFAULT_SETTINGS | dict(settings or {})
+    checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
+    frozen_time.use_real_time()
+    with _reserve_ports(replicas + 2) as ports, leases.reserve_temporary(EMBEDDED.name, name):
+        log.info("making cluster %s", name)
+        created = EmbeddedProvider().up(ClusterSpec(name, replicas, ports[1], all_settings))
+        passwords.update(state.read_passwords(paths.clusters(), name).values())
+        folder = server_of(created.nodes[0]).state.folder.parent
+        with contextlib.closing(Trash(folder / "trash")) as trash:
+            ready = TemporaryCluster(created, folder, ports[0], trash)
+            _prepare_for_application(ready)
+            try:
+                yield ready
+            finally:
+                frozen_time.use_real_time()
+
+
+def _prepare_for_application(created: TemporaryCluster) -> None:
+    """Make the application's role own its database, let any role log in, and route replication through the relays."""
+    primary, *replicas = created.nodes
+    app = Identifier(USERS["app"])
+    for node in created.nodes:
+        server_of(node).add_hba_lines(_HBA_ANY_ROLE)
+        node.reload()
+    for node in replicas:
+        node.repoint(primary)
+    with primary.session() as connection:
+        connection.execute("SET synchronous_commit = local")
+        connection.execute(SQL("ALTER ROLE {} CREATEDB").format(app))
+        connection.execute(SQL("ALTER DATABASE {} OWNER TO {}").format(Identifier(DATABASE), app))
+        connection.execute(SQL("GRANT CONNECT, TEMPORARY ON DATABASE {} TO PUBLIC").format(Identifier(DATABASE)))
+        connection.execute(SQL("ALTER SCHEMA public OWNER TO {}").format(app))
+        connection.execute("GRANT USAGE ON SCHEMA public TO PUBLIC")
+    created.wait_for_catchup()
+
+
+@contextlib.contextmanager
+def _reserve_ports(count: int) -> Iterator[range]:
+    """Reserve `count` consecutive free ports, so that parallel tests cannot take them while a server is down.
+
+    On Linux, a socket that is bound but not listening makes its port look taken, yet a server can still listen there
+    once both have SO_REUSEADDR (socket(7)). On other systems the ports are only checked, not reserved. Raises
+    ClusterError, BadInput.
+    """
+    allowed = local_ports.port_range()
+    starts = range(allowed.start, allowed.stop - count + 1)
+    for first in random.SystemRandom().sample(starts, len(starts)):  # tests may seed `random` alike in all workers
+        with contextlib.ExitStack() as sockets:
+            ports = range(first, first + count)
+            if all(_try_bind(sockets.enter_context(socket.socket()), port) for port in ports):
+                if sys.platform != "linux":
+                    sockets.close()
+                yield ports
+                return
+    reason = f"no {count} free ports in a row between {allowed[0]} and {allowed[-1]}"
+    raise ClusterError(reason, remedy=set_variable("LABKIT_PORTS", "a wider range, such as 20000-20999"))
+
+
+def _try_bind(holder: socket.socket, port: int) -> bool:
+    try:
+        holder.bind((local_ports.HOST, port))
+    except OSError:
+        return False
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return True

@@ -1,0 +1,153 @@
+"""Parses the entries of PostgreSQL's three log formats: csvlog, jsonlog and stderr."""
+
+from __future__ import annotations
+
+import csv
+import itertools
+import math
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from labkit.loadgen.capture.json_logs import MAX_LINE_CHARS, Record
+from labkit.loadgen.capture.log_wrappers import (
+    CSVLOG,
+    DAMAGED,
+    FIELDS,
+    NOT_POSTGRESQL_FORMAT,
+    SEVERITIES,
+    LogItem,
+    Origin,
+    peek,
+    unwrap,
+)
+
+_DATABASE, _PID, _SESSION, _SEVERITY, _MESSAGE, _DETAIL = 2, 3, 5, 11, 13, 14  # columns of csvlog
+_SQLSTATE: Final = r"(?:(?![A-Z]{5})[0-9A-Z]{5}: )?"  # with log_error_verbosity = verbose
+_CALL_KEYWORD: Final = r"(?:duration:|statement:|execute|[Pp]arameters:)\s"
+_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):(  | (?={_SQLSTATE}{_CALL_KEYWORD})){_SQLSTATE}")
+_COLLAPSED_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):( ){_SQLSTATE}")
+"""Web consoles collapse the two spaces after the severity."""
+_DATABASE_PATTERNS: Final = [
+    (sign, re.compile(pattern))
+    for sign, pattern in (
+        ('"', r'\b(?:db|database|dbname|datname) ?= ?"([^"]*)"'),  # Heroku
+        ("=", r"\bdb=([^,=]*),user="),  # Cloud SQL, pgBadger
+        ("=", r"\b(?:db|database|dbname|datname)=[\[']?([^\s,;\]']*)"),
+        ("@", r"\S@(?![\d.]+\s)([^\s:,@/\[\]()]+)(?::\[\d+\]:| +)$"),  # Debian, Amazon RDS
+        ("@", r"[\w\]]@\[?(?![\d.]+(?![\w-])|local\])([\w$.-]++)(?!@)"),  # %u@%d anywhere, but not %u@%h
+    )
+]
+"""Patterns for %d in log_line_prefix, each with a character whose absence quickly rules the pattern out."""
+_PLAIN_PID: Final = re.compile(r"\[(\d+)\]")
+_SESSION_ID: Final = re.compile(
+    r'\[(\d+)-\d+\]|\b(?:pid|proc|process|p) ?[=:] ?"?(\d+)|\b([0-9a-f]{8}\.[0-9a-f]+)\b|\s\((\d+)\)'
+    r"|:\d\d(?:\.\d+)? [A-Z]{2,5} (\d+) "
+)
+"""The other usual ways to write %p or %c in log_line_prefix."""
+_SYSLOG_CONTINUATION: Final = re.compile(r"\[\d+\]: \[\d+-(?!1\])\d+\] ")
+"""Matches a continuation chunk after a syslog header that was not recognised."""
+
+
+class LogEntry(NamedTuple):
+    """One log message. In stderr format, DETAIL and similar fields are separate entries. Unknown values are empty."""
+
+    severity: str
+    message: str
+    detail: str
+    database: str
+    session: str
+    is_complete: bool = True
+
+
+def parse_entries(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
+    """Detect the wrappers and the format of a log, and yield its entries. Count everything else in `skipped`."""
+    head, items = peek(unwrap(lines, skipped))
+    if any(map(CSVLOG.match, head)):
+        return _parse_csvlog((item for item in items if isinstance(item, str)), skipped)
+    return _parse_stderr(items, skipped)
+
+
+def _parse_json_record(record: Record) -> LogEntry:
+    """Convert a record of jsonlog, or of CloudNativePG, which uses csvlog's column names."""
+
+    def value(*keys: str) -> str:
+        return next((str(record[key]) for key in keys if record.get(key)), "")
+
+    message = "AUDIT: " if "audit" in record else value("message")
+    session = value("session_id", "pid", "process_id")
+    return LogEntry(value("error_severity"), message, value("detail"), value("dbname", "database_name"), session)
+
+
+def _parse_csvlog(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
+    for first in lines:  # the file may begin within a quoted value
+        if CSVLOG.match(first):
+            lines = itertools.chain([first], lines)
+            break
+        skipped[NOT_POSTGRESQL_FORMAT] += bool(first.strip())
+    rows, limit = csv.reader(lines), csv.field_size_limit(MAX_LINE_CHARS)
+    try:
+        while True:
+            try:
+                row = next(rows, None)
+            except csv.Error:
+                row = [""]
+            if row is None:
+                return
+            if len(row) <= _DETAIL:
+                skipped[DAMAGED] += bool(row)
+            else:
+                yield LogEntry(row[_SEVERITY], row[_MESSAGE], row[_DETAIL], row[_DATABASE], row[_SESSION] or row[_PID])
+    finally:
+        csv.field_size_limit(limit)
+
+
+def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[LogEntry]:
+    """Join each entry with its continuation lines, which begin with a tab. JSON records may be among the lines."""
+    origin, severity, database, session, lines = Origin(""), "", "", "", list[str]()
+    min_tabs, has_two_spaces = math.inf, False
+    for item in itertools.chain(items, [origin]):
+        label = None
+        if isinstance(item, str):
+            if item.startswith("\t") or not item.strip():
+                if lines:
+                    lines.append(item.removeprefix("\t"))
+                else:
+                    skipped[NOT_POSTGRESQL_FORMAT] += bool(item.strip())
+                continue
+            if label := _LABEL.search(item) or (None if has_two_spaces else _COLLAPSED_LABEL.search(item)):
+                # Inside an unrecognised wrapper, a continuation line of a value may look like a new entry.
+                before = item[: label.start()]
+                tabs = before.count("\t") + before.count("#011")
+                min_tabs = min(min_tabs, tabs)
+                label = None if tabs > min_tabs or _SYSLOG_CONTINUATION.search(before) else label
+        if lines:
+            is_complete = bool(label) if isinstance(item, str) else lines[-1].endswith("\n")
+            yield LogEntry(severity, "".join(lines), "", database, session, is_complete)
+            lines = []
+        if isinstance(item, Origin):
+            origin = item
+        elif isinstance(item, dict):
+            yield _parse_json_record(item)
+        elif label:
+            severity, prefix, lines = label[1], item[: min(label.start(), 1000)], [item[label.end() :]]
+            database = _extract_database(prefix)
+            # A field directly follows its message, unless a collector has stored it as a separate record.
+            if severity not in FIELDS or _PLAIN_PID.search(prefix):
+                session = _extract_session(prefix, origin)
+            has_two_spaces |= label[2] == "  "
+        else:
+            skipped[NOT_POSTGRESQL_FORMAT] += 1
+
+
+def _extract_database(prefix: str) -> str:
+    patterns = (pattern for marker, pattern in _DATABASE_PATTERNS if marker in prefix)
+    name = next((match[1] for pattern in patterns if (match := pattern.search(prefix))), "")
+    return "" if name in ("unknown", "[unknown]") else name
+
+
+def _extract_session(prefix: str, origin: Origin) -> str:
+    match = _PLAIN_PID.search(prefix) or (None if origin.pid else _SESSION_ID.search(prefix))
+    pid = match[match.lastindex or 0] if match else origin.pid
+    return pid and f"{origin.source} {pid}"

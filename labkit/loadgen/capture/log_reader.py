@@ -1,0 +1,223 @@
+"""Reads server log files: joins each statement with its parameters and duration, and counts all entries by kind."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import itertools
+import math
+import re
+import sqlite3
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, TextIO, cast
+
+from labkit._internal import text_files
+from labkit._internal.units import count
+from labkit.errors import BadInput
+from labkit.loadgen.capture.json_logs import MAX_LINE_CHARS
+from labkit.loadgen.capture.log_entries import LogEntry, parse_entries
+from labkit.loadgen.capture.log_wrappers import FIELDS, strip_markup
+from labkit.loadgen.capture.normalization import INVALID_UTF8, StatementCounts
+
+# The kinds of log entries. These strings are JSON keys in the output of `labkit capture --json`.
+STATEMENTS: Final = "statements"
+DURATIONS: Final = "durations of these statements"
+UNMATCHED: Final = "durations of parse, bind or an unknown statement"
+AUDIT: Final = "pgAudit entries"
+OTHER: Final = "other server messages"
+_PROTOCOL_STEPS: Final = "parse, bind and fetch steps"
+
+_MESSAGE: Final = re.compile(
+    r"(?:duration: (?P<ms>\d+(?:\.\d+)?) ms\s*)?"
+    r"(?:(?P<kind>statement(?=:)|execute fetch from|execute|parse|bind)(?: [^\n]*?)??:\s|\Z)"
+)
+_CONNECTED: Final = re.compile(r"connection authorized: user=\S+ database=(\S+)")
+_FIELDS: Final = FIELDS.split("|")
+_MAX_SESSIONS: Final = 10_000
+_PARAMETER: Final = re.compile(r"(\$\d+) = (NULL|'(?:[^']++|'')*+')")
+_TRUNCATED: Final = (
+    "may be truncated: the log ends there, a syslog chunk is missing, or the next line is not as PostgreSQL wrote it; "
+    "use the server's own log file"
+)
+_ENABLE_LOGGING: Final = "set log_min_duration_statement = 0"
+_NO_STATEMENT_CAUSES: Final = {
+    AUDIT: f"labkit does not read pgAudit's entries; {_ENABLE_LOGGING}",
+    UNMATCHED: f"log_duration logs durations without their statements; {_ENABLE_LOGGING}",
+    OTHER: f"{_ENABLE_LOGGING}, with messages in English (lc_messages = 'C')",
+}
+_UNKNOWN_FORMAT: Final = (
+    "labkit reads stderr, csvlog and jsonlog, also from syslog, Docker, Heroku, Cloud SQL and CloudNativePG; "
+    f"{_NO_STATEMENT_CAUSES[OTHER]}"
+)
+
+
+@dataclass
+class LogReader:
+    """Counts the statements in log files. `encoding` applies to non-UTF-8 entries; by default it is guessed."""
+
+    counts: StatementCounts
+    encoding: str = ""
+    quickest_ms: float = math.inf
+    untimed: int = 0
+    guessed: dict[str, str] = field(default_factory=dict)
+    """The encodings that were guessed, by file name."""
+    tally: Counter[str] = field(default_factory=Counter)
+    """The number of entries of each kind."""
+
+    def read(self, file: Path) -> int:
+        """Count the calls in a file, and return their number. Raises BadInput."""
+        before = self.tally[STATEMENTS]
+        try:
+            with text_files.open_text(file, "utf-8" if self.encoding else "") as text:
+                for call in join_calls(parse_entries(_read_lines(file, text.stream), self.tally), self.tally):
+                    self._count_call(call)
+        except sqlite3.Error as error:
+            raise BadInput(f"{file} cannot be sorted in a temporary file: {error}; set TMPDIR") from error
+        if text.guessed_encoding:
+            self.guessed[file.name] = text.guessed_encoding
+        return self.tally[STATEMENTS] - before
+
+    @property
+    def notes(self) -> list[str]:
+        notes = [
+            f"Warning: {name} is not in UTF-8, and {encoding} was guessed. If values look wrong, use --encoding."
+            for name, encoding in self.guessed.items()
+        ]
+        if 0 < self.untimed < self.tally[STATEMENTS] or (self.untimed and self.tally[UNMATCHED]):
+            notes.append(
+                f"{count(self.untimed, 'statement has', 'statements have')} no duration, so the shares of time are "
+                "incomplete. Set log_min_duration_statement = 0, and put [%p] in log_line_prefix."
+            )
+        if 0.5 <= self.quickest_ms < math.inf:
+            notes.append(
+                f"The quickest call in the log took {self.quickest_ms:g} ms. If log_min_duration_statement was above "
+                "0, quicker calls are missing, and the weights are those of slow calls."
+            )
+        return notes
+
+    def no_statements_error(self, files: Iterable[Path]) -> BadInput:
+        """Return the error for logs that hold no statement, with the cause that their entries suggest."""
+        cause = next((cause for kind, cause in _NO_STATEMENT_CAUSES.items() if self.tally[kind]), _UNKNOWN_FORMAT)
+        return BadInput(
+            f"no statement was found in {', '.join(map(str, files))}: {cause}\n{summarize_entry_counts(+self.tally)}"
+        )
+
+    def _count_call(self, call: LoggedCall) -> None:
+        database = call.database
+        self.untimed += not (call.is_timed or call.time_ms)
+        if call.is_timed:  # only these calls are filtered by log_min_duration_statement
+            self.quickest_ms = min(self.quickest_ms, call.time_ms)
+        with contextlib.suppress(UnicodeError, LookupError):
+            database = self._decode(database)
+        if not call.is_complete:  # a DELETE may have lost its WHERE
+            return self.counts.add_unusable(_TRUNCATED, 1, call.time_ms, database)
+        try:
+            sql, detail = self._decode(call.sql), self._decode(call.detail)
+        except (UnicodeError, LookupError):
+            why = f"not in {self.encoding or 'UTF-8'}; name the encoding of the log, as in --encoding latin1"
+            return self.counts.add_unusable(why, 1, call.time_ms, database)
+        parameters = dict(_PARAMETER.findall(detail)) if detail[:11].lower() == "parameters:" else {}
+        return self.counts.add_logged(sql, parameters, call.time_ms, database)
+
+    def _decode(self, text: str) -> str:
+        """Decode one entry's non-UTF-8 bytes. Each database logs in its own encoding, so a log may mix several."""
+        if text.isascii() or not INVALID_UTF8.search(text):
+            return text
+        return text.encode(errors="surrogateescape").decode(self.encoding or "utf-8")
+
+
+@dataclass
+class LoggedCall:
+    """One logged execution of a statement. `is_timed` is true if its duration was logged in the same entry."""
+
+    sql: str
+    detail: str
+    database: str
+    time_ms: float
+    is_timed: bool
+    is_complete: bool
+
+
+@dataclass
+class _Session:
+    call: LoggedCall | None = None
+    database: str = ""
+    awaits_detail: bool = False
+    awaits_duration: bool = False
+
+
+def join_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> Iterator[LoggedCall]:
+    """Join each statement with the parameters and duration that its session logs in later entries.
+
+    Yield a call when its session logs the next statement or the log ends. Count the entries by kind in `tally`.
+    """
+    sessions: OrderedDict[str, _Session] = OrderedDict()
+    running = 0  # statements without a session id whose duration is still to come
+    for entry in entries:
+        session = sessions.setdefault(entry.session, _Session())
+        sessions.move_to_end(entry.session)
+        if len(sessions) > _MAX_SESSIONS and (oldest := sessions.popitem(last=False)[1].call):
+            yield oldest
+        call, awaits_detail, session.awaits_detail = session.call, session.awaits_detail, False
+        if entry.severity in _FIELDS:
+            if call and awaits_detail and entry.severity == "DETAIL":
+                call.detail, call.is_complete = entry.message, call.is_complete and entry.is_complete
+            continue
+        match = _MESSAGE.match(entry.message) if entry.severity == "LOG" and entry.message else None
+        if not match:
+            tally[AUDIT if entry.message.startswith("AUDIT: ") else OTHER] += 1
+            if entry.severity in ("ERROR", "FATAL"):  # a statement that fails logs no duration
+                session.awaits_duration, running = False, max(0, running - (not entry.session))
+            elif entry.session and (connected := _CONNECTED.match(entry.message)):
+                session.database = connected[1]
+            continue
+        kind, sql, time_ms = match["kind"], entry.message[match.end() :], float(match["ms"] or 0)
+        if kind in ("statement", "execute"):
+            tally[STATEMENTS] += 1
+            if call:
+                yield call
+            database, is_timed = entry.database or session.database, bool(match["ms"])
+            session.call = LoggedCall(sql, entry.detail, database, time_ms, is_timed, entry.is_complete)
+            session.awaits_detail = True
+            session.awaits_duration = not is_timed and bool(entry.session or not running)
+            running += not is_timed and not entry.session
+        elif kind:
+            continues = kind == "execute fetch from" and call and call.sql == sql
+            tally[DURATIONS if continues and match["ms"] else _PROTOCOL_STEPS] += 1
+            if call and continues:
+                call.time_ms += time_ms
+                session.awaits_duration = bool(entry.session) and not match["ms"]
+        else:
+            # Only the first duration after a statement is its own: log_duration also times the next parse and bind.
+            tally[DURATIONS if call and session.awaits_duration else UNMATCHED] += 1
+            if call and session.awaits_duration:
+                call.time_ms += time_ms
+            session.awaits_duration, running = False, max(0, running - (not entry.session))
+    yield from (session.call for session in sessions.values() if session.call)
+
+
+def summarize_entry_counts(tally: Mapping[str, int]) -> str:
+    """Return a line that says how many entries were read, counted and left out, by kind."""
+    parts = [f"{sum(tally.values()):,} read"]
+    for label, is_counted in (("counted", True), ("left out", False)):
+        kinds = {kind: number for kind, number in tally.items() if (kind in (STATEMENTS, DURATIONS)) == is_counted}
+        listed = "; ".join(f"{kind}: {number:,}" for kind, number in kinds.items())
+        parts.append(f"{sum(kinds.values()):,} {label}" + f" ({listed})" * bool(kinds))
+    return f"Log entries: {', '.join(parts)}."
+
+
+def _read_lines(file: Path, stream: TextIO) -> Iterator[str]:
+    """Return the lines of a log. Bytes that are not UTF-8 and carriage returns within values are preserved."""
+    cast(io.TextIOWrapper, stream).reconfigure(errors="surrogateescape", newline="\n")
+    first = stream.readline(MAX_LINE_CHARS)
+    if re.search(r'(?:^|,)"?textPayload"?(?:,|\r?$)', first):
+        raise BadInput(f"{file} is a CSV export of Cloud Logging; download the entries as JSON")
+    lines = itertools.chain([first], iter(lambda: stream.readline(MAX_LINE_CHARS), ""))
+    if first.endswith("\r"):
+        raise BadInput(f"{file} has carriage returns as line ends; convert it with tr '\\r' '\\n'")
+    if first.endswith("\r\n"):  # a CRLF file; in any other file a carriage return is part of a value
+        return (strip_markup(line.replace("\r\n", "\n")) for line in lines)
+    return map(strip_markup, lines)

@@ -1,0 +1,279 @@
+"""Removes the wrappers that log collectors add to PostgreSQL's log: JSON, syslog headers and container prefixes.
+
+Messages that a collector has split into lines and interleaved with other output are reassembled.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from labkit.loadgen.capture import json_logs
+from labkit.loadgen.capture.json_logs import Record
+
+SEVERITIES: Final = "LOG|ERROR|FATAL|PANIC|WARNING|NOTICE|INFO|DEBUG"
+FIELDS: Final = "DETAIL|HINT|QUERY|CONTEXT|LOCATION|STATEMENT"
+_MESSAGE_START: Final = re.compile(rf"(?!\t).{{0,1000}}?(?<![A-Z])(?:{SEVERITIES}): ")
+_LABEL: Final = re.compile(rf"(?<![A-Z])(?:{SEVERITIES}|{FIELDS}): ")
+_FIRST_WORD: Final = re.compile(r"\s?\S*")
+_SYSLOG_LIMIT: Final = 900 - 3
+"""PG_SYSLOG_LIMIT in bytes, less the part of a multibyte character that may not fit."""
+_MAX_PENDING_MESSAGES: Final = 2000
+_GAP: Final = "(a fragment is missing)\n"
+"""Marks a missing chunk. As it is no entry or continuation line, the entry before it counts as incomplete."""
+
+DAMAGED: Final = "damaged"
+NOT_POSTGRESQL_FORMAT: Final = "not in PostgreSQL's log format"
+CSVLOG: Final = re.compile(r'"?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ [^ ,]+,(?:[^,]*,){2}"?\d*"?,')
+_PEEK_ITEMS: Final = 1000
+_MAX_WRAPPERS: Final = 4
+_JSON_LINE: Final = re.compile(r'\{\s*"')
+_JSON_DOCUMENT: Final = re.compile(r'(?:[`#/$].*\n)*\s*(?:\[\s*\{|\{\s*\n| \{)\s*"')
+"""An array or indented objects, possibly after a comment, a code fence or a shell prompt."""
+_COLOUR: Final = re.compile(r"\x1b\[[\d;]*m")
+_TEXT_KEYS: Final = ("log", "textPayload", "MESSAGE", "message")
+_CLOUD_SQL_PREFIX: Final = re.compile(r"(?:\S+ \S+ \S+ )?\[\d+\]: \[\d+-1\] ")
+_SYSLOG: Final = re.compile(
+    r"""(?:(?:\d+\ )?<\d+>1\ \S+\ (?P<host5424>\S+\ \S+)\ (?P<pid5424>\S+)\ \S+\ (?:-\ |(?:\[[^\]"]+"[^\]]*\])+\ )?
+        | (?:<\d+>)?(?:(?:[A-Z][a-z]{2}\ +\d\d?|\d{4}-\d\d-\d\d)[\ T][\d:.,+Z-]+\ )?
+          (?P<host>(?:[\w.-]+\ ){0,2}[\w./-]+)\[(?P<pid>[\w.-]+)\]:\ )
+      (?:\ ?(?:\[[A-Z][\w-]*\]\ )?\[(?:(?P<sequence>\d+)-)?(?P<chunk>\d{1,9})\](?:\ |$))?""",
+    re.VERBOSE,
+)
+"""The header of RFC 5424, or of RFC 3164 and `heroku logs`; then Heroku's `[BLUE]` and PostgreSQL's `[5-1]`."""
+_ESCAPE: Final = re.compile(
+    rf"#012(?=#011|\t|$|[^#]{{0,1000}}?(?:{FIELDS}):  )|#015(?=#012|$)|(?<!['\"])#011",
+)
+"""rsyslog's escapes of control characters. rsyslog does not escape `#`, so a value such as '#012345' must not match."""
+_TIME: Final = r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[-+][\d:]+)"
+_CONTAINER: Final = re.compile(
+    rf"""{_TIME}\ (?P<stream>stdout|stderr)\ (?P<tag>[PF])(?:\ |$)
+      | (?P<name>[A-Za-z][\w.-]*\ +\||\[pod/\S+\])(?:\ |$)(?:{_TIME}\ )?
+      | {_TIME}\ (?=\t|\{{"|\d{{4}}-\d\d-\d\d\ )""",
+    re.VERBOSE,
+)
+"""The prefixes of Kubernetes' CRI files, `docker compose logs`, `kubectl logs --prefix` and `--timestamps`."""
+
+
+class Origin(NamedTuple):
+    """Marks the start of a message, with the host or container that wrote it and the process id, if known."""
+
+    source: str
+    pid: str = ""
+
+
+class Fragment(NamedTuple):
+    """A line without its wrapper. `sequence` and `chunk` are syslog's `[5-2]`; a lone `[2]` is in `chunk`."""
+
+    origin: Origin
+    text: str
+    sequence: str = ""
+    chunk: int = 0
+
+
+LogItem = str | Origin | Record
+"""A line of text, the start of a message, or a record of jsonlog or CloudNativePG."""
+
+
+@dataclass
+class _Message:
+    origin: Origin
+    is_chunked: bool
+    texts: dict[int, str] = field(default_factory=dict)
+
+
+def peek(items: Iterator[LogItem]) -> tuple[list[str], Iterator[LogItem]]:
+    """Return the first text lines and an iterator over all items. Look far ahead: initdb's output may come first."""
+    head, characters = list[LogItem](), 0
+    for item in itertools.islice(items, _PEEK_ITEMS):
+        head.append(item)
+        if (characters := characters + len(item)) > json_logs.MAX_LINE_CHARS:
+            break
+    return [item for item in head if isinstance(item, str)], itertools.chain(head, items)
+
+
+def strip_markup(line: str) -> str:
+    """Remove ANSI colour codes and no-break spaces from a log entry, if any occur before its first quote."""
+    if ("\xa0" not in line and "\x1b" not in line) or "LOG:" not in line or line.startswith("\t"):
+        return line
+    unquoted = re.split("['\"$]", line, maxsplit=1)[0]
+    line = _COLOUR.sub("", line) if "\x1b" in unquoted else line
+    return line.replace("\xa0", " ") if "\xa0" in unquoted else line
+
+
+def unwrap(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator[LogItem]:
+    """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
+    for _ in range(_MAX_WRAPPERS):
+        head, items = peek(items)
+        if (fragments := _unwrap_once(head, items, skipped)) is None:
+            break
+        items = reassemble(fragments)
+    return items
+
+
+def _unwrap_once(
+    head: list[str], items: Iterator[LogItem], skipped: Counter[str]
+) -> Iterator[Fragment | Record] | None:
+    if _JSON_DOCUMENT.match("".join(line[:100] for line in head)):
+        records = json_logs.parse_document(item for item in items if isinstance(item, str))
+        return _unwrap_json(records, head, skipped)
+    for line in head:
+        if CSVLOG.match(line):
+            break
+        if _JSON_LINE.match(line):
+            return _unwrap_json(_parse_json_lines(items), head, skipped)
+        if _SYSLOG.match(line):
+            return _unwrap_syslog(items)
+        if _CONTAINER.match(line):
+            return _join_partial_lines(_unwrap_containers(items))
+    return None
+
+
+def _parse_json_lines(items: Iterable[LogItem]) -> Iterator[Record | None]:
+    """Parse each line. Text between the records, such as the server's output before its logger ran, is kept."""
+    source = ""
+    for item in items:
+        if isinstance(item, Origin):
+            source = item.source
+        elif isinstance(item, dict):
+            yield item
+        elif item.startswith("{"):
+            yield json_logs.parse_line(item)
+        else:
+            yield {"log": item, "stream": source}
+
+
+def _unwrap_json(
+    records: Iterable[Record | None], head: list[str], skipped: Counter[str]
+) -> Iterator[Fragment | Record]:
+    if any('"textPayload"' in line or '"jsonPayload"' in line for line in head):
+        records = json_logs.sort_oldest_first(records)
+    # Docker ends each complete line with a newline. Collectors that forward its records may strip all of them.
+    keeps_newlines = any('\\n"' in line for line in head)
+    return _join_partial_lines(_extract_payloads(records, skipped, keeps_newlines=keeps_newlines))
+
+
+def _extract_payloads(
+    records: Iterable[Record | None], skipped: Counter[str], *, keeps_newlines: bool
+) -> Iterator[Fragment | Record]:
+    for record in records:
+        if record is None:
+            skipped[DAMAGED] += 1
+            continue
+        origin = Origin(json.dumps([record[key] for key in ("stream", "logName", "resource") if key in record]))
+        for key in ("jsonPayload", "record"):
+            record = inner if isinstance(inner := record.get(key), dict) else record
+        key = next((key for key in _TEXT_KEYS if isinstance(record.get(key), str)), "")
+        if "error_severity" in record:
+            yield record
+        elif not key:
+            skipped[NOT_POSTGRESQL_FORMAT] += 1
+        elif key == "log" and (keeps_newlines or record[key].endswith("\n")):
+            is_terminal = record.get("stream") == "stdout"
+            yield Fragment(origin, record[key].replace("\r\n", "\n") if is_terminal else record[key])
+        else:  # one record is one message, whose further lines may have lost their tab
+            first, *rest = strip_markup(record[key]).removesuffix("\n").split("\n")
+            rest = [line if line.startswith("\t") or _CLOUD_SQL_PREFIX.match(line) else f"\t{line}" for line in rest]
+            yield Fragment(origin, "\n".join([first, *rest, ""]))
+
+
+def _join_partial_lines(fragments: Iterable[Fragment | Record]) -> Iterator[Fragment | Record]:
+    """Join the pieces of 16 KiB into which container runtimes split a long line. Only the last has a newline."""
+    partial: dict[Origin, list[str]] = {}
+    for fragment in fragments:
+        if isinstance(fragment, dict):
+            yield fragment
+            continue
+        partial.setdefault(fragment.origin, []).append(fragment.text)
+        if fragment.text.endswith("\n"):
+            yield Fragment(fragment.origin, "".join(partial.pop(fragment.origin)))
+    yield from (Fragment(origin, "".join(texts)) for origin, texts in partial.items())
+
+
+def _unwrap_containers(items: Iterable[LogItem]) -> Iterator[Fragment | Record]:
+    origin = Origin("")
+    for item in items:
+        if isinstance(item, dict):
+            yield item
+        elif isinstance(item, Origin):
+            origin = item
+        elif prefix := _CONTAINER.match(item):
+            origin, text = Origin(prefix["stream"] or prefix["name"] or ""), item[prefix.end() :]
+            yield Fragment(origin, text.removesuffix("\n") if prefix["tag"] == "P" else text)
+        else:
+            yield Fragment(origin, item)
+
+
+def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[Fragment | Record]:
+    last = Fragment(Origin(""), "")
+    for item in items:
+        if isinstance(item, dict):
+            yield item
+        elif isinstance(item, Origin):
+            last = Fragment(item, "")
+        elif header := _SYSLOG.match(item):
+            origin = Origin(header["host"] or header["host5424"], header["pid"] or header["pid5424"])
+            text = _ESCAPE.sub(lambda escape: chr(int(escape[0][1:], 8)), item[header.end() :])
+            yield (last := Fragment(origin, text, header["sequence"] or "", int(header["chunk"] or 0)))
+        else:  # a line without a header continues the previous line
+            yield last._replace(text=re.sub(r"^ +\t", "\t", item), chunk=0)
+
+
+def reassemble(fragments: Iterable[Fragment | Record]) -> Iterator[LogItem]:
+    """Yield the origin and the lines of each message, in the order in which the messages began."""
+    waiting: OrderedDict[int, _Message] = OrderedDict()
+    keys: dict[int, tuple[Origin, str]] = {}
+    latest: dict[tuple[Origin, str], _Message] = {}
+    for number, fragment in enumerate(fragments):
+        if isinstance(fragment, dict):
+            yield fragment
+            continue
+        origin, text, sequence, chunk = fragment
+        key, is_numbered = (origin, sequence), bool(sequence and chunk)
+        message = latest.get(key)
+        if message is None or (chunk in message.texts if is_numbered else _MESSAGE_START.match(text)):
+            message = latest[key] = waiting[number] = _Message(origin, is_chunked=bool(chunk))
+            keys[number] = key
+        message.texts[chunk if is_numbered else len(message.texts) + 1] = text
+        if not chunk and not text.startswith(("\t", "\n")) and not _LABEL.search(text):
+            del latest[key]  # the output of other programs must not pile up in one message
+        if len(waiting) > _MAX_PENDING_MESSAGES:
+            oldest, message = waiting.popitem(last=False)
+            if latest.get(key := keys.pop(oldest)) is message:
+                del latest[key]
+            yield from _join_chunks(message)
+    for message in waiting.values():
+        yield from _join_chunks(message)
+
+
+def _join_chunks(message: _Message) -> Iterator[LogItem]:
+    yield message.origin
+    parts: list[str] = []
+    for expected, (chunk, text) in enumerate(sorted(message.texts.items()), 1):
+        if chunk != expected:
+            parts.append(_GAP)
+            break
+        if message.is_chunked and parts and not text.startswith("\t") and not _is_field(text, message.texts[1]):
+            if _was_split(message.texts[chunk - 1], text):
+                parts[-1] = parts[-1].removesuffix("\n")
+            elif text.startswith((" ", "\n")):  # the collector expanded or trimmed the tab
+                text = f"\t{text}"
+        parts.append(text)
+    yield from re.findall(r".*\n|.+", "".join(parts))
+
+
+def _is_field(text: str, first: str) -> bool:
+    """Return whether a chunk is a line such as DETAIL: it repeats log_line_prefix, in which only numbers change."""
+    prefixes = [re.sub(r"\d+", "", line[: label.start()]) for line in (text, first) if (label := _LABEL.search(line))]
+    return len(prefixes) == 2 and prefixes[0] == prefixes[1]
+
+
+def _was_split(previous: str, text: str) -> bool:
+    """Return whether write_syslog() ended the previous chunk because the next word exceeded its limit."""
+    word = match[0] if (match := _FIRST_WORD.match(text)) else ""
+    return len((previous + word).encode(errors="replace")) > _SYSLOG_LIMIT

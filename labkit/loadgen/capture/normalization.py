@@ -1,0 +1,277 @@
+"""Normalizes SQL statements, counts their calls, and quotes constants safely for pgbench.
+
+A statement's *shape* is its text with a placeholder for each constant or parameter, as in pg_stat_statements.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from random import Random
+from typing import Final
+
+PLACEHOLDER: Final = "\0"
+"""Replaces a constant or parameter in a shape. SQL text cannot contain this character."""
+SQUASHED_LIST_SUFFIX: Final = "..."
+"""Follows a parameter that represents a list of unknown length: PostgreSQL 18's `IN ($1 /*, ... */)`."""
+NUMBER: Final = r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
+INVALID_UTF8: Final = re.compile("[\udc80-\udcff]")
+"""Matches the surrogate that represents a byte that is not valid UTF-8."""
+_MAX_STATEMENT_CHARS: Final = 100_000
+_MAX_SHAPES: Final = 20_000
+_MAX_STORED_CHARS: Final = 200_000_000
+"""The limit on the total size of stored shapes and values, so that a log of any size fits into memory."""
+
+_TOKEN: Final = re.compile(
+    rf"""(?=[-/'"$;:.\dEeBbXxNnUu])(?:
+        (?P<comment>--[^\n\r]*)
+      | (?P<block>/\*)
+      | (?P<name>"[^"]*+")
+      | (?P<text>(?<![\w$])[eE]'(?:[^'\\]++|\\.|'')*+'|(?:(?<![\w$])(?:[bBxXnN]|[uU]&))?'(?:[^']++|'')*+')
+      | (?<![\w$])(?P<parameter>\$\d+)(?P<squashed>\ /\*,\ \.\.\.\ \*/)?
+      | (?<![\w$])(?P<dollars>\$(?:[^\W\d]\w*)?\$)
+      | (?P<number>-?(?<![\w$.])(?>{NUMBER})(?!\w))
+      | (?P<colons>:+)
+      | (?P<end>;)
+      | (?P<open>['"]))""",
+    re.VERBOSE | re.DOTALL,
+)
+_COMMENT_DELIMITER: Final = re.compile(r"/\*|\*/")
+_STRING_CONTINUATION: Final = re.compile(r"(?:\s|--[^\n\r]*+)++'")
+_CREATE_WITH_BODY: Final = re.compile(r"(?is)\s*create\s+(?:(?:or\s+replace\s+)?rule\b|.*\bbegin\s+atomic\b)")
+_ESCAPED_QUOTE: Final = re.compile(r"(?<!\\)(?:\\\\)*+\\'")
+_INTERVAL: Final = re.compile(r"'-?\d+(?: (?:year|mon|day)s?\b|:\d\d:\d\d)[-+:. \dadeymnors]*'")
+_IN_LIST: Final = re.compile(rf"(?i)(\bIN\s*\(\s*{PLACEHOLDER})((?:\s*,\s*{PLACEHOLDER})+)(?=\s*\))")
+_VARIABLE: Final = re.compile(r":(?=[A-Za-z_\x80-\U0010ffff])")
+"""Matches a colon that pgbench reads as the start of a variable, even inside quotation marks."""
+_NEEDS_ESCAPING: Final = re.compile(rf"{_VARIABLE.pattern}|[\x01-\x1f\x7f]")
+_PLAIN_STRING: Final = re.compile(r"'((?:[^']++|'')*+)'")
+
+
+class UnusableStatement(Exception):
+    """A statement cannot become a script. The message is generic, because left-out statements are grouped by it."""
+
+
+@dataclass
+class CountedStatement:
+    """The totals of all calls that differ only in their constants.
+
+    Each of `samples` has one constant per placeholder in `shape`. `first` holds the constants of the first call, with
+    `$1`, `$2`, … for unknown values; it is used when there are no samples.
+    """
+
+    shape: str
+    first: tuple[str, ...]
+    database: str = ""
+    calls: int = 0
+    time_ms: float = 0.0
+    rows: int | None = None
+    samples: list[tuple[str, ...]] = field(default_factory=list)
+    sampled_from: int = 0
+    refused: str = ""
+    """The reason why the statement cannot become a script, if that is already known."""
+
+    @property
+    def text(self) -> str:
+        """The statement on one line, with $1, $2, … in place of its constants."""
+        holes = [f"${number}" for number in range(1, self.shape.count(PLACEHOLDER) + 1)]
+        return " ".join(fill_placeholders(self.shape, holes).split())
+
+
+class StatementCounts:
+    """Counts the calls of each statement, and keeps a reservoir sample of up to `max_samples` calls' constants."""
+
+    def __init__(self, max_samples: int) -> None:
+        self._statements: dict[tuple[str, str], CountedStatement] = {}
+        self._max_samples, self._rng, self._stored_chars = max_samples, Random(0), 0
+
+    def __iter__(self) -> Iterator[CountedStatement]:
+        """Iterate over the statements, most frequent first."""
+        return iter(sorted(self._statements.values(), key=lambda counted: (-counted.calls, counted.shape)))
+
+    def add_unusable(self, why: str, calls: int = 1, time_ms: float = 0.0, database: str = "") -> None:
+        """Count calls whose text is unusable, grouped by the reason."""
+        counted = self._statements.setdefault(
+            (database, PLACEHOLDER + why), CountedStatement("", (), database, refused=why)
+        )
+        counted.calls += calls
+        counted.time_ms += time_ms
+
+    def add_logged(self, sql: str, parameters: Mapping[str, str], time_ms: float, database: str) -> None:
+        """Count one logged query. If it contains several statements, its duration is split evenly among them."""
+        try:
+            if not (statements := normalize_sql(sql)):
+                raise UnusableStatement("empty, or only a comment, as in a driver's connection check")
+            if "\\'" in sql and any(_has_ambiguous_quote(*statement) for statement in statements):
+                raise UnusableStatement(
+                    "a string has \\', so its end depends on the session's standard_conforming_strings"
+                )
+        except UnusableStatement as why:
+            return self.add_unusable(str(why), 1, time_ms, database)
+        for shape, tokens in statements:
+            constants = tuple(parameters.get(token, token) for token in tokens) if parameters else tokens
+            if parameters and _INTERVAL.search("".join(constants)):
+                shape = _cast_intervals(shape, constants)
+            if is_complete := not any(map(is_parameter, constants)):
+                shape, constants = _collapse_in_lists(shape, constants)
+            if (
+                counted := self._add_calls(shape, constants, "", 1, time_ms / len(statements), database)
+            ) and is_complete:
+                self._add_sample(counted, constants)
+        return None
+
+    def add_statistics_row(self, sql: str, calls: int, time_ms: float, rows: int) -> None:
+        """Count a row of pg_stat_statements. Rows that differ in a remaining constant (ORDER BY 2) stay separate."""
+        try:
+            statements = normalize_sql(sql)
+        except UnusableStatement as why:
+            return self.add_unusable(str(why), calls, time_ms)
+        for shape, constants in statements[:1]:
+            if counted := self._add_calls(shape, constants, repr(constants), calls, time_ms, ""):
+                counted.rows = (counted.rows or 0) + rows
+        return None
+
+    def _add_calls(
+        self, shape: str, constants: tuple[str, ...], key_suffix: str, calls: int, time_ms: float, database: str
+    ) -> CountedStatement | None:
+        key = database, " ".join(shape.split()) + key_suffix
+        if (counted := self._statements.get(key)) is None:
+            if len(self._statements) >= _MAX_SHAPES or self._stored_chars > _MAX_STORED_CHARS:
+                self.add_unusable("first seen when there were too many different statements", calls, time_ms, database)
+                return None
+            counted = self._statements[key] = CountedStatement(shape, constants, database)
+            self._stored_chars += 2 * len(shape) + _estimate_size(constants)
+        counted.calls += calls
+        counted.time_ms += time_ms
+        return counted
+
+    def _add_sample(self, counted: CountedStatement, constants: tuple[str, ...]) -> None:
+        counted.sampled_from += 1
+        if len(counted.samples) < self._max_samples and (
+            self._stored_chars < _MAX_STORED_CHARS / 2 or not counted.samples
+        ):
+            counted.samples.append(constants)
+            self._stored_chars += _estimate_size(constants)
+        elif (at := int(self._rng.random() * counted.sampled_from)) < len(counted.samples):
+            self._stored_chars += _estimate_size(constants) - _estimate_size(counted.samples[at])
+            counted.samples[at] = constants
+
+
+def _has_ambiguous_quote(shape: str, constants: tuple[str, ...]) -> bool:
+    """Return whether a string's end depends on standard_conforming_strings; a wrong guess would read data as SQL."""
+    return any(
+        constant[0] in "nN'" and _ESCAPED_QUOTE.search(constant) and not before.rstrip().lower().endswith("escape")
+        for before, constant in zip(shape.split(PLACEHOLDER), constants, strict=False)
+    )
+
+
+def _cast_intervals(shape: str, constants: tuple[str, ...]) -> str:
+    """Cast interval-like parameters: the log has no types, and `now() - '3 days'` would be read as a timestamp."""
+    pieces = shape.split(PLACEHOLDER)
+    for at, constant in enumerate(constants):
+        is_bare = pieces[at].rstrip().endswith(("+", "-")) and not pieces[at + 1].lstrip().startswith("::")
+        if is_bare and _INTERVAL.fullmatch(constant):
+            pieces[at + 1] = f"::interval{pieces[at + 1]}"
+    return PLACEHOLDER.join(pieces)
+
+
+def _estimate_size(constants: tuple[str, ...]) -> int:
+    return sum(map(len, constants)) + 60 * len(constants)
+
+
+def is_parameter(constant: str) -> bool:
+    """Return whether a constant is still a parameter such as `$1`, so that its value is unknown."""
+    return constant[0] == "$"
+
+
+def normalize_sql(sql: str) -> list[tuple[str, tuple[str, ...]]]:
+    """Split `sql` into (shape, constants) per statement, dropping comments except hints. Raises UnusableStatement."""
+    if len(sql) > _MAX_STATEMENT_CHARS:
+        raise UnusableStatement(f"longer than {_MAX_STATEMENT_CHARS:,} characters")
+    sql = sql.replace(PLACEHOLDER, "")
+    statements: list[tuple[str, tuple[str, ...]]] = []
+    pieces, constants, at = list[str](), list[str](), 0
+    while token := _TOKEN.search(sql, at):
+        before, kind, piece, at = sql[at : token.start()], token.lastgroup, token[0], token.end()
+        pieces.append(before)
+        if kind == "number" and piece[0] == "-" and not before.rstrip().endswith((*"(,=<>+*/[",)):
+            pieces.append("-")  # a subtraction, not a sign
+            piece = piece[1:]
+        elif kind == "squashed":
+            piece = token["parameter"] + SQUASHED_LIST_SUFFIX
+        elif kind == "dollars" and (end := sql.find(piece, at)) >= 0:
+            piece, at = quote_literal(sql[at:end]), end + len(piece)
+        elif kind in ("dollars", "open"):
+            raise UnusableStatement("truncated within a quoted string")
+        elif kind == "text" and _STRING_CONTINUATION.match(sql, at):
+            raise UnusableStatement("a string literal is continued on another line")
+        if kind == "end":
+            if _CREATE_WITH_BODY.match("".join(pieces)):  # the rest is the body of a rule or function, and did not run
+                at = len(sql)
+                break
+            statements.append(("".join(pieces), tuple(constants)))
+            pieces, constants = [], []
+        elif kind == "block":
+            at = _end_of_comment(sql, token.start())
+            pieces.append(_VARIABLE.sub(": ", sql[token.start() : at]) if sql.startswith("+", token.end()) else " ")
+        elif kind == "name":
+            is_safe = not _VARIABLE.search(piece)
+            pieces.append(piece if is_safe else "U&" + piece.replace("\\", "\\\\").replace(":", "\\003A"))
+        elif kind == "colons":
+            pieces.append(": " if piece == ":" and not sql.startswith("=", at) else piece)  # a[1:n] is not a variable
+        elif kind != "comment":
+            pieces.append(PLACEHOLDER)
+            constants.append(piece)
+    statements.append(("".join([*pieces, sql[at:]]), tuple(constants)))
+    return [(shape.strip(), constants) for shape, constants in statements if shape.strip()]
+
+
+def _end_of_comment(sql: str, begin: int) -> int:
+    depth = 0
+    for match in _COMMENT_DELIMITER.finditer(sql, begin):
+        depth += 1 if match[0] == "/*" else -1
+        if not depth:
+            return match.end()
+    raise UnusableStatement("truncated within a comment")
+
+
+def _collapse_in_lists(shape: str, constants: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+    """Collapse each IN list into one constant, so that `IN (1, 2)` and `IN (1, 2, 3)` have the same shape."""
+    merged, taken, at = list[str](), 0, 0
+    for match in _IN_LIST.finditer(shape) if len(constants) > 1 else ():
+        begin = taken + shape.count(PLACEHOLDER, at, match.start())
+        end = begin + match[0].count(PLACEHOLDER)
+        merged += [*constants[taken:begin], ", ".join(map(escape_for_pgbench, constants[begin:end]))]
+        taken, at = end, match.end()
+    return (_IN_LIST.sub(r"\1", shape), (*merged, *constants[taken:])) if merged else (shape, constants)
+
+
+def fill_placeholders(shape: str, constants: list[str] | tuple[str, ...]) -> str:
+    first, *rest = shape.split(PLACEHOLDER)
+    return first + "".join(constant + after for constant, after in zip(constants, rest, strict=True))
+
+
+def quote_literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
+
+
+def unquote_literal(constant: str) -> str | None:
+    """Return the value of a plain string literal or number, or None for any other constant."""
+    if plain := _PLAIN_STRING.fullmatch(constant):
+        return plain[1].replace("''", "'")
+    return constant if re.fullmatch(f"-?{NUMBER}", constant) else None
+
+
+def escape_for_pgbench(constant: str) -> str:
+    """Return an equivalent literal in which control characters and pgbench's `:variable` syntax are escaped."""
+    if not _NEEDS_ESCAPING.search(constant):
+        return constant
+    if constant[0] in "nN'":
+        constant = "E" + constant.lstrip("nN").replace("\\", "\\\\")
+    escape = "\\u{:04x}" if constant[0] in "eE" else "\\{:04x}"
+
+    def escape_match(match: re.Match[str]) -> str:
+        return match[0] if match[0] == "\\\\" else escape.format(ord(match[0][-1]))
+
+    return re.sub(rf"\\\\|\\?(?:{_NEEDS_ESCAPING.pattern})", escape_match, constant)

@@ -1,0 +1,315 @@
+"""Analyses a statement with sqlglot, not on a server: the tables that it references and the role of each parameter."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import re
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final, Literal
+
+import sqlglot
+from sqlglot import exp
+from sqlglot.dialects.postgres import Postgres
+
+from labkit.loadgen.capture.normalization import PLACEHOLDER
+from labkit.loadgen.capture.server_catalogue import ColumnInfo, RelationInfo, ServerCatalogue
+
+_Node = exp.Expr
+_SCOPES: Final = (exp.Select, exp.Update, exp.Delete, exp.Insert, exp.Merge)
+_TRANSPARENT_NODES: Final = (exp.Paren, exp.Cast, exp.Lower, exp.Upper)
+_MAX_DEPTH: Final = 20
+_TYPED_LITERAL: Final = re.compile(
+    r"(?i)\b(date|interval|time(?:stamp)?(?:tz| with(?:out)? time zone)?|uuid|jsonb?)\s+\0"
+)
+
+UseKind = Literal[
+    "equal", "from", "to", "array", "element", "pattern", "stored", "step", "limit", "offset", "shown", "span", "wild"
+]
+
+
+@dataclass(frozen=True)
+class ParameterUse:
+    """The role of a parameter in a statement, and the column that it relates to.
+
+    `use` is one of:
+        equal, from, to: compared with the column for equality, as a lower bound, or as an upper bound.
+        array, element: the array in `= ANY ($1)`, or one element of a list.
+        pattern, wild: a LIKE pattern, or a wildcard that is concatenated to the pattern.
+        stored, step: stored in the column, or added to or subtracted from it.
+        limit, offset: the value of LIMIT or OFFSET.
+        shown: only returned in the result.
+        span: a time interval.
+    """
+
+    use: UseKind
+    column: ColumnInfo | None = None
+    is_cast: bool = False
+
+
+def rewrite_typed_literals(shape: str, positions: Collection[int]) -> str:
+    """Rewrite `date '…'` as `'…'::date` at these placeholders, because only a literal may follow a type name."""
+
+    def cast(match: re.Match[str]) -> str:
+        return f"{PLACEHOLDER}::{match[1]}" if shape.count(PLACEHOLDER, 0, match.start()) in positions else match[0]
+
+    return _TYPED_LITERAL.sub(cast, shape)
+
+
+@functools.lru_cache(maxsize=256)
+def parse_sql(sql: str) -> _Node | None:
+    """Return sqlglot's syntax tree, or None if sqlglot cannot parse the statement."""
+    logger = logging.getLogger("sqlglot")
+    was_disabled, logger.disabled = logger.disabled, True  # sqlglot would log the statement with its values
+    try:
+        tree = sqlglot.parse_one(sql, dialect="postgres")
+    except (sqlglot.errors.SqlglotError, RecursionError):
+        return None
+    finally:
+        logger.disabled = was_disabled
+    return None if isinstance(tree, exp.Command) else tree
+
+
+def _identifier(node: _Node | None) -> str:
+    """Return an identifier as PostgreSQL reads it: folded to lower case unless it is quoted."""
+    if isinstance(node, exp.TableAlias | exp.Column):
+        node = node.this
+    if not isinstance(node, exp.Identifier):
+        return ""
+    return node.name if node.quoted else re.sub("[A-Z]+", lambda upper: upper[0].lower(), node.name)
+
+
+def _find_cte(table: exp.Table) -> exp.CTE | None:
+    """Return the WITH query that a table name refers to, if any."""
+    node: _Node | None = None if table.db else table
+    while node is not None:
+        clause = node.args.get("with_")
+        for query in clause.expressions if clause else ():
+            if table.find_ancestor(exp.CTE) is query and not (clause and clause.args.get("recursive")):
+                break
+            if isinstance(query, exp.CTE) and _identifier(query.args["alias"]) == _identifier(table.this):
+                return query
+        node = node.parent
+    return None
+
+
+def referenced_tables(tree: _Node) -> list[tuple[str, str]]:
+    """Return (schema, name) for each referenced table or view. The schema is empty if the name is unqualified."""
+    named = (
+        table for table in tree.find_all(exp.Table) if _identifier(table.this) and not table.find_ancestor(exp.Lock)
+    )
+    return [
+        *dict.fromkeys(
+            (_identifier(table.args.get("db")), _identifier(table.this)) for table in named if not _find_cte(table)
+        )
+    ]
+
+
+def filter_function_names(tree: _Node, words: Iterable[str]) -> list[str]:
+    """Return the entries of `words` that are function names."""
+    parser = Postgres.parser_class
+    names = {*parser.FUNCTIONS, *parser.FUNCTION_PARSERS, *(call.name.upper() for call in tree.find_all(exp.Anonymous))}
+    return [word for word in words if word.upper() in names]
+
+
+class ColumnResolver:
+    """Resolves names through aliases, subqueries and views to table columns. Without a catalogue it finds none."""
+
+    def __init__(self, catalogue: ServerCatalogue | None) -> None:
+        self._catalogue = catalogue
+
+    def parameter_uses(self, tree: _Node) -> dict[int, ParameterUse]:
+        """Return the role of each parameter by its number, omitting parameters whose role is unclear."""
+        numbered = (parameter for parameter in tree.find_all(exp.Parameter) if parameter.name.isdecimal())
+        return {int(parameter.name): use for parameter in numbered if (use := self._classify(parameter))}
+
+    def _classify(self, parameter: _Node) -> ParameterUse | None:
+        if _must_be_repeated(parameter):
+            return None
+        node, is_cast = parameter, False
+        while isinstance(node.parent, _TRANSPARENT_NODES):
+            node, is_cast = node.parent, is_cast or isinstance(node.parent, exp.Cast)
+        role = self._use_from_parent(node)
+        guessed: tuple[UseKind, ColumnInfo | None] | None = ("span", None) if self._is_interval(node) else None
+        guessed = guessed or self._use_in_pattern(node)
+        if guessed and not modifies_existing_rows(parameter.root()):
+            role = guessed
+        return role and ParameterUse(*role, is_cast)
+
+    def _is_interval(self, node: _Node) -> bool:
+        """Return whether `node` is an interval that is added or subtracted.
+
+        Without a cast, the operand in `now() - $1` could also be a timestamp, unless the result is used as one.
+        """
+        total = node.parent
+        if not isinstance(total, exp.Add | exp.Sub):
+            return False
+        if isinstance(node, exp.Cast):
+            return isinstance(node.this, exp.Parameter) and node.to.sql().startswith("INTERVAL")
+        is_from_now = isinstance(total.this, exp.CurrentTimestamp | exp.CurrentDate | exp.Localtimestamp)
+        while isinstance(total.parent, exp.Paren):
+            total = total.parent
+        _, column = self._use_from_parent(total) or ("", None)
+        return is_from_now and column is not None and column.category == "D"
+
+    def _use_in_pattern(self, node: _Node) -> tuple[UseKind, ColumnInfo | None] | None:
+        """Classify part of a LIKE pattern: the text is the middle of `$1 || $2 || $3`, or the first of `$1 || $2`."""
+        pattern = node
+        while isinstance(pattern.parent, (exp.DPipe, *_TRANSPARENT_NODES)):
+            pattern = pattern.parent
+        if not isinstance(pattern.parent, exp.Like | exp.ILike) or pattern.arg_key != "expression":
+            return None
+        parts = [*pattern.find_all(exp.Parameter, bfs=False)]
+        is_text = any(child is parts[(len(parts) - 1) // 2] for child in node.walk())
+        return self._use_with_column("pattern" if is_text else "wild", pattern.parent.this)
+
+    def _use_from_parent(self, node: _Node) -> tuple[UseKind, ColumnInfo | None] | None:
+        parent = node.parent
+        if isinstance(parent, exp.Limit | exp.Fetch):
+            return "limit", None
+        if isinstance(parent, exp.Offset):
+            return "offset", None
+        if isinstance(parent, exp.Select | exp.Alias | exp.Count) and node.arg_key in ("expressions", "this"):
+            query = node.find_ancestor(exp.Select)
+            if query and isinstance(query.parent, exp.Insert) and not isinstance(parent, exp.Count):
+                return "stored", self._insert_column(query.parent, (node if parent is query else parent).index or 0)
+            is_inner = query and query.parent and not isinstance(query.parent, exp.Exists)
+            return None if is_inner and not isinstance(parent, exp.Count) else ("shown", None)
+        if isinstance(parent, exp.In) and node.arg_key == "expressions":
+            return self._use_with_column("element", parent.this)
+        if isinstance(parent, exp.Between) and node.arg_key != "this":
+            return self._use_with_column("from" if node.arg_key == "low" else "to", parent.this)
+        if isinstance(parent, exp.Any | exp.All):
+            return self._use_with_column("array", parent.parent and parent.parent.this)
+        if isinstance(parent, exp.Array) and (compared := parent.find_ancestor(exp.Any)):
+            return self._use_with_column("element", compared.parent and compared.parent.this)
+        if isinstance(parent, exp.Coalesce):
+            return self._use_with_column("equal", parent.this) or ("shown", None) if parent.this is not node else None
+        if isinstance(parent, exp.Tuple):
+            return self._use_in_row(parent, node.index or 0)
+        if not isinstance(parent, exp.Binary):
+            return None
+        other = parent.left if node is parent.right else parent.right
+        if isinstance(parent, exp.EQ) and isinstance(parent.parent, exp.Update | exp.OnConflict):
+            return self._use_with_column("stored", other)
+        if isinstance(parent, exp.EQ | exp.NEQ | exp.NullSafeEQ | exp.NullSafeNEQ):
+            return self._use_with_column("equal", other)
+        if isinstance(parent, exp.GT | exp.GTE | exp.LT | exp.LTE):
+            is_lower = isinstance(parent, exp.GT | exp.GTE) == (node is parent.right)
+            return self._use_with_column("from" if is_lower else "to", other)
+        return self._use_with_column("step", other) if isinstance(parent, exp.Add | exp.Sub) else None
+
+    def _use_in_row(self, row: exp.Tuple, at: int) -> tuple[UseKind, ColumnInfo | None] | None:
+        parent = row.parent
+        if isinstance(parent, exp.Values) and isinstance(parent.parent, exp.Insert):
+            return "stored", self._insert_column(parent.parent, at)
+        if isinstance(parent, exp.EQ | exp.In | exp.GT | exp.GTE | exp.LT | exp.LTE):
+            names = parent.this.expressions if isinstance(parent.this, exp.Tuple) else []
+            use: UseKind = "equal" if isinstance(parent, exp.EQ | exp.In) else "from"
+            use = "stored" if isinstance(parent.parent, exp.Update) else use
+            return self._use_with_column(use, names[at]) if at < len(names) else None
+        return None
+
+    def _use_with_column(self, use: UseKind, other: _Node | None) -> tuple[UseKind, ColumnInfo | None] | None:
+        while isinstance(other, exp.Paren):
+            other = other.this
+        if isinstance(other, exp.Lower | exp.Upper):
+            other = other.this
+        if isinstance(other, exp.Cast) and other.is_type("text") and isinstance(other.this, exp.Column):
+            column = self._resolve_column(other.this, 0)  # Django's UPPER(name::text)
+            return (use, column) if column and column.category == "S" else None
+        return (use, self._resolve_column(other, 0)) if isinstance(other, exp.Column) else None
+
+    def _insert_column(self, insert: exp.Insert, at: int) -> ColumnInfo | None:
+        target = insert.this
+        table = target.this if isinstance(target, exp.Schema) else target
+        if not isinstance(table, exp.Table) or not (relation := self._find_relation(table)):
+            return None
+        alias = table.args.get("alias")
+        listed = target.expressions if isinstance(target, exp.Schema) else alias.columns if alias else []
+        names = [*map(_identifier, listed)] or [*relation.columns]
+        return self._resolve_in_source(table, names[at], 0) if at < len(names) else None
+
+    def _find_relation(self, table: exp.Table) -> RelationInfo | None:
+        name = _identifier(table.this)
+        return self._catalogue.relation(_identifier(table.args.get("db")), name) if self._catalogue and name else None
+
+    def _resolve_column(self, column: exp.Column, depth: int) -> ColumnInfo | None:
+        qualifier, scope = _identifier(column.args.get("table")), column.find_ancestor(*_SCOPES)
+        while scope is not None:
+            for alias, source in _row_sources(scope):
+                if qualifier in ("", alias) and (
+                    resolved := self._resolve_in_source(source, _identifier(column), depth)
+                ):
+                    return resolved
+            scope = scope.find_ancestor(*_SCOPES)
+        return None
+
+    def _resolve_in_source(self, source: _Node, name: str, depth: int) -> ColumnInfo | None:
+        if depth > _MAX_DEPTH:
+            return None
+        if not isinstance(source, exp.Table):
+            return self._resolve_in_query(source, name, depth + 1)
+        if query := _find_cte(source):
+            return self._resolve_in_query(query.this, name, depth + 1)
+        relation = self._find_relation(source)
+        if relation and relation.definition and name in relation.columns:
+            return self._resolve_in_query(parse_sql(relation.definition), name, depth + 1)
+        return relation.columns.get(name) if relation else None
+
+    def _resolve_in_query(self, query: _Node | None, name: str, depth: int) -> ColumnInfo | None:
+        while isinstance(query, exp.Subquery | exp.SetOperation | exp.Lateral):
+            query = query.this
+        if not isinstance(query, exp.Select):
+            return None
+        for output in query.expressions:
+            if output.is_star:
+                for alias, source in _row_sources(query):
+                    is_selected = _identifier(output.args.get("table")) in ("", alias)
+                    if is_selected and (resolved := self._resolve_in_source(source, name, depth)):
+                        return resolved
+            elif _identifier(output.args.get("alias") or output) == name and isinstance(
+                column := output.unalias(), exp.Column
+            ):
+                return self._resolve_column(column, depth)
+        return None
+
+
+def modifies_existing_rows(tree: _Node) -> bool:
+    """Return whether the statement has an UPDATE, DELETE or MERGE.
+
+    No pattern or interval is guessed for such a statement: a wrong guess could empty a table that other scripts read.
+    """
+    return tree.find(exp.Update, exp.Delete, exp.Merge) is not None
+
+
+def _must_be_repeated(parameter: _Node) -> bool:
+    """Return whether a parameter is in an expression that must be identical in two clauses.
+
+    An expression in GROUP BY, or in ORDER BY after DISTINCT, must match the select list. Two variables never match, and
+    pg_stat_statements may hide only one of the two constants.
+    """
+    query = parameter.find_ancestor(exp.Select)
+    if not query or parameter.find_ancestor(exp.Where, exp.Join, exp.Select) is not query:
+        return False
+    clauses = [query.args.get("group"), query.args.get("distinct") and query.args.get("order")]
+    keys = [key for clause in clauses if clause for key in clause.expressions if key.find(exp.Literal, exp.Parameter)]
+    names = {column.name.lower() for key in keys for column in key.find_all(exp.Column)}
+    outermost = parameter
+    while outermost.parent and outermost.parent is not query:
+        outermost = outermost.parent
+    return isinstance(outermost, exp.Group) or any(
+        column.name.lower() in names for column in outermost.find_all(exp.Column)
+    )
+
+
+def _row_sources(scope: _Node) -> Iterator[tuple[str, _Node]]:
+    """Yield the alias and node of each table or subquery that a statement reads rows from."""
+    for node in scope.walk(
+        prune=lambda child: child is not scope and isinstance(child, (*_SCOPES, exp.With, exp.Where))
+    ):
+        if isinstance(node, exp.Table):
+            yield _identifier(node.args.get("alias")) or _identifier(node.this), node
+        elif isinstance(node, exp.Subquery | exp.Lateral) and node.alias:
+            yield _identifier(node.args["alias"]), node

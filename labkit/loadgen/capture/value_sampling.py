@@ -1,0 +1,388 @@
+"""Generates the script lines that supply a captured statement with values, sampled from the log or from pg_stats.
+
+pgbench's variables hold only numbers. If the plan may depend on a value (a bound, a limit, one of a few values), the
+statement is repeated with each value in the branches of an \\if. If it hardly does (one of many keys, or a stored
+value), the statement contains an array literal, which a variable indexes. That lookup is a subquery: a prepared scan
+would otherwise repeat it for every row, which takes ten times as long.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from random import Random
+from typing import Final
+
+from labkit._internal.units import count
+from labkit.loadgen.capture import redaction, sql_analysis
+from labkit.loadgen.capture.normalization import (
+    NUMBER,
+    PLACEHOLDER,
+    SQUASHED_LIST_SUFFIX,
+    CountedStatement,
+    UnusableStatement,
+    escape_for_pgbench,
+    fill_placeholders,
+    is_parameter,
+    quote_literal,
+    unquote_literal,
+)
+from labkit.loadgen.capture.server_catalogue import ColumnInfo, ServerCatalogue
+from labkit.loadgen.capture.sql_analysis import ColumnResolver, ParameterUse
+from labkit.loadgen.workloads.script.parser import AUTOMATIC_VARIABLES
+
+MAX_BRANCHES: Final = 20
+"""The limit on a script's \\if branches, because every connection prepares each of them."""
+_MAX_VARIABLES: Final = 250  # pgbench -M prepared allows 255
+_MAX_LIST_LENGTH: Final = 10
+_HISTOGRAM_BOUNDS: Final = 101  # ANALYZE's default: each bucket has about 1 % of the rows
+_INTEGER: Final = r"-?\d{1,18}"
+_DENSE_SHARE: Final = 0.8
+"""If a column has this share of the integers between its minimum and maximum, sample from that whole range."""
+_MAX_BY_INTEGER_TYPE: Final = {"smallint": 2**15 - 1, "integer": 2**31 - 1, "bigint": 2**62}
+_DEFAULT_BY_CATEGORY: Final = {"N": "1", "S": "'x'", "B": "false", "D": "now()", "A": "'{}'", "T": "'1 s'"}
+_DEFAULT_BY_TYPE: Final = {"json": "'{}'", "jsonb": "'{}'", "uuid": "gen_random_uuid()", "bytea": "''"}
+_GUESS_BY_KEYWORD: Final = {
+    r"date_trunc\s*\(": ("'day'", "The unit of date_trunc()"),
+    r"at\s+time\s+zone": ("'UTC'", "Its time zone"),
+    r"escape": ("''", "Its ESCAPE"),
+}
+"""Guesses for a hidden constant: the pattern that precedes it -> (the guess, its description)."""
+_NO_VALUE: Final = "a constant is hidden, and no column suggests a value; a log has it"
+_NO_STATISTICS: Final = (
+    "pg_stats shows no values of a column: it needs ANALYZE, two rows, and GRANT SELECT on the table"
+)
+
+
+@dataclass
+class ScriptBody:
+    """The lines of a script, with notes for its header: `guesses` about production values, and other `remarks`."""
+
+    lines: list[str] = field(default_factory=list)
+    guesses: list[str] = field(default_factory=list)
+    remarks: list[str] = field(default_factory=list)
+
+
+def parameterize(counted: CountedStatement) -> tuple[str, list[int]]:
+    """Return the SQL with $1, $2, … for the constants that vary or are unknown, and the indexes of those constants."""
+    samples = counted.samples or [counted.first]
+    positions = [
+        at
+        for at, constant in enumerate(samples[0])
+        if is_parameter(constant) or any(sample[at] != constant for sample in samples)
+    ]
+    numbers = {at: f"${number}" for number, at in enumerate(positions, 1)}
+    shape = sql_analysis.rewrite_typed_literals(counted.shape, numbers)
+    return fill_placeholders(shape, [numbers.get(at, constant) for at, constant in enumerate(samples[0])]), positions
+
+
+class ScriptBodyBuilder:
+    """Builds the script body for one captured statement. Raises UnusableStatement."""
+
+    def __init__(self, counted: CountedStatement, catalogue: ServerCatalogue | None, max_values: int) -> None:
+        self._catalogue, self._max_values = catalogue, max_values
+        self._body, self._names = ScriptBody(), Counter(AUTOMATIC_VARIABLES)
+        self._counted = counted if counted.samples else self._guess_from_keywords(counted)
+        sql, self._positions = parameterize(self._counted)
+        self._tree = sql_analysis.parse_sql(sql)
+        uses = ColumnResolver(catalogue).parameter_uses(self._tree) if self._tree else {}
+        self._uses = {at: uses[number] for number, at in enumerate(self._positions, 1) if number in uses}
+        self._choices: list[list[str]] = []
+        self._shape = self._add_on_conflict(counted.shape)
+
+    def build(self) -> ScriptBody:
+        if self._counted.samples:
+            self._build_from_log(self._counted.samples)
+        else:
+            self._build_from_statistics(self._counted.first)
+        self._body.guesses = [*dict.fromkeys(self._body.guesses)]
+        self._body.remarks = [*dict.fromkeys(self._body.remarks)]
+        return self._body
+
+    def _render_statement(self, constants: Sequence[str], changed: Mapping[int, str]) -> str:
+        literals = [changed.get(at) or escape_for_pgbench(constant) for at, constant in enumerate(constants)]
+        return re.sub(r"[ \t]+\n", "\n", fill_placeholders(self._shape, literals)) + ";"
+
+    def _add_variable(self, name: str, expression: str) -> str:
+        name = re.sub(r"^(?=\d|$)", "v", re.sub(r"\W+", "_", name.lower(), flags=re.ASCII).strip("_"))
+        while self._names[name]:
+            self._names[name] += 1
+            name = f"{name}_{self._names[name] - 1}"
+        self._names[name] += 1
+        self._body.lines.append(f"\\set {name} {expression}")
+        return f":{name}"
+
+    def _add_on_conflict(self, shape: str) -> str:
+        """Add ON CONFLICT DO NOTHING to an INSERT if needed, because a duplicate key would abort the pgbench client."""
+        if not re.match(r"(?i)insert\b", shape) or re.search(r"(?i)\bon\s+conflict\b", shape):
+            return shape
+        if self._catalogue and self._tree:
+            target = self._catalogue.relation(*sql_analysis.referenced_tables(self._tree)[0])
+            keys = [name for name, column in target.columns.items() if column.is_unique]
+            listed = re.match(r"(?is)[^(]*?\(([^)]*)\)\s*(?:values|select|overriding)\b", shape)
+            names = re.findall(r"[\w$]+", listed[1].lower()) if listed else None
+            if not any(names is None or key.lower() in names for key in keys):
+                return shape
+        self._body.remarks.append("ON CONFLICT DO NOTHING was added: an existing key inserts no row.")
+        returning = re.search(r"(?i)\sreturning\b", shape)
+        at = returning.start() if returning else len(shape)
+        return f"{shape[:at]} ON CONFLICT DO NOTHING{shape[at:]}"
+
+    def _new_key(self, use: ParameterUse | None) -> str | None:
+        """Return SQL for a random value that is unlikely to exist yet if `use` stores a unique key, else None."""
+        column = use.column if use and use.use == "stored" else None
+        if not column or not column.is_unique or column.refers or not self._catalogue:
+            return None
+        if re.search(r"(?i)\bon\s+conflict\b", self._counted.shape):
+            return None  # an upsert expects existing keys
+        if column.type in _MAX_BY_INTEGER_TYPE:
+            highest = _MAX_BY_INTEGER_TYPE[column.type]
+            new = self._add_variable(f"new_{column.name}", f"random({highest // 2}, {highest})")
+        elif column.type == "uuid":
+            new = "gen_random_uuid()"
+        elif column.category == "S":
+            new = f"left(md5(random()::text), {min(column.longest or 32, 32)})"
+        else:
+            return None
+        self._body.guesses.append(f"{column} is part of a unique key, and gets new random values.")
+        return new
+
+    # -- values from the log ----------------------------------------------------------------------------------
+
+    def _build_from_log(self, samples: Sequence[tuple[str, ...]]) -> None:
+        """Use logged values, keeping those of one call together. Calls with the same inlined values share a branch."""
+        fits = len(self._positions) <= _MAX_VARIABLES
+        new = {at: key for at in self._positions if fits and (key := self._new_key(self._uses.get(at)))}
+        positions = [at for at in self._positions if at not in new]
+        types = {
+            at: type_
+            for at in positions
+            if fits and (type_ := self._array_type(at, [call_values[at] for call_values in samples]))
+        }
+        groups: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
+        for sample in Random(0).sample(samples, len(samples)):
+            inlined = tuple(sample[at] for at in positions if at not in types)
+            if inlined not in groups and len(groups) == MAX_BRANCHES:
+                break
+            groups.setdefault(inlined, []).append(sample)
+        kept = sum(map(len, groups.values()))
+        call = self._add_variable("call", f"random(1, {kept})") if positions else ""
+        branches, first = [], 1
+        for group in groups.values():
+            varying = {
+                at: type_
+                for at, type_ in types.items()
+                if any(call_values[at] != group[0][at] for call_values in group)
+            }
+            lookups = {
+                at: _array_lookup(
+                    [unquote_literal(call_values[at]) for call_values in group], type_, call, self._uses[at], first
+                )
+                for at, type_ in varying.items()
+            }
+            first += len(group)
+            branches.append((f"{call} <= {first - 1}", self._render_statement(group[0], new | lookups)))
+        self._add_branches(branches)
+        if positions:
+            self._body.remarks.append(f"It has the values of {kept:,} of these calls, chosen at random.")
+
+    def _add_branches(self, branches: Sequence[tuple[str, str]]) -> None:
+        """Append (condition, statement) pairs as the branches of an \\if, or a single statement on its own."""
+        if len(branches) == 1:
+            self._body.lines.append(branches[0][1])
+            return
+        for number, (condition, statement) in enumerate(branches):
+            self._body.lines += [f"\\{'elif' if number else 'if'} {condition}", statement]
+        self._body.lines.append("\\endif")
+
+    def _array_type(self, at: int, constants: Sequence[str]) -> str | None:
+        """Return the element type for an array of these constants, or None if they must be inlined."""
+        use, literals = self._uses.get(at), [constant for constant in constants if constant != "NULL"]
+        values = [value for constant in literals if (value := unquote_literal(constant)) is not None]
+        if not use or len(values) < len(literals) or not _allows_array_lookup(use, len(set(values))):
+            return None
+        if all(re.fullmatch(_INTEGER, constant) for constant in literals):
+            return "integer" if all(abs(int(constant)) < 2**31 for constant in literals) else "bigint"
+        if all(re.fullmatch(f"-?{NUMBER}", constant) for constant in literals):
+            return "numeric"
+        if not use.column or use.is_cast or (use.use == "step" and use.column.category != "N"):
+            return None
+        # A client may send a fraction, or a bigint, where the column is an integer.
+        highest = _MAX_BY_INTEGER_TYPE.get(use.column.type)
+        if highest and not all(
+            re.fullmatch(_INTEGER, constant) and abs(int(constant)) <= highest for constant in values
+        ):
+            return None
+        return use.column.type
+
+    # -- values from pg_stats ---------------------------------------------------------------------------------
+
+    def _guess_from_keywords(self, counted: CountedStatement) -> CountedStatement:
+        """Guess hidden constants from the keyword before them, such as date_trunc or AT TIME ZONE.
+
+        Prefer a visible constant: GROUP BY may still show one that is hidden in the select list, and both must match.
+        """
+        tree = sql_analysis.parse_sql(parameterize(counted)[0])
+        if not tree or sql_analysis.modifies_existing_rows(tree):
+            return counted
+        guessed: dict[str, str] = {}
+        for words, (default, description) in _GUESS_BY_KEYWORD.items():
+            pieces = zip(counted.shape.split(PLACEHOLDER), counted.first, strict=False)
+            constants = {constant for before, constant in pieces if re.search(rf"(?i)\b{words}\s*$", before)}
+            hidden = {*filter(is_parameter, constants)}
+            if hidden and len(visible := constants - hidden) <= 1:
+                guessed |= dict.fromkeys(hidden, self._record_guess(min(visible, default=default), description))
+        return replace(counted, first=tuple(guessed.get(constant, constant) for constant in counted.first))
+
+    def _build_from_statistics(self, constants: Sequence[str]) -> None:
+        if self._positions and not self._catalogue:
+            raise UnusableStatement(
+                "the log has no values for its parameters; see log_parameter_max_length, or name a server"
+            )
+        if self._positions and not self._tree:
+            raise UnusableStatement("labkit cannot parse it, and so finds no values; a log has them")
+        if len(self._positions) > _MAX_VARIABLES:
+            raise UnusableStatement(f"more than {_MAX_VARIABLES} parameters; a log has their values")
+        limiting = {use.use for use in self._uses.values()} - {"stored", "step", "shown"}
+        if limiting in ({"from"}, {"to"}) and self._tree and sql_analysis.modifies_existing_rows(self._tree):
+            raise UnusableStatement(
+                "it changes all rows beyond a hidden bound, and a guess could hit all; a log has the bound"
+            )
+        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. The occurrence with a column decides.
+        values: dict[str, str] = {}
+        for at in sorted(self._uses, key=lambda at: (self._uses[at].column is None, at)):
+            if constants[at] not in values:
+                times = self._list_length if constants[at].endswith(SQUASHED_LIST_SUFFIX) else 1
+                values[constants[at]] = ", ".join(self._value_for(self._uses[at]) for _ in range(times))
+        if any(constants[at] not in values for at in self._positions):
+            raise UnusableStatement(_NO_VALUE)
+        self._shape = sql_analysis.rewrite_typed_literals(self._shape, self._positions)
+        statement = self._render_statement(constants, {at: values[constants[at]] for at in self._positions})
+        branch_count = max(map(len, self._choices), default=1)
+        choice = self._add_variable("choice", f"random(1, {branch_count})") if branch_count > 1 else ""
+        parts = statement.split(PLACEHOLDER)  # the odd parts are indexes into self._choices
+
+        def render_branch(number: int) -> str:
+            chosen = [choices[number % len(choices)] for choices in self._choices]
+            return "".join(chosen[int(part)] if at % 2 else part for at, part in enumerate(parts))
+
+        self._add_branches([(f"{choice} = {number + 1}", render_branch(number)) for number in range(branch_count)])
+
+    def _add_choices(self, values: Sequence[str], column: ColumnInfo) -> str:
+        """Return a marker that each \\if branch later replaces with one of `values` as a literal."""
+        is_plain = column.category == "N" and all(re.fullmatch(NUMBER, value) for value in values)
+        self._choices.append([value if is_plain else escape_for_pgbench(quote_literal(value)) for value in values])
+        return f"{PLACEHOLDER}{len(self._choices) - 1}{PLACEHOLDER}"
+
+    @property
+    def _rows_per_call(self) -> int:
+        return math.ceil((self._counted.rows or 0) / self._counted.calls)
+
+    @property
+    def _list_length(self) -> int:
+        length = min(max(self._rows_per_call, 2), _MAX_LIST_LENGTH)
+        self._body.guesses.append(f"The length of its list is not known; it has {length} values here.")
+        return length
+
+    def _record_guess(self, value: str, description: str) -> str:
+        self._body.guesses.append(f"{description} is not known; it is {value} here.")
+        return value
+
+    def _value_for(self, use: ParameterUse) -> str:
+        column = use.column
+        if use.use == "limit":
+            return self._record_guess(
+                str(max(self._rows_per_call, 1) if self._counted.rows is not None else 10), "Its LIMIT"
+            )
+        if use.use == "offset":
+            return self._record_guess("0", "Its OFFSET")
+        if use.use == "shown" and not use.is_cast:
+            return self._record_guess("'1'", "A constant in its result")
+        if use.use == "span":
+            return self._record_guess("'1 day'", "Its time interval") + ("" if use.is_cast else "::interval")
+        if use.use == "wild":
+            return self._record_guess("'%'", "The wildcard in its pattern")
+        if not column or column.category != {"step": "N", "pattern": "S"}.get(use.use, column.category):
+            raise UnusableStatement(_NO_VALUE)
+        if use.use == "step":
+            return self._record_guess("1", f"The amount added to or subtracted from {column}")
+        if use.use == "array":
+            elements = (self._value_for(ParameterUse("element", column)) for _ in range(self._list_length))
+            return f"ARRAY[{', '.join(elements)}]"
+        if use.use == "element":  # uncast, a parameter in ARRAY is text, and a lone subquery in IN a join
+            return f"{self._value_from_pg_stats(use, column)}::{column.type}"
+        return self._new_key(use) or self._value_from_pg_stats(use, column)
+
+    def _value_from_pg_stats(self, use: ParameterUse, column: ColumnInfo) -> str:
+        assert self._catalogue is not None
+        values, distinct = self._catalogue.values(column)
+        if not values:
+            default = _DEFAULT_BY_TYPE.get(column.type) or _DEFAULT_BY_CATEGORY.get(column.category)
+            if use.use != "stored" or column.refers or not default:
+                raise UnusableStatement(_NO_STATISTICS)
+            return self._record_guess(default, f"The value stored in {column}")
+        if redaction.is_secret(column.name) and column.category not in "BDENT":
+            self._body.guesses.append(redaction.REDACTION_NOTE)
+            return redaction.make_dummy_literal(values[0])
+        if column.category == "N" and all(re.fullmatch(f"-?{NUMBER}", value) for value in values):
+            values = sorted(values, key=float)
+        if use.use == "pattern":
+            guess = f"Its pattern is not known; here a value of {column}, then %. With % in front it may cost far more."
+            self._body.guesses.append(guess)
+            return self._add_choices(
+                [f"{value}%" for value in _evenly_spaced(values, min(self._max_values, MAX_BRANCHES))], column
+            )
+        if use.use in ("from", "to"):
+            # Use adjacent values as the bounds, so that the range is neither empty nor half of the table.
+            self._body.guesses.append(f"Its range of {column} is not known; the bounds are values of pg_stats.")
+            values = _evenly_spaced(values, _HISTOGRAM_BOUNDS)
+            ends = (values[:-1] if use.use == "from" else values[1:]) or values
+            return self._add_choices(_evenly_spaced(ends, min(self._max_values, MAX_BRANCHES)), column)
+        if column.type in _MAX_BY_INTEGER_TYPE and len(values) > 1:
+            span = int(values[-1]) - int(values[0]) + 1
+            may_miss = len(values) >= 100 and not (use.use == "stored" and column.refers)
+            if len(values) == span or (may_miss and distinct >= _DENSE_SHARE * span):
+                return self._add_variable(column.name, f"random({values[0]}, {values[-1]})")
+        values = _evenly_spaced(values, self._max_values)
+        self._body.remarks.append(f"{column}: {count(len(values), 'value')} from pg_stats.")
+        if use.use in ("equal", "element") and len(values) <= MAX_BRANCHES:
+            self._body.guesses.append(f"It looks for common values of {column}; yours may match far fewer rows.")
+        if len(values) == 1 or not _allows_array_lookup(use, len(values)):
+            # Rotate the values for each list element, or a branch would repeat the same value.
+            rotation = len(self._choices) % len(values) if use.use == "element" else 0
+            return self._add_choices(values[rotation:] + values[:rotation], column)
+        return _array_lookup(values, column.type, self._add_variable(f"nth_{column.name}", f"random(1, {len(values)})"))
+
+
+def _allows_array_lookup(use: ParameterUse, distinct: int) -> bool:
+    """Return whether the value can come from an array lookup, because the plan hardly depends on it."""
+    return use.use in ("stored", "step", "shown") or (use.use in ("equal", "element") and distinct > MAX_BRANCHES)
+
+
+def _evenly_spaced(values: list[str], limit: int) -> list[str]:
+    """Return at most `limit` evenly spaced values, from the first to the last."""
+    if len(values) <= limit:
+        return values
+    return [values[round(at * (len(values) - 1) / max(limit - 1, 1))] for at in range(limit)]
+
+
+def _array_lookup(
+    values: Sequence[str | None], type_: str, variable: str, use: ParameterUse | None = None, first: int = 1
+) -> str:
+    """Return a subquery that indexes an array literal of `values` with `variable`. Indexes start at `first`."""
+    bounds = f"[{first}:{first + len(values) - 1}]=" if first > 1 else ""
+    array = escape_for_pgbench(quote_literal(bounds + "{" + ",".join(map(_quote_array_element, values)) + "}"))
+    if type_.endswith("[]"):  # there are no arrays of arrays
+        return f"(SELECT ({array}::text[])[{variable}]::{type_})"
+    return f"(SELECT ({array}::{type_}[])[{variable}])" + (f"::{type_}" if use and use.use == "element" else "")
+
+
+def _quote_array_element(value: str | None) -> str:
+    if value is None:
+        return "NULL"
+    if re.fullmatch(r"[\w.@+-]+", value, re.ASCII) and value.upper() != "NULL":
+        return value
+    return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'

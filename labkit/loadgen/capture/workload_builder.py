@@ -1,0 +1,350 @@
+"""Runs a capture and writes its folder: one script per statement, their weights, and a list of what was left out."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import dataclasses
+import os
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from time import sleep
+from typing import Final
+
+from labkit._internal import files
+from labkit._internal.error_text import escape_controls
+from labkit._internal.progress import show_waiting
+from labkit._internal.units import MIB, count, join_and
+from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, connection_strings
+from labkit.errors import BadInput
+from labkit.loadgen.capture import classification, redaction, sql_analysis
+from labkit.loadgen.capture.log_reader import LogReader, summarize_entry_counts
+from labkit.loadgen.capture.normalization import CountedStatement, StatementCounts, UnusableStatement
+from labkit.loadgen.capture.server_catalogue import (
+    CATALOGUE_QUERIES,
+    STATISTICS_QUERIES,
+    ServerCatalogue,
+    open_catalogue,
+)
+from labkit.loadgen.capture.value_sampling import ScriptBodyBuilder, parameterize
+from labkit.loadgen.workloads.script.parser import parse_script
+from labkit.loadgen.workloads.script.script_files import MAX_SCRIPT_MIB, MAX_SCRIPTS, WEIGHTS_FILE
+
+LEFT_OUT_FILE: Final = "left_out.txt"
+_MAX_WEIGHT: Final = 1_000_000_000
+"""pgbench rejects a weight that does not fit into a 32-bit integer."""
+_MAX_VALUES: Final = 10_000
+_MAX_SECONDS: Final = 86_400
+_MAX_LISTED: Final = 200
+_LOG_DATABASE_HINT: Final = "add db=%d to log_line_prefix"
+_SETS_SEARCH_PATH_OR_ROLE: Final = re.compile(r'(?i)set\s+(?:(?:session|local)\s+)?"?(?:search_path|schema|role)\b')
+
+
+@dataclass(frozen=True)
+class CapturedScript:
+    """The script for one captured statement.
+
+    `writes` is the reason why it must run on the primary, and is empty for a plain read. `guesses` describes the values
+    that had to be guessed.
+    """
+
+    name: str
+    statement: str
+    calls: int
+    time_ms: float
+    writes: str
+    guesses: tuple[str, ...]
+    text: str = dataclasses.field(repr=False)
+
+
+@dataclass(frozen=True)
+class LeftOutCalls:
+    """The statements that were left out for one reason, as (calls, text) pairs, most frequent first."""
+
+    why: str
+    calls: int
+    time_ms: float
+    statements: tuple[tuple[int, str], ...]
+
+
+@dataclass(frozen=True)
+class CapturedWorkload:
+    """The result of a capture. `calls` and `time_ms` are totals over all statements, including those left out.
+
+    `log_entries` has the number of entries of each kind, and is empty for pg_stat_statements.
+    """
+
+    source: str
+    calls: int
+    time_ms: float
+    scripts: tuple[CapturedScript, ...]
+    left_out: tuple[LeftOutCalls, ...]
+    notes: tuple[str, ...]
+    log_entries: dict[str, int] = dataclasses.field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class CaptureRequest:
+    """The options of `labkit capture`. Without `logs`, the statements come from pg_stat_statements."""
+
+    folder: Path
+    logs: Sequence[Path] = ()
+    seconds: float = 0.0
+    database: str = ""
+    encoding: str = ""
+    most: int = MAX_SCRIPTS
+    values: int = 100
+
+    def resolve_servers(self) -> dict[str, str]:
+        """Validate the options, and return the connection strings by server name; with logs, only the first.
+
+        Raises BadInput with every problem.
+        """
+        problems = [f"{log} is not a readable file" for log in self.logs if not _is_readable(log)]
+        if len({os.path.realpath(log) for log in self.logs}) < len(self.logs):
+            problems.append("a log is named twice; its calls would count twice")
+        if os.path.lexists(self.folder):
+            problems.append(f"{self.folder} exists, and may hold your changes; name a new folder with -o")
+        if "," in str(self.folder) or not str(self.folder).isprintable():
+            problems.append("-o: a workload's name cannot have a comma or a control character")
+        if not 1 <= self.most <= MAX_SCRIPTS:
+            problems.append(f"--most is from 1 to {MAX_SCRIPTS}, as pgbench takes no more scripts")
+        if not 1 <= self.values <= _MAX_VALUES:
+            problems.append(f"--values is from 1 to {_MAX_VALUES:,}")
+        if not 0 <= self.seconds <= _MAX_SECONDS:
+            problems.append(f"--seconds is from 0 to {_MAX_SECONDS:,}")
+        if self.logs and self.seconds:
+            problems.append("--seconds is for pg_stat_statements; a log is always read in full")
+        if not self.logs and (self.database or self.encoding):
+            problems.append(f"--database and --encoding are for logs; {ATTACH_VARIABLE} names the database of a server")
+        if self.encoding and not _python_codec(self.encoding):
+            problems.append(f"--encoding: {self.encoding!r} is not known; examples are latin1, win1251 and euc_jp")
+        servers: dict[str, str] = {}
+        if not self.logs and not os.environ.get(ATTACH_VARIABLE, "").strip():
+            problems.append(
+                f"name a log, or set {ATTACH_VARIABLE} to a server, such as postgresql://user@host/database"
+            )
+        elif os.environ.get(ATTACH_VARIABLE, "").strip():
+            try:
+                servers = connection_strings(os.environ)
+            except BadInput as error:
+                problems += error.problems
+        if problems:
+            raise BadInput(problems, subject="request")
+        return dict([*servers.items()][:1]) if self.logs else servers
+
+    @property
+    def server_queries(self) -> Mapping[str, str]:
+        """Every query that the capture may send to a server, by purpose."""
+        return CATALOGUE_QUERIES if self.logs else {**CATALOGUE_QUERIES, **STATISTICS_QUERIES}
+
+
+def _is_readable(log: Path) -> bool:
+    return os.access(log, os.R_OK) and not log.is_dir()
+
+
+def _python_codec(encoding: str) -> str:
+    """Return the Python codec for a Python or PostgreSQL encoding name, or "" if there is none."""
+    name = re.sub(r"^win(?=\d)", "cp", encoding.lower()).replace("koi8", "koi8_")
+    try:
+        b"a".decode(name, "ignore")
+    except (LookupError, ValueError):
+        return ""
+    return codecs.lookup(name).name
+
+
+def capture_workload(request: CaptureRequest, servers: Mapping[str, str]) -> CapturedWorkload:
+    """Collect the statements and build their scripts, without writing any file. Raises BadInput, ClusterError."""
+    counts, entries = StatementCounts(request.values), dict[str, int]()
+    with contextlib.ExitStack() as stack:
+        catalogues = [stack.enter_context(open_catalogue(name, dsn)) for name, dsn in servers.items()]
+        catalogue = catalogues[0] if catalogues else None
+        if request.logs:
+            source = (
+                join_and(log.name for log in request.logs) if len(request.logs) < 4 else f"{len(request.logs)} logs"
+            )
+            reader = LogReader(counts, _python_codec(request.encoding or (catalogue.encoding if catalogue else "")))
+            database, notes = _read_logs(request, reader, catalogue)
+            entries = dict(+reader.tally)
+        else:
+            when = f"for {request.seconds:g} s" if request.seconds else "since the last reset"
+            source = f"pg_stat_statements of {join_and(servers)}, {when}"
+            database, notes = "", _read_statistics(catalogues, request.seconds, counts)
+        workload = _build_workload(request, source, [*counts], database, catalogue, notes)
+        return dataclasses.replace(workload, log_entries=entries)
+
+
+def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCatalogue | None) -> tuple[str, list[str]]:
+    """Read the logs. Return the database to capture (empty if the logs name none), and notes for the user."""
+    with show_waiting("reading the log", about_s=5):
+        empty = [log for log in request.logs if not reader.read(log)]
+    if len(empty) == len(request.logs):
+        raise reader.no_statements_error(empty)
+    calls: dict[str, int] = {}
+    for counted in reader.counts:
+        calls[counted.database] = calls.get(counted.database, 0) + counted.calls
+    named = [name for name in sorted(calls, key=lambda name: -calls[name]) if name]
+    database = request.database or (catalogue.database if catalogue else "".join(named[:1]))
+    if named and database not in named:
+        choices = escape_controls(join_and(named[:10]))
+        raise BadInput(f"the log has no statement of the database {database}; choose with --database among {choices}")
+    notes = reader.notes + [f"No statement was found in {log}." for log in empty]
+    if not named:
+        ignored = f"Warning: --database {request.database} had no effect. " if request.database else ""
+        notes.append(
+            f"{ignored}The log names no database, so the statements of all of them were taken; {_LOG_DATABASE_HINT}."
+        )
+    elif "" in calls and not request.database:
+        notes.append(f"The log names no database for {count(calls[''], 'call')}; --database leaves such calls out.")
+    if not catalogue:
+        notes.append(
+            f"No server was asked ({ATTACH_VARIABLE}), so views that lock rows or call functions count as reads."
+        )
+    return database if named else "", notes
+
+
+def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, counts: StatementCounts) -> list[str]:
+    before = [
+        (server.fetch_statements(), server.fetch_dealloc_count()) if seconds else ({}, 0) for server in catalogues
+    ]
+    if seconds:
+        with show_waiting("counting calls", about_s=seconds):
+            sleep(seconds)
+    notes = []
+    if len(catalogues) > 1 and not seconds:
+        notes.append("Each server counts since its own last reset or crash; --seconds counts the same time on all.")
+    for server, (earlier, dropped) in zip(catalogues, before, strict=True):
+        for key, row in server.fetch_statements().items():
+            calls, time_ms, rows = row.calls, row.time_ms, row.rows
+            if (previous := earlier.get(key)) and previous.calls <= calls:  # otherwise the counters were reset
+                calls, time_ms, rows = calls - previous.calls, time_ms - previous.time_ms, rows - previous.rows
+            if calls and row.refused:
+                counts.add_unusable(row.refused, calls, time_ms)
+            elif calls:
+                counts.add_statistics_row(classification.strip_prepare(row.sql), calls, time_ms, rows)
+        if (times := server.fetch_dealloc_count() - dropped) > 0:
+            full = f"pg_stat_statements of {server.name} was full {count(times, 'time')}"
+            notes.append(f"{full}, and evicted rare statements; raise pg_stat_statements.max.")
+    return notes
+
+
+def _build_workload(
+    request: CaptureRequest,
+    source: str,
+    statements: Sequence[CountedStatement],
+    database: str,
+    catalogue: ServerCatalogue | None,
+    notes: list[str],
+) -> CapturedWorkload:
+    scripts: list[CapturedScript] = []
+    by_reason: dict[str, list[CountedStatement]] = {}
+    for counted in statements:
+        try:
+            if counted.database not in ("", database):
+                counted = dataclasses.replace(counted, shape="")
+                raise UnusableStatement(f"from the database {counted.database}; choose it with --database")
+            if request.database and database and not counted.database:
+                raise UnusableStatement(
+                    f"from an unknown database, so --database cannot select it; {_LOG_DATABASE_HINT}"
+                )
+            if counted.refused:
+                raise UnusableStatement(counted.refused)
+            if _SETS_SEARCH_PATH_OR_ROLE.match(counted.shape):
+                notes.append("Sessions set search_path or their role, and the scripts do not; use PGOPTIONS.")
+            classification.statement_verb(counted.shape)
+            if len(scripts) == request.most:
+                raise UnusableStatement(f"rarer than the {count(request.most, 'statement')} that --most allows")
+            scripts.append(_build_script(len(scripts) + 1, counted, catalogue, request.values, notes))
+        except UnusableStatement as why:
+            by_reason.setdefault(_printable_line(str(why)), []).append(counted)
+        except RecursionError:
+            by_reason.setdefault("nested too deeply to analyse; write its script by hand", []).append(counted)
+    left_out = [
+        LeftOutCalls(
+            why,
+            *_total_calls_and_time(group),
+            tuple((statement.calls, _printable_line(statement.text)) for statement in group if statement.shape),
+        )
+        for why, group in by_reason.items()
+    ]
+    left_out.sort(key=lambda entry: -entry.calls)
+    if not scripts:
+        reasons = "".join(f"\n  {count(entry.calls, 'call')}: {entry.why}" for entry in left_out)
+        raise BadInput(f"no statement of {source} can become a script{':' if reasons else ': it has none'}{reasons}")
+    unique_notes = tuple(dict.fromkeys(map(_printable_line, notes)))
+    return CapturedWorkload(
+        _printable_line(source), *_total_calls_and_time(statements), tuple(scripts), tuple(left_out), unique_notes
+    )
+
+
+def _total_calls_and_time(statements: Sequence[CountedStatement]) -> tuple[int, float]:
+    return sum(counted.calls for counted in statements), sum(counted.time_ms for counted in statements)
+
+
+def _printable_line(text: str) -> str:
+    """Return `text` as one printable line, so that a user's names cannot end a comment or control a terminal."""
+    return escape_controls(" ".join(text.split()), keep="")
+
+
+def _build_script(
+    number: int, counted: CountedStatement, catalogue: ServerCatalogue | None, values: int, notes: list[str]
+) -> CapturedScript:
+    """Build the script for one statement. Raises UnusableStatement."""
+    sql, _ = parameterize(counted)
+    writes = classification.find_write_reason(sql, catalogue)
+    redacted = redaction.redact_secrets(counted, catalogue)
+    body = ScriptBodyBuilder(redacted, catalogue, values).build()
+    body.guesses += [] if redacted is counted else [redaction.REDACTION_NOTE]
+    tree = sql_analysis.parse_sql(sql)
+    tables = sql_analysis.referenced_tables(tree) if tree else []
+    for relation in (catalogue.relation(*table) for table in tables) if catalogue else ():
+        if not relation.is_on_path:
+            notes.append(f"The scripts need the schema {relation.schema} in their user's search_path.")
+    label = re.sub(
+        r"[^a-z0-9]+", "_", " ".join([classification.statement_verb(sql), *(name for _, name in tables[:1])]).lower()
+    )
+    name = f"{number:02}_{label[:40].strip('_')}.sql"
+    averages = [f"{counted.time_ms / counted.calls:.3f} ms"] if counted.time_ms else []
+    averages += [count(counted.rows / counted.calls, "row")] if counted.rows is not None else []
+    comments = [
+        f"Captured: {count(counted.calls, 'call')}{', on average ' if averages else ''}{' and '.join(averages)}.",
+        *body.remarks,
+        *(f"Guessed: {guess}" for guess in body.guesses),
+        *([f"Not a plain read: {writes}. The next line keeps it on the primary.", "writes"] if writes else []),
+    ]
+    text = "\n".join([*(f"-- {_printable_line(comment)}" for comment in comments), *body.lines, ""])
+    try:
+        if len(text.encode()) > MAX_SCRIPT_MIB * MIB:
+            raise UnusableStatement(f"its script would have more than {MAX_SCRIPT_MIB} MiB; lower --values")
+        parse_script(text, name)
+    except (BadInput, UnicodeError):
+        raise UnusableStatement("it cannot be expressed as a pgbench script") from None
+    guesses = tuple(map(_printable_line, body.guesses))
+    return CapturedScript(
+        name, _printable_line(counted.text), counted.calls, counted.time_ms, _printable_line(writes), guesses, text
+    )
+
+
+def write_workload(workload: CapturedWorkload, folder: Path) -> None:
+    """Write the folder atomically and readable only by its owner, as it holds user data. Raises BadInput, OSError."""
+    scale = min(1.0, _MAX_WEIGHT / max(script.calls for script in workload.scripts))
+    weights = [f"-f {script.name}@{max(1, round(script.calls * scale))}\n" for script in workload.scripts]
+    texts = {script.name: script.text for script in workload.scripts}
+    texts |= {WEIGHTS_FILE: "".join(weights), LEFT_OUT_FILE: "\n".join(_left_out_report(workload))}
+    with files.create_atomically(folder, "a workload") as fresh:
+        for name, text in texts.items():
+            files.write_atomically(fresh / name, text, mode=0o600, durable=False)
+
+
+def _left_out_report(workload: CapturedWorkload) -> Iterable[str]:
+    yield f"From {workload.source}: {count(workload.calls, 'call')}."
+    yield from [summarize_entry_counts(workload.log_entries)] if workload.log_entries else ()
+    yield from workload.notes
+    for group in workload.left_out:
+        yield f"\n{count(group.calls, 'call')}, {group.time_ms:,.0f} ms: {group.why}"
+        yield from (f"{calls:>12,}  {text[:2000]}" for calls, text in group.statements[:_MAX_LISTED])
+        if len(group.statements) > _MAX_LISTED:
+            yield f"{'':>12}  and {count(len(group.statements) - _MAX_LISTED, 'other')}"
+    yield "" if workload.left_out else "Nothing was left out.\n"

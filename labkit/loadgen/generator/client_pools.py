@@ -1,0 +1,161 @@
+"""Connection pools for a load, including multi-host clients that find a suitable node as applications do.
+
+libpq accepts several hosts in one connection string and tries them in sequence. But it ignores connect_timeout for
+nonblocking connections, so an unresponsive host would block the search forever. Like psycopg, this module therefore
+makes a separate attempt with its own deadline for each host.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, SupportsIndex
+
+from psycopg import OperationalError, pq
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from labkit.loadgen.generator.arrivals import OpenLoop
+from labkit.loadgen.generator.connections import ConnectionSlot, NodePool
+from labkit.loadgen.generator.polling import Poller
+from labkit.loadgen.generator.postgres import HostSelector
+from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
+from labkit.loadgen.generator.spec import ClientSpec, LoadSpec
+from labkit.loadgen.generator.targets import Target
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+
+if TYPE_CHECKING:
+    from labkit.loadgen.generator.transports import Transport
+
+_RETRY_DELAY_NS = (100_000_000, 900_000_000)
+"""Minimum and maximum of the random delay before a client that found no node tries again.
+
+With ten clients, one retries about every 50 ms, and logins to the replicas do not saturate the servers.
+"""
+
+_WARMUP_EXECUTIONS = 8
+"""Executions after which a connection is warm: PostgreSQL replans a prepared statement in each of the first six."""
+
+_SESSION_ATTRS_BY_PASS = {"read-write": ("read-write",), "prefer-standby": ("standby", "any"), "primary": ("primary",)}
+"""The target_session_attrs of each pass over the hosts. Like libpq, make a second pass if no standby is found."""
+
+
+def build_pools(spec: LoadSpec, transport: Transport, poller: Poller) -> list[NodePool]:
+    """Build the connection pools of a load: one per target, or a single one for `spec.clients`. Raises BadInput."""
+    if spec.clients is None:
+        node_pools = [
+            NodePool(i, t.name, transport.slots(t), poller, spec.fails_fast) for i, t in enumerate(spec.targets)
+        ]
+        if isinstance(spec.workload, ScriptWorkload) and isinstance(spec.arrivals, OpenLoop):
+            warmup_requests = spec.arrivals.rate * spec.warmup_s / len(node_pools) / len(spec.workload.scripts)
+            for pool in node_pools:
+                pool.idle = _RotatingIdleList(max(1, int(warmup_requests / _WARMUP_EXECUTIONS)))
+        return node_pools
+    hosts: HostSelector
+    if spec.clients.through and spec.ledger is not None:
+        hosts, servers = (
+            MultiHostSelector([[spec.clients.through]], spec.clients.lifetime_s),
+            ServerIdentifier(spec.targets),
+        )
+        writers = [ProxiedConnection(hosts, spec.workload, servers) for _ in range(spec.clients.connections)]
+        return [ClientPool(spec.clients, writers, poller)]
+    if spec.clients.through:
+        hosts = BalancerSelector(spec.clients.through, spec.targets)
+    else:
+        passes = [
+            [make_conninfo(target.conninfo, target_session_attrs=wanted) for target in spec.targets]
+            for wanted in _SESSION_ATTRS_BY_PASS[spec.clients.session]
+        ]
+        hosts = MultiHostSelector(passes, spec.clients.lifetime_s, in_order=spec.clients.session == "primary")
+    slots = transport.slots(Target(spec.clients.name, "", spec.clients.connections), hosts)
+    return [ClientPool(spec.clients, slots, poller)]
+
+
+class MultiHostSelector(HostSelector):
+    """Tries all hosts, at random or `in_order`, until one accepts the connection with the required role.
+
+    `passes` holds the connection strings for each pass over the hosts. The second pass runs only if the first fails.
+    """
+
+    def __init__(self, passes: Sequence[Sequence[str]], lifetime_s: float, *, in_order: bool = False) -> None:
+        self._passes, self._lifetime_ns, self._in_order = passes, int(lifetime_s * 1e9), in_order
+
+    def candidates(self) -> list[tuple[int | None, str]]:
+        if self._in_order:
+            return [host for hosts in self._passes[::-1] for host in reversed([*enumerate(hosts)])]
+        return [host for hosts in self._passes[::-1] for host in random.sample([*enumerate(hosts)], len(hosts))]
+
+    def expiry_ns(self) -> int:
+        return time.monotonic_ns() + int(self._lifetime_ns * random.uniform(0.9, 1.0))
+
+
+class BalancerSelector(HostSelector):
+    """Connects through a load balancer. Each new connection queries which node it has reached."""
+
+    identity_query = b"SHOW port"
+    """The port identifies the node, because all servers run on one machine."""
+
+    def __init__(self, conninfo: str, targets: Sequence[Target]) -> None:
+        super().__init__(conninfo)
+        self._ports = [conninfo_to_dict(target.conninfo)["port"] for target in targets]
+
+    def identify_node(self, result: pq.abc.PGresult) -> int:
+        port = (result.get_value(0, 0) or b"").decode()
+        if port not in self._ports:
+            raise OperationalError(f"the balancer chose the server at port {port}, which is not a target")
+        return self._ports.index(port)
+
+
+class _FifoIdleList(list[ConnectionSlot]):
+    """A list of idle connections that hands out the longest-idle one first, like psycopg's pool.
+
+    In LIFO order, a light load would use only one connection, and so only one node.
+    """
+
+    def pop(self, index: SupportsIndex = 0) -> ConnectionSlot:
+        return super().pop(index)
+
+
+class _RotatingIdleList(list[ConnectionSlot]):
+    """A list of idle connections that rotates through `active` of them, and uses the rest only if those are busy.
+
+    pgbench rotates through all connections, whereas reusing a single backend would be faster than that. But each block
+    opens new connections: rotating through more than the warm-up can warm would add the backends' initial planning to
+    the measurement.
+    """
+
+    def __init__(self, active: int) -> None:
+        super().__init__()
+        self._active = active
+
+    def pop(self, index: SupportsIndex | None = None) -> ConnectionSlot:
+        return super().pop(max(len(self) - self._active, 0) if index is None else index)
+
+
+class ClientPool(NodePool):
+    """The connections of independent clients. Each searches for a node, backs off and retries separately."""
+
+    def __init__(self, clients: ClientSpec, slots: Sequence[ConnectionSlot], poller: Poller) -> None:
+        super().__init__(0, clients.name, slots, poller)
+        self.idle = _FifoIdleList()
+        # Each writer is a separate client. Other clients form one pool, which limits parallel connects as usual.
+        self._max_parallel_connects = (
+            len(slots) if clients.session == "read-write" and not clients.through else slots[0].max_parallel_connects
+        )
+        self.connect_timeout_ns = int(clients.connect_timeout_s * 1e9)
+        self._retry_at_ns: dict[ConnectionSlot, int] = {}
+
+    def open_due_connections(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
+        """Reconnect the clients whose retry delay has passed. Return True if an attempt failed immediately."""
+        failed = False
+        allowed = self._max_parallel_connects - sum(1 for _ in self.connecting)
+        for slot in [slot for slot in self.down if self._retry_at_ns.get(slot, 0) <= now][: max(0, allowed)]:
+            self.down.remove(slot)
+            failed |= not self._start_connect(slot, now, by_fd)
+        return failed
+
+    def _on_connect_failure(self, slot: ConnectionSlot, problem: str, by_fd: dict[int, ConnectionSlot]) -> bool:
+        self.problem, self.index = problem, slot.node
+        self._retry_at_ns[slot] = time.monotonic_ns() + random.randint(*_RETRY_DELAY_NS)
+        self.close(slot, by_fd)
+        return False

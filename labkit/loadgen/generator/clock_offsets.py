@@ -1,0 +1,81 @@
+"""Estimates of the offset between this machine's monotonic clock and those of remote workers, with error bounds.
+
+Each machine's monotonic clock has its own origin. A worker reads its clock between our request and its response, so the
+offset lies in an interval as wide as the round trip. The narrowest interval of several exchanges is used (D. L. Mills,
+"Internet Time Synchronization: the Network Time Protocol", IEEE Transactions on Communications 39, 1991).
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import platform
+import time
+from collections.abc import Callable
+from concurrent.futures import Executor
+from dataclasses import dataclass
+from pathlib import Path
+
+from labkit._internal.remedies import advice
+from labkit.errors import LoadError
+
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_ROUNDS = 12
+_HOLD_S = 0.02
+_TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True)
+class ClockOffset:
+    """The offset of another machine's monotonic clock: it is ahead of the local one by offset_ns ± bound_ns."""
+
+    offset_ns: int
+    bound_ns: int
+
+
+def host_id() -> str:
+    """Return an ID for this machine's monotonic clock: the kernel's boot ID, which its containers share."""
+    return _BOOT_ID.read_text(encoding="ascii").strip() if _BOOT_ID.exists() else platform.node()
+
+
+def read_clock(nonce: int) -> tuple[str, int]:
+    """Return this machine's `host_id` and monotonic time. `nonce` keeps an executor from caching the result."""
+    del nonce
+    time.sleep(_HOLD_S)  # stay busy, so that each probe goes to a different worker
+    return host_id(), time.monotonic_ns()
+
+
+def measure_offsets(
+    executor: Executor, workers: int, read: Callable[[int], tuple[str, int]] = read_clock
+) -> dict[str, ClockOffset]:
+    """Measure the clock offsets of an executor's machines, by `host_id`. Raises LoadError if a worker times out."""
+    offsets: dict[str, ClockOffset] = {}
+    local_host = host_id()
+    for _ in range(_ROUNDS):
+        probes = [_ClockProbe(executor, read) for _ in range(workers)]
+        if concurrent.futures.wait([probe.future for probe in probes], _TIMEOUT_S).not_done:
+            reason = f"not all {workers} workers responded within {_TIMEOUT_S:g} s"
+            raise LoadError(reason, remedy=advice("check that the executor has that many workers"))
+        for probe in probes:
+            host, clock = probe.result()
+            if host == local_host:
+                offsets[host] = ClockOffset(0, 0)  # a local worker shares this clock
+            elif host not in offsets or clock.bound_ns < offsets[host].bound_ns:
+                offsets[host] = clock
+    return offsets
+
+
+class _ClockProbe:
+    """One round trip that reads a worker's clock."""
+
+    def __init__(self, executor: Executor, read: Callable[[int], tuple[str, int]]) -> None:
+        self._received_ns: list[int] = []
+        self._sent_ns = time.monotonic_ns()
+        self.future = executor.submit(read, self._sent_ns)
+        self.future.add_done_callback(lambda _: self._received_ns.append(time.monotonic_ns()))
+
+    def result(self) -> tuple[str, ClockOffset]:
+        host, reading = self.future.result()
+        # The callback may not have run yet; a later moment only widens the interval.
+        latest = self._received_ns[0] if self._received_ns else time.monotonic_ns()
+        earliest = self._sent_ns + int(_HOLD_S * 1e9)
+        return host, ClockOffset(reading - (earliest + latest) // 2, (latest - earliest) // 2 + 1)

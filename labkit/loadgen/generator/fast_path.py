@@ -1,0 +1,100 @@
+"""The engine's fast path for closed-loop loads of short reads: read a response, record it, send the next request.
+
+It duplicates the engine's loop, fully inlined. Sending a request wakes a backend, which evicts the interpreter from the
+CPU caches. So all available responses are read first, and then the next requests are sent with no Python function call
+in between. Any other event is left to the engine.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from labkit.loadgen.generator.connections import IDLE, ConnectionSlot, NodePool
+from labkit.loadgen.generator.records import Recorder
+from labkit.loadgen.generator.wire_protocol import MAX_READ_BYTES, ONE_ROW_SUFFIX, SimpleResponse, abort_connection
+
+Events = list[tuple[int, int]]
+
+
+@dataclass(frozen=True)
+class FastPath:
+    """The engine state that the fast path uses. `send` and `dispatch` are the engine's methods, used as fallbacks."""
+
+    by_fd: Mapping[int, ConnectionSlot]
+    pools: Sequence[NodePool]
+    pick: Callable[[], int]
+    requests: Iterator[Any]
+    check: Callable[[Any, Any], bool]
+    recorder: Recorder
+    epoch_ns: int
+    send: Callable[[ConnectionSlot, int, int, Any], None]
+    dispatch: Callable[[NodePool, int], None]
+
+    def wrap_wait(self, wait: Callable[[float, bool], Events]) -> Callable[..., Events]:
+        """Wrap a poller's `wait` so that it handles simple responses itself and returns only the other events."""
+        find, pools, pick, requests, recorder = self.by_fd.get, self.pools, self.pick, self.requests, self.recorder
+        pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
+        read, write, clock, epoch, response = os.read, os.write, time.monotonic_ns, self.epoch_ns, SimpleResponse()
+
+        def fast_wait(timeout_s: float, exact: bool) -> Events:
+            unhandled, to_send = [], []
+            for fd, mask in wait(timeout_s, exact):
+                slot = find(fd)
+                if slot is None or not slot.direct:
+                    unhandled.append((fd, mask))
+                    continue
+                try:
+                    data = read(fd, MAX_READ_BYTES)
+                except OSError:
+                    data = b""
+                now = clock()
+                _, _, script, statement, _, key = request = slot.parameters
+                prefix = statement.row_prefixes.get(len(data))
+                if prefix and data.startswith(prefix + key) and data.endswith(ONE_ROW_SUFFIX):
+                    rows = 1
+                elif response.read(data) and self.check(response, request):
+                    rows = response.ntuples
+                    if rows == 1:
+                        statement.row_prefixes[len(data)] = response.row_prefix(key)
+                else:
+                    slot.unread = data
+                    unhandled.append((fd, mask))
+                    continue
+                start, at = slot.start_ns, recorder.offset
+                pack(buffer, at, start - epoch, slot.sent_ns - start, now - start, rows, 0, slot.node, script)
+                recorder.offset = at = at + size
+                if at == limit:
+                    recorder.flush()
+                pool, target = slot.pool, pools[pick()]
+                target.waiting.append(now)
+                if pool.waiting:
+                    start, request = pool.waiting.popleft(), next(requests)
+                    _, _, slot.script, statement, message, _ = request
+                    slot.start_ns, slot.sent_ns, slot.parameters = start, now, request
+                    if message and not statement.libpq_countdown and now <= slot.until_ns:
+                        to_send.append((fd, message, slot))
+                    else:
+                        self._send_via_engine(slot)
+                else:
+                    slot.state, slot.direct = IDLE, False
+                    pool.idle.append(slot)
+                if target.idle and target.waiting:
+                    self.dispatch(target, now)
+            for fd, message, slot in to_send:
+                try:
+                    if write(fd, message) < len(message):
+                        abort_connection(fd)
+                except OSError:
+                    self._send_via_engine(slot)
+            return unhandled
+
+        return fast_wait
+
+    def _send_via_engine(self, slot: ConnectionSlot) -> None:
+        """Pass the slot's request to the engine, which sends it or records the failure."""
+        slot.direct = False
+        self.send(slot, slot.start_ns, slot.sent_ns, slot.parameters)

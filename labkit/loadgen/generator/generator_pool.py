@@ -1,0 +1,427 @@
+"""Worker processes that run loads, so that plotting, sampling and a notebook's kernel do not slow the generator.
+
+A load is split into shards: picklable specs that run in any `concurrent.futures.Executor`. The default is a process
+pool on this machine. A distributed executor runs the shards on other machines.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import gc
+import multiprocessing
+import os
+import platform
+import signal
+import tempfile
+import threading
+import time
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import BrokenExecutor, Executor, Future
+from dataclasses import replace
+from multiprocessing.sharedctypes import Synchronized
+from multiprocessing.synchronize import Barrier
+from pathlib import Path
+from typing import Any, Protocol, Self, TypeVar
+
+import numpy as np
+from psycopg import pq
+
+from labkit._internal import files
+from labkit._internal.remedies import advice
+from labkit.clusters.system.worker_pool import CONTEXT, WorkerPool
+from labkit.errors import LoadError
+from labkit.loadgen.generator.clock_offsets import ClockOffset, host_id, measure_offsets
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.generator.targets import uses_http
+from labkit.loadgen.workloads.base import HttpWorkload, Workload
+from labkit.results.schema import LoadFigures
+
+_STOP_TIMEOUT_S = 10.0
+_REMOTE_START_DELAY_NS = 800_000_000  # time for a shard to reach its remote worker
+_DELAY_PER_CONNECTION_NS = 4_000_000  # extra time per connection, while several shards connect at once
+
+_MAX_SPARES = 2
+"""The number of idle generators kept: one for a background load and one for a foreground load."""
+_spares: list[tuple[GeneratorPool, dict[str, str]]] = []
+"""Idle generators, kept between load tests because starting one takes about a second. They exit with this process.
+
+Each is stored with the environment that it was started in, since libpq reads PGOPTIONS and the like from there.
+"""
+os.register_at_fork(after_in_child=_spares.clear)
+
+
+class StoppableSpec(Protocol):
+    """The spec of any load that can be stopped through a stop file."""
+
+    @property
+    def stop_file(self) -> Path | None: ...
+
+
+S = TypeVar("S", bound=StoppableSpec)
+T = TypeVar("T")
+
+
+class LoadInterrupted(KeyboardInterrupt):
+    """Ctrl-C or SIGTERM during a load. `results` holds the shards' measurements up to that point."""
+
+    def __init__(self, results: Sequence[LoadFigures]) -> None:
+        self.results = list(results)
+        super().__init__()
+
+
+class GeneratorPool:
+    """A pool of workers, each of which runs one shard of a load. It is a context manager.
+
+    By default, `processes` workers are started on this machine. With an `executor`, that many shards go to its workers
+    instead: their records come back as bytes, their timestamps are converted to this machine's clock, and the executor
+    is left open. `run` replaces labkit's engine with an external generator such as k6, which runs the whole load in one
+    local process. With `wait=False`, the constructor returns while the workers start; call `wait_ready` later.
+
+    Only this process handles Ctrl-C and SIGTERM, even if the whole process group gets them. It stops the workers
+    through the specs' stop file and keeps their measurements. Remote workers cannot see that file, so their results are
+    kept only if they finish within ten seconds.
+    """
+
+    def __init__(
+        self,
+        processes: int = 1,
+        executor: Executor | None = None,
+        *,
+        run: Callable[[LoadSpec], LoadFigures] = run_load,
+        wait: bool = True,
+    ) -> None:
+        if pq.__impl__ == "python":
+            warnings.warn(
+                "psycopg's pure Python pq is in use: the load generator will be its own bottleneck; "
+                "install psycopg[binary]",
+                stacklevel=2,
+            )
+        self.shards = processes
+        self.clocks: Mapping[str, ClockOffset] = {}
+        self.pids: list[int] = []
+        self.own = executor is None
+        """Whether the workers are local processes that this pool started."""
+        self.alone = run is not run_load
+        """Whether an external generator is used, which cannot be sharded."""
+        self._run_load = run
+        self._closing = False
+        self._starting: list[Future[int]] = []
+        self._background_jobs: list[tuple[Future[Any], StoppableSpec]] = []
+        self._initialised: list[tuple[Workload, bool]] = []
+        self._barrier = CONTEXT.Barrier(processes, _set_start_time)
+        self._start_ns = CONTEXT.Value("q")
+        self._executor = executor or WorkerPool(processes, _init_worker, self._barrier, self._start_ns)
+        if self.own:
+            with _sigint_blocked():
+                self._starting = [self._executor.submit(_warm_up) for _ in range(processes)]
+            if wait:
+                self.wait_ready()
+        else:
+            self.clocks = measure_offsets(self._executor, processes)
+
+    def wait_ready(self) -> None:
+        """Wait until the local workers have started, and set `pids`."""
+        self.pids = sorted({future.result() for future in self._starting})
+
+    def are_alive(self) -> bool:
+        """Return whether the workers can still take a load."""
+        try:
+            self._executor.submit(os.getpid)
+        except BrokenExecutor:
+            return False
+        return True
+
+    def load(
+        self,
+        spec: LoadSpec,
+        while_waiting: Callable[[], None] = lambda: None,
+        on_start: Callable[[int], None] | None = None,
+    ) -> list[LoadFigures]:
+        """Split a load among all workers, start the shards together and return their results. Raises like `run`."""
+        if self.shards > 1 or not self.own:
+            self._initialise_on_workers(spec)
+        if not self.own:  # local workers synchronise at a barrier instead, once all are connected
+            lead_ns = _REMOTE_START_DELAY_NS + _DELAY_PER_CONNECTION_NS * spec.connections
+            spec = replace(spec, start_ns=max(spec.start_ns, time.monotonic_ns() + lead_ns))
+        return self.run(spec.split(self.shards), while_waiting, on_start)
+
+    def _initialise_on_workers(self, spec: LoadSpec) -> None:
+        """Run the workload's lazy initialisation on every worker. For a million users it takes about a second."""
+        key = (spec.workload, uses_http(spec.targets))
+        if key in self._initialised:
+            return
+        self._initialised.append(key)
+        futures = [self._executor.submit(_initialise_workload, *key, time.monotonic_ns()) for _ in range(self.shards)]
+        for future in futures:
+            future.result()
+
+    def run(
+        self,
+        specs: Sequence[LoadSpec],
+        while_waiting: Callable[[], None] = lambda: None,
+        on_start: Callable[[int], None] | None = None,
+    ) -> list[LoadFigures]:
+        """Run all specs at the same time; `while_waiting` is called about four times a second.
+
+        `on_start` gets the monotonic time at which the load starts, as soon as that is known. It is not called if
+        another program generates the load.
+
+        Raises LoadError if a node cannot be reached or a generator dies, LoadInterrupted on Ctrl-C or
+        SIGTERM, after the generators have finished early and written what they have.
+        """
+        futures: list[Future[Any]]
+        uses_barrier = (
+            self.own and not self.alone and len(specs) == self.shards and (self.shards > 1 or on_start is not None)
+        )
+        if self.own:
+            self._start_ns.value = 0
+            futures = [
+                self._executor.submit(_run_local_shard if uses_barrier else self._run_load, spec) for spec in specs
+            ]
+        else:
+            futures = [
+                self._executor.submit(run_remote_shard, _without_local_paths(spec), self.clocks) for spec in specs
+            ]
+        try:
+            if on_start and (uses_barrier or not self.own):
+                while (
+                    uses_barrier
+                    and not self._start_ns.value
+                    and concurrent.futures.wait(futures, timeout=0.005).not_done
+                ):
+                    pass  # the generators are opening their connections
+                if start_ns := max(self._start_ns.value, specs[0].start_ns):
+                    on_start(start_ns)
+            while concurrent.futures.wait(futures, timeout=0.25).not_done:
+                while_waiting()
+            _raise_root_cause(futures)
+            return [_store_result(future.result(), spec) for future, spec in zip(futures, specs, strict=True)]
+        except (BrokenExecutor, concurrent.futures.CancelledError) as error:
+            raise self._handle_worker_death() from error
+        except KeyboardInterrupt as interrupt:
+            for stop_file in {spec.stop_file for spec in specs}:
+                if stop_file is not None:
+                    stop_file.touch()
+            done = concurrent.futures.wait(futures, timeout=_STOP_TIMEOUT_S).done
+            finished = [
+                (future, spec)
+                for future, spec in zip(futures, specs, strict=True)
+                if future in done and not future.cancelled() and future.exception() is None
+            ]
+            raise LoadInterrupted([_store_result(future.result(), spec) for future, spec in finished]) from interrupt
+        finally:
+            if self._barrier.broken:
+                self._barrier.reset()
+
+    def submit_load(self, spec: LoadSpec) -> Future[LoadFigures]:
+        """Start one load in the background. Its stop file or `close` ends it."""
+        return self.submit_job(self._run_load, spec)
+
+    def submit_job(self, run: Callable[[S], T], spec: S) -> Future[T]:
+        """Start `run(spec)` on a worker in the background. The spec's stop file or `close` ends it."""
+        future = self._executor.submit(run, spec)
+        self._background_jobs.append((future, spec))
+        return future
+
+    def run_job(self, run: Callable[[S], T], spec: S, while_waiting: Callable[[], None]) -> T:
+        """Run `run(spec)` on one worker, and return its result. Raises LoadError, KeyboardInterrupt."""
+        future = self.submit_job(run, spec)
+        try:
+            while concurrent.futures.wait([future], timeout=0.25).not_done:
+                while_waiting()
+            return future.result()
+        except BrokenExecutor as error:
+            raise self._handle_worker_death() from error
+        except KeyboardInterrupt:
+            if spec.stop_file is not None:
+                spec.stop_file.touch()
+                if concurrent.futures.wait([future], timeout=_STOP_TIMEOUT_S).done:
+                    spec.stop_file.unlink()
+            raise
+
+    def _handle_worker_death(self) -> LoadError:
+        """Kill the remaining workers after one has died, and return the error to raise."""
+        self.kill()
+        reason = "a load generator process died; its last requests are lost"
+        return LoadError(reason, remedy=advice("check that there is enough memory"))
+
+    def kill(self) -> None:
+        """Kill the local workers with SIGKILL. Their loads then raise LoadError."""
+        for pid in self.pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def close(self) -> None:
+        """Stop the background loads, and shut down the workers if this pool started them."""
+        for future, spec in self._background_jobs:
+            if not future.done() and spec.stop_file is not None:
+                spec.stop_file.touch()
+        if self.own:
+            if not self._closing:
+                self._closing = True
+                if not self.are_alive():
+                    self.kill()  # after a worker dies, the executor sends the others SIGTERM, which they ignore
+            self._executor.shutdown(wait=True, cancel_futures=True)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def start_spares() -> None:
+    """Start the spare generator processes, without waiting for them."""
+    while len(_spares) < _MAX_SPARES:
+        _spares.append((GeneratorPool(wait=False), dict(os.environ)))
+
+
+@contextlib.contextmanager
+def borrow_generators(processes: int, executor: Executor | None) -> Iterator[GeneratorPool]:
+    """Yield a generator pool, which may still be starting.
+
+    A single local process is kept as a spare afterwards, unless the with-block raises.
+    """
+    is_reusable = processes == 1 and executor is None
+    spare = _take_spare() if is_reusable else None
+    generators, environment = spare or (GeneratorPool(processes, executor, wait=False), dict(os.environ))
+    with contextlib.ExitStack() as closing:
+        yield closing.enter_context(generators)
+        if is_reusable and len(_spares) < _MAX_SPARES:
+            _spares.append((generators, environment))
+            closing.pop_all()
+
+
+def _take_spare() -> tuple[GeneratorPool, dict[str, str]] | None:
+    with contextlib.suppress(IndexError):
+        while True:
+            generators, environment = _spares.pop()
+            if environment == os.environ and generators.are_alive():
+                return generators, environment
+            generators.close()
+    return None
+
+
+class _OtherShardFailed(LoadError):
+    """Another shard of the load failed to start. That shard's error gives the cause."""
+
+
+def _run_local_shard(spec: LoadSpec) -> LoadFigures:
+    """Run one shard on this machine. All shards start once the last one has connected."""
+    assert _barrier is not None
+    try:
+        return run_load(spec, _wait_at_barrier)
+    except threading.BrokenBarrierError:
+        raise _OtherShardFailed("another shard of the load could not start") from None
+    except BaseException:
+        _barrier.abort()  # release the other shards from the barrier
+        raise
+
+
+def _raise_root_cause(futures: Sequence[Future[Any]]) -> None:
+    """Raise a failed shard's error, preferring the root cause to the errors of shards that only waited for it."""
+    errors = [error for future in futures if (error := future.exception()) is not None]
+    for error in sorted(errors, key=lambda error: isinstance(error, _OtherShardFailed)):
+        raise error
+
+
+def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple[LoadFigures, bytes]:
+    """Run one shard on a machine without a shared file system. Return its result and its records as Parquet bytes.
+
+    Raises LoadError, also if this machine's clock offset was not measured.
+    """
+    host = host_id()
+    if host not in clocks:
+        reason = f"a shard was sent to a worker whose clock offset was not measured ({platform.node()})"
+        raise LoadError(reason, remedy=advice("run it again"))
+    clock = clocks[host]
+    with tempfile.TemporaryDirectory(prefix="labkit-shard-") as folder:
+        part = Path(folder) / spec.part.name
+        local_spec = replace(
+            spec, part=part, epoch_ns=spec.epoch_ns + clock.offset_ns, start_ns=spec.start_ns + clock.offset_ns
+        )
+        origin = {"host": platform.node(), "clock_offset_ns": clock.offset_ns, "clock_bound_ns": clock.bound_ns}
+        return run_load(local_spec).changed(**origin), part.read_bytes()
+
+
+def _without_local_paths(spec: LoadSpec) -> LoadSpec:
+    return replace(spec, stop_file=None, live_file=None, beside=None, part=Path(spec.part.name))
+
+
+def _store_result(outcome: LoadFigures | tuple[LoadFigures, bytes], spec: LoadSpec) -> LoadFigures:
+    """Return a shard's result, after writing the records of a remote shard to `spec.part`."""
+    if isinstance(outcome, LoadFigures):
+        return outcome
+    result, part = outcome
+    spec.part.parent.mkdir(parents=True, exist_ok=True)
+    files.write_atomically(spec.part, part, durable=False)
+    return result
+
+
+# Set in each local worker: the pool's barrier, and the start time that all workers share.
+_barrier: Barrier | None = None
+_start_ns: Synchronized[int] | None = None
+_BARRIER_TIMEOUT_S = 60.0
+_START_DELAY_NS = 20_000_000  # time for all workers to wake up from the barrier
+
+
+@contextlib.contextmanager
+def _sigint_blocked() -> Iterator[None]:
+    """Block SIGINT. Workers started meanwhile inherit the mask until `_init_worker` makes them ignore the signal."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _init_worker(barrier: Barrier, start: Synchronized[int]) -> None:
+    """Set up a worker process: leave SIGINT and SIGTERM to the parent, and exit when the parent does."""
+    global _barrier, _start_ns
+    _barrier, _start_ns = barrier, start
+    gc.freeze()  # exclude imported objects from the collections before each load and at exit
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+    threading.Thread(target=_exit_with_parent, name="labkit-parent", daemon=True).start()
+
+
+def _exit_with_parent() -> None:
+    """Exit when the parent dies. A killed parent cannot shut its workers down, so they would wait forever."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+    parent.join()
+    os._exit(1)
+
+
+def _set_start_time() -> None:
+    """Set the common start time. The last worker to reach the barrier calls this."""
+    assert _start_ns is not None
+    _start_ns.value = time.monotonic_ns() + _START_DELAY_NS
+
+
+def _wait_at_barrier() -> int:
+    """Wait for all workers and return the common start time. This also keeps one worker from taking two tasks."""
+    if _barrier is None or _start_ns is None:
+        time.sleep(0.05)  # remote workers have no barrier
+        return 0
+    _barrier.wait(_BARRIER_TIMEOUT_S)
+    return _start_ns.value
+
+
+def _initialise_workload(workload: Workload, by_http: bool, nonce: int) -> None:
+    del nonce  # it only keeps an executor from caching the result
+    if by_http and isinstance(workload, HttpWorkload):
+        workload.json_checker()
+    next(workload.requests(np.random.default_rng(0)))
+    workload.checker()
+    _wait_at_barrier()
+
+
+def _warm_up() -> int:
+    """Return the worker's PID once all workers are up. Importing this module in the worker is the warm-up."""
+    _wait_at_barrier()
+    return os.getpid()

@@ -1,0 +1,14 @@
+"""Finding the k6 executable. labkit does not include k6; users install it separately."""
+
+from __future__ import annotations
+
+import shutil
+
+from labkit._internal.remedies import advice
+
+INSTALL_ADVICE = advice("install k6 (https://grafana.com/docs/k6/latest/set-up/install-k6) so that it is on PATH")
+
+
+def find_path() -> str | None:
+    """Return the path of k6, or None if it is not on PATH."""
+    return shutil.which("k6")

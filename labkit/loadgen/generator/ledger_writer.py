@@ -1,0 +1,75 @@
+"""Writes the intent and the outcome of each write transaction to the ledger.
+
+A connection has at most one transaction in flight, and the transaction's key is the request's first parameter.
+"""
+
+from __future__ import annotations
+
+from labkit.errors import BadInput
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.connections import ConnectionSlot
+from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results.ledger import FAIL, OK, UNKNOWN, WARNED, Ledger
+
+_OUTCOMES = {records.OK: OK, records.FAIL: FAIL, records.UNKNOWN: UNKNOWN}
+
+
+class LedgerWriter:
+    """Records the transactions of one load in its ledger."""
+
+    def __init__(self, ledger: Ledger, rows: int) -> None:
+        self._ledger, self._rows = ledger, rows
+
+    def record_intent(self, slot: ConnectionSlot, now: int) -> None:
+        """Record that the slot's transaction is about to be sent. Call this just before sending it."""
+        slot.warning = ""
+        self._ledger.record_intent(_transaction_key(slot), self._rows, slot.node, now)
+
+    def record_acknowledged(self, slot: ConnectionSlot, now: int) -> None:
+        self._ledger.record_outcome(_transaction_key(slot), self._rows, slot.node, now, OK)
+
+    def record_failure(self, slot: ConnectionSlot, now: int, outcome: int, sqlstate: str) -> None:
+        """Record a failure. `outcome` is a code from `records`; a commit acknowledged with a warning is WARNED."""
+        ledger_outcome = WARNED if sqlstate == records.COMMIT_WARNING else _OUTCOMES[outcome]
+        self._ledger.record_outcome(_transaction_key(slot), self._rows, slot.node, now, ledger_outcome, sqlstate)
+
+    def close(self) -> None:
+        self._ledger.close()
+
+
+class ProxiedLedgerWriter(LedgerWriter):
+    """A ledger writer for writers behind a proxy, which learn only from the response which server they reached."""
+
+    _servers: ServerIdentifier | None = None
+
+    def record_intent(self, slot: ConnectionSlot, now: int) -> None:
+        assert isinstance(slot, ProxiedConnection)
+        self._servers, slot.node = slot.servers, slot.servers.unknown
+        super().record_intent(slot, now)
+
+    def record_acknowledged(self, slot: ConnectionSlot, now: int) -> None:
+        assert isinstance(slot, ProxiedConnection)
+        key = _transaction_key(slot)
+        slot.servers.identify(slot.started, lambda node: self._ledger.record_outcome(key, self._rows, node, now, OK))
+
+    def close(self) -> None:
+        if self._servers is not None:
+            self._servers.close()
+        super().close()
+
+
+def open_ledger(spec: LoadSpec) -> LedgerWriter | None:
+    """Open the ledger of a load, or return None if it has none. Raises BadInput."""
+    if spec.ledger is None:
+        return None
+    if not isinstance(spec.workload, AppendRows):
+        raise BadInput(f"a ledger needs rows with client-generated keys; workload {spec.workload.name} has none")
+    ledger = Ledger(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
+    writer_class = ProxiedLedgerWriter if spec.clients and spec.clients.through else LedgerWriter
+    return writer_class(ledger, spec.workload.rows_per_tx)
+
+
+def _transaction_key(slot: ConnectionSlot) -> int:
+    return int.from_bytes(slot.parameters[0], "big")

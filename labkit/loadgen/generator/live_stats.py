@@ -1,0 +1,108 @@
+"""Per-second statistics of a running load: the engine appends them to a file, and a notebook's kernel reads them.
+
+Latencies are sent as histograms with buckets 2 % wide, so that shards can be pooled without averaging percentiles.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy as np
+
+from labkit.loadgen.generator.records import SUCCESS_CODE, Recorder
+
+_SECOND_NS = 1_000_000_000
+_LOG_BUCKET_WIDTH = np.log(1.02)
+
+
+class LiveWriter:
+    """Appends one JSON line per second to a file, with the fields of `SecondStats`."""
+
+    def __init__(self, path: Path | None, recorder: Recorder) -> None:
+        self._path, self._recorder = path, recorder
+        self._next_ns = 0
+
+    def tick(self, now: int) -> None:
+        """Write a line if a new second has begun. `now` is this machine's monotonic time in ns."""
+        if self._path is None or now < self._next_ns:
+            return
+        new_records = self._recorder.take_new_records()
+        if self._next_ns:
+            successes = new_records[new_records["ended"] == SUCCESS_CODE]
+            latencies = successes["latency_ns"]
+            bucket = (np.log(np.maximum(latencies, 1)) / _LOG_BUCKET_WIDTH).astype(np.int64)
+            classes, counts = np.unique(bucket, return_counts=True)
+            line = {
+                "second": now // _SECOND_NS,
+                "ok": len(latencies),
+                "errors": len(new_records) - len(latencies),
+                "classes": dict(zip(map(str, classes.tolist()), counts.tolist(), strict=True)),
+                "latency_ns": int(latencies.sum()),
+                "wait_ns": int(successes["wait_ns"].sum()),
+                "nodes": np.bincount(successes["node"]).tolist(),
+            }
+            with self._path.open("a", encoding="utf-8") as file:
+                file.write(json.dumps(line) + "\n")
+        self._next_ns = (now // _SECOND_NS + 1) * _SECOND_NS
+
+
+@dataclass
+class SecondStats:
+    """The statistics of one second of a load, summed over all shards."""
+
+    ok: int = 0
+    errors: int = 0
+    classes: Counter[int] = field(default_factory=Counter)
+    latency_ns: int = 0
+    """The total latency of the successful requests. `wait_ns` is the part spent waiting for a connection."""
+    wait_ns: int = 0
+    nodes: Counter[int] = field(default_factory=Counter)
+    """The number of successful requests by target index."""
+
+    def count_slower_than(self, latency_ms: float) -> int:
+        """Return how many successful requests took longer than `latency_ms`."""
+        return sum(
+            count for bucket, count in self.classes.items() if np.exp(_LOG_BUCKET_WIDTH * bucket) > 1e6 * latency_ms
+        )
+
+    def percentile_ms(self, q: float) -> float:
+        """Return the q-quantile (0 to 1) of the successful requests' latency, or NaN if there were none."""
+        rank, seen = q * self.ok, 0
+        for bucket, count in sorted(self.classes.items()):
+            seen += count
+            if seen >= rank:
+                return float(np.exp(_LOG_BUCKET_WIDTH * (bucket + 0.5)) / 1e6)
+        return float("nan")
+
+
+class LiveReader:
+    """Incrementally reads the statistics files of a load's shards."""
+
+    def __init__(self, paths: Iterable[Path]) -> None:
+        self._offsets = dict.fromkeys(paths, 0)
+        self._seconds: defaultdict[int, SecondStats] = defaultdict(SecondStats)
+
+    def seconds(self) -> dict[int, SecondStats]:
+        """Return the statistics of all completed seconds in order, keyed by the second of the monotonic clock."""
+        for path, offset in self._offsets.items():
+            if not path.exists():
+                continue
+            with path.open("rb") as file:
+                file.seek(offset)
+                added = file.read()
+            complete_lines = added[: added.rfind(b"\n") + 1]
+            self._offsets[path] = offset + len(complete_lines)
+            for line in complete_lines.splitlines():
+                stats = json.loads(line)
+                second = self._seconds[stats["second"]]
+                second.ok += stats["ok"]
+                second.errors += stats["errors"]
+                second.classes.update({int(bucket): count for bucket, count in stats["classes"].items()})
+                second.latency_ns += stats["latency_ns"]
+                second.wait_ns += stats["wait_ns"]
+                second.nodes.update(dict(enumerate(stats["nodes"])))
+        return dict(sorted(self._seconds.items()))

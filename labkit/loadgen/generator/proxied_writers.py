@@ -1,0 +1,137 @@
+"""Writers behind a pooler, a proxy or a virtual IP, where each transaction may reach a different server.
+
+They use no prepared statements and no session settings. Each INSERT returns pg_postmaster_start_time(). That needs no
+privilege, and identifies a server even where address and port do not, as with a pooler on each server's machine.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import psycopg
+from psycopg import pq
+
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.connections import RequestFailure
+from labkit.loadgen.generator.postgres import BINARY, HostSelector, PostgresConnection
+from labkit.loadgen.generator.targets import Target
+from labkit.loadgen.workloads.base import Workload
+
+UNKNOWN_SERVER = Target("unknown", "", 0)
+"""The last target of proxied writers: a placeholder for when no server responded, or an unlisted one did."""
+START_TIME_SQL = "timestamptz_send(pg_postmaster_start_time())"
+# A WARNING is the only sign that a commit's wait for a replica was cancelled. This setting outlasts that wait.
+_RETURNING = f" RETURNING {START_TIME_SQL}, set_config('client_min_messages', 'warning', true)"
+_PRE_COMMIT_ERROR_CLASSES = ("25", "42")
+"""SQLSTATE classes of errors that precede the commit: a read-only server, a missing table or a missing privilege."""
+_LOOKUP_TIMEOUT_S = 3.0
+
+
+class ServerIdentifier:
+    """Maps postmaster start times to targets. It queries every server directly whenever an unknown time appears."""
+
+    def __init__(self, targets: Sequence[Target]) -> None:
+        self._targets = targets[:-1]
+        self.unknown = len(self._targets)
+        self._known: dict[bytes, int] = {}
+        self._waiting: list[tuple[bytes, Callable[[int], None]]] = []
+        self._lock = threading.Lock()
+        self._lookup_thread: threading.Thread | None = None
+
+    def cached_index(self, started: bytes) -> int:
+        """Return the target index for a start time if it is already known, and otherwise `unknown`."""
+        return self._known.get(started, self.unknown)
+
+    def identify(self, started: bytes, callback: Callable[[int], None]) -> None:
+        """Call `callback` once with the target index: at once if known, else from a thread, so as not to block."""
+        with self._lock:
+            if started in self._known:
+                callback(self._known[started])
+                return
+            self._waiting.append((started, callback))
+            if self._lookup_thread is None:
+                self._lookup_thread = threading.Thread(
+                    target=self._resolve_pending, name="labkit-start-times", daemon=True
+                )
+                self._lookup_thread.start()
+
+    def close(self) -> None:
+        """Wait for the pending lookups. No callback is called afterwards."""
+        if (thread := self._lookup_thread) is not None:
+            thread.join()
+
+    def _resolve_pending(self) -> None:
+        while True:
+            with self._lock:
+                if not (pending := {started for started, _ in self._waiting}):
+                    self._lookup_thread = None
+                    return
+            barrier = threading.Barrier(len(self._targets) + 1)
+            for index in range(len(self._targets)):
+                threading.Thread(target=self._query_start_time, args=[index, barrier], daemon=True).start()
+            with contextlib.suppress(threading.BrokenBarrierError):  # a server is unresponsive
+                barrier.wait(_LOOKUP_TIMEOUT_S)
+            with self._lock:
+                for started in pending:
+                    self._run_callbacks(started, self.unknown)
+            time.sleep(0.1)  # an unlisted server would otherwise cause nonstop queries to the others
+
+    def _query_start_time(self, index: int, barrier: threading.Barrier) -> None:
+        with contextlib.suppress(psycopg.Error), psycopg.connect(self._targets[index].conninfo) as connection:
+            for (started,) in connection.execute(f"SELECT {START_TIME_SQL}"):
+                with self._lock:
+                    self._known[started] = index
+                    self._run_callbacks(started, index)
+        with contextlib.suppress(threading.BrokenBarrierError):
+            barrier.wait()
+
+    def _run_callbacks(self, started: bytes, index: int) -> None:
+        for callback in [callback for entry, callback in self._waiting if entry == started]:
+            callback(index)
+        self._waiting = [entry for entry in self._waiting if entry[0] != started]
+
+
+class ProxiedConnection(PostgresConnection):
+    """A writer's connection to a pooler or proxy. `started` is the start time of the server that responded last."""
+
+    __slots__ = ("servers", "started")
+
+    def __init__(self, hosts: HostSelector, workload: Workload, servers: ServerIdentifier) -> None:
+        super().__init__(hosts, workload)
+        self._statement += _RETURNING.encode()
+        self.servers, self.started = servers, b""
+
+    def _connect(self, conninfo: str) -> None:
+        self.node = self.servers.unknown
+        super()._connect(conninfo)
+
+    def _prepare(self) -> int:
+        self.send, self.get = self._send_unprepared, self._get
+        return 0
+
+    def _send_unprepared(self, values: Sequence[Any]) -> int:
+        assert self._pgconn is not None
+        self._pgconn.send_query_params(self._statement, values, self._types, [BINARY] * len(values), BINARY)
+        return self.flush()
+
+    def _get(self) -> pq.abc.PGresult | None:
+        assert self._pgconn is not None
+        result = self._pgconn.get_result()
+        if result is not None and result.ntuples:
+            self.started = bytes(result.get_value(0, 0) or b"")
+            self.node = self.servers.cached_index(self.started)
+        return result
+
+    def diagnose(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
+        """Treat an error as an unknown outcome, unless it must have preceded the commit.
+
+        A pooler that loses its server returns an error of its own, although the commit may have succeeded.
+        """
+        failure = super().diagnose(result, now)
+        if failure is None or failure.lost or failure.sqlstate.startswith(_PRE_COMMIT_ERROR_CLASSES):
+            return failure
+        return failure._replace(outcome=records.UNKNOWN)

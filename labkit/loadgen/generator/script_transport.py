@@ -1,0 +1,93 @@
+"""The transport for script workloads: it compiles the scripts and creates the connections that run them."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any
+
+import numpy as np
+
+from labkit.loadgen.generator import script_lookups
+from labkit.loadgen.generator.polling import Poller, create_poller
+from labkit.loadgen.generator.postgres import HostSelector
+from labkit.loadgen.generator.script_connection import AlarmPoller, ScriptConnection, SetupStatement
+from labkit.loadgen.generator.script_steps import CompiledScript, statement_name
+from labkit.loadgen.generator.targets import Target
+from labkit.loadgen.generator.wire_protocol import encode_in_batches
+from labkit.loadgen.workloads.script.steps import Statement
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+
+
+def setup_statements(workload: ScriptWorkload) -> list[SetupStatement]:
+    """Return the statements that each new connection executes first, followed by the ones that it prepares."""
+    first: list[SetupStatement] = [(None, sql.encode()) for sql in workload.first]
+    return first + [
+        (statement_name(number, i), step.sql.encode(), *step.types)
+        for number, script in enumerate(workload.scripts)
+        for i, step in enumerate(script.steps)
+        if isinstance(step, Statement)
+    ]
+
+
+def compile_scripts(workload: ScriptWorkload, rng: Random) -> list[CompiledScript]:
+    """Compile the scripts of a workload into steps."""
+    unchanged = workload.constant_variables
+    return [CompiledScript(script, number, rng, unchanged) for number, script in enumerate(workload.scripts)]
+
+
+class ScriptTransport:
+    """The transport for a workload of pgbench-style scripts."""
+
+    def __init__(self, workload: ScriptWorkload) -> None:
+        self._workload = workload
+        self._alarms = AlarmPoller(create_poller())
+        self._client_ids = itertools.count()
+        self._slots: dict[str, list[ScriptConnection]] = {}
+        self._presampled = script_lookups.presample_lookups(workload)
+        lookups_only = all(map(script_lookups.is_lookup, workload.scripts))
+        self._connection_class = (
+            script_lookups.PresampledLookupConnection
+            if self._presampled
+            else script_lookups.LookupConnection
+            if lookups_only
+            else ScriptConnection
+        )
+        self._statements = setup_statements(workload)
+
+    def poller(self) -> Poller:
+        return self._alarms
+
+    def slots(self, target: Target, hosts: HostSelector | None = None) -> list[ScriptConnection]:
+        initial_variables, slots, selector = dict(self._workload.variables), [], hosts or HostSelector(target.conninfo)
+        for _ in range(target.connections):
+            variables = {**initial_variables, "client_id": next(self._client_ids)}
+            slots.append(self._connection_class(selector, self._workload, self._statements, variables))
+            slots[-1].alarms = self._alarms
+        self._slots[target.name] = slots
+        return slots
+
+    def requests(self, rng: np.random.Generator) -> Iterator[tuple[Any, ...]]:
+        """Return an endless iterator of requests.
+
+        Presampled lookups can go to any connection. All other requests are empty placeholders: the connection chooses
+        the script, because replicas must not be sent scripts that write.
+        """
+        if self._presampled:
+            return encode_in_batches(self._presampled.requests(rng), script_lookups.encode_requests)
+        compiled = compile_scripts(self._workload, Random(int(rng.integers(2**62))))
+        for name, slots in self._slots.items():
+            next_script = map(compiled.__getitem__, self._workload.sample_scripts(rng, name)).__next__
+            for slot in slots:
+                slot.next_script = next_script
+        return itertools.repeat(())
+
+    def checker(self) -> Callable[[Any, Any], bool]:
+        """Return the result check for lookups. Other scripts check their own results, so their check always passes."""
+        if self._connection_class is ScriptConnection:
+            return lambda _result, _request: True
+        return lambda result, request: request[0].is_plain or not request[0].check_result(result, {})
+
+    def close(self) -> None:
+        """Do nothing: this transport holds no resources."""

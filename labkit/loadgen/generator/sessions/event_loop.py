@@ -1,0 +1,105 @@
+"""Runs sessions and observers in one asyncio event loop, in a worker process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+
+import uvloop
+
+from labkit._internal.names import PRIMARY_ONLY
+from labkit.errors import LoadError
+from labkit.loadgen.generator.records import RowBuffer, gc_disabled
+from labkit.loadgen.generator.sessions.node_connections import NodeTracker, NotConnected
+from labkit.loadgen.generator.sessions.script_runner import SessionScripts
+from labkit.loadgen.generator.sessions.session import LoadState, Observer, Session, open_row_buffers
+from labkit.loadgen.generator.sessions.spec import SessionsSpec
+from labkit.results.schema import LoadFigures
+
+_POLL_INTERVAL_S = 0.01
+_GRACE_S = 1.0  # for the last responses; a commit that waits for a replica may need this long
+_SCRIPT_GRACE_S = 0.4  # scripts may run on attached servers, so Ctrl-C must end them quickly
+_CONNECT_TIMEOUT_S = 30.0
+_MAX_PARALLEL_CONNECTS = 8
+
+
+def run_sessions(spec: SessionsSpec) -> LoadFigures:
+    """Connect, run the sessions until the stop file appears, and return the result. Raises LoadError."""
+    with (
+        open_row_buffers(spec) as (operations, snapshots),
+        gc_disabled(),
+        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+    ):
+        return runner.run(_run(spec, operations, snapshots))
+
+
+async def _run(spec: SessionsSpec, operations: RowBuffer, snapshots: RowBuffer) -> LoadFigures:
+    nodes, state = NodeTracker(spec), LoadState(spec.epoch_ns)
+    scripts = SessionScripts(spec.scripts, spec.seed) if spec.scripts else None
+    sessions = [Session(number, spec, nodes, operations, state, scripts) for number in range(spec.sessions)]
+    observers = [
+        Observer(number, nodes.names.index(name), spec, nodes, snapshots, state)
+        for number, name in enumerate(spec.observed)
+    ]
+    clients: list[Session | Observer] = [*sessions, *observers]
+    route_task = asyncio.create_task(nodes.follow_route())
+    try:
+        await _open_connections(spec, nodes, sessions, observers)
+        from_ns = time.monotonic_ns() - spec.epoch_ns
+        tasks = [asyncio.create_task(client.run()) for client in clients]
+        cpu, wall = time.process_time_ns(), time.monotonic_ns()
+        spec.ready_file.touch()
+        while not spec.stop_file.exists():
+            done = [task for task in tasks if task.done()]
+            for task in done:
+                task.result()  # a task ends early only because of a bug; raise its exception
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        to_ns = time.monotonic_ns() - spec.epoch_ns
+        cpu_percent = 100 * (time.process_time_ns() - cpu) / max(time.monotonic_ns() - wall, 1)
+        state.ended.set()
+        grace_s = _SCRIPT_GRACE_S if spec.scripts else _GRACE_S
+        waiting = (await asyncio.wait(tasks, timeout=min(grace_s, spec.timeout_s)))[1]
+        for client in clients:
+            client.abandon()  # a commit that still waits for a replica gets an unknown outcome
+        if waiting:
+            await asyncio.wait(waiting)
+        await asyncio.gather(*(client.close() for client in clients))
+        for task in tasks:
+            task.result()
+    finally:
+        route_task.cancel()
+        nodes.close()
+        with contextlib.suppress(asyncio.CancelledError):
+            await route_task
+    return LoadFigures(
+        from_ns=from_ns,
+        warm_until_ns=from_ns + int(spec.warmup_s * 1e9),
+        to_ns=to_ns,
+        requests=operations.rows,
+        generator_cpu_percent=cpu_percent,
+        pool_busy_fraction=math.nan,
+        sqlstates=state.sqlstates,
+        problems=state.problems,
+    )
+
+
+async def _open_connections(
+    spec: SessionsSpec, nodes: NodeTracker, sessions: list[Session], observers: list[Observer]
+) -> None:
+    """Open every connection that will be needed. Raises LoadError if a node refuses one."""
+    used_nodes = [nodes.primary] if spec.policy == PRIMARY_ONLY else range(len(nodes.names))
+    semaphore = asyncio.Semaphore(_MAX_PARALLEL_CONNECTS)
+
+    async def open_one(client: Session | Observer, node: int) -> None:
+        async with semaphore:
+            await client.open(node, _CONNECT_TIMEOUT_S)
+
+    wanted = [(client, node) for client in sessions for node in used_nodes] + [
+        (client, client.node) for client in observers
+    ]
+    try:
+        await asyncio.gather(*(open_one(client, node) for client, node in wanted))
+    except NotConnected as error:
+        raise LoadError(f"a session could not connect: {error}") from error

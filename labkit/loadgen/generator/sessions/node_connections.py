@@ -1,0 +1,225 @@
+"""The sessions' view of the cluster (primary, reachable replicas, replay LSNs), and their asyncpg connections."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import asyncpg
+
+from labkit._internal.lsn import lsn_text
+from labkit._internal.replication import Level
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.cancellation import CANCEL_TIMEOUT_S
+from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions.spec import SessionsSpec
+from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
+from labkit.loadgen.service.pool import CONNECT_ERRORS
+
+_POLL_INTERVAL_S = 0.01  # how often the route file is read
+_RETRY_S = 0.05  # delay between attempts to reach an unreachable node
+CONNECT_TIMEOUT_S = 2.0
+
+
+class NotConnected(Exception):
+    """There is no connection to the node, so the statement was not sent."""
+
+
+class LocalOnlyCommit(TimeoutError):
+    """A commit's wait for a synchronous replica was cancelled. As after a timeout, its outcome is unknown."""
+
+    sqlstate = records.COMMIT_WARNING
+
+
+class NodeTracker:
+    """The state of the servers, shared by all sessions in this process. `follow_route` keeps the primary current."""
+
+    def __init__(self, spec: SessionsSpec) -> None:
+        self.names = [node.name for node in spec.nodes]
+        self.conninfos = [node.conninfo for node in spec.nodes]
+        self.dsns = list(map(conninfo_to_dsn, self.conninfos))
+        self.timeout_s = spec.timeout_s
+        self.replayed = [0] * len(self.names)
+        """A lower bound on each replica's replay LSN, which never decreases while the server runs."""
+        self.replicas: Sequence[int] = ()
+        self._route, self.primary = spec.route, 0
+        self._reconnect_tasks: dict[int, asyncio.Task[None]] = {}
+        self._update_replicas()
+
+    def is_unreachable(self, node: int) -> bool:
+        return node in self._reconnect_tasks
+
+    def mark_unreachable(self, node: int) -> None:
+        """Exclude a node after a connection failure, until it accepts a connection again."""
+        if node not in self._reconnect_tasks:
+            self.replayed[node] = 0
+            self._reconnect_tasks[node] = asyncio.create_task(self._wait_until_reachable(node))
+            self._update_replicas()
+
+    async def follow_route(self) -> None:
+        """Poll the route file forever, and update the primary when it changes."""
+        while True:
+            primary = self.names.index(self._route.read_text(encoding="utf-8").strip())
+            if primary != self.primary:
+                self.primary = primary
+                self._update_replicas()
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+    def close(self) -> None:
+        for task in self._reconnect_tasks.values():
+            task.cancel()
+
+    def _update_replicas(self) -> None:
+        self.replicas = [i for i in range(len(self.names)) if i != self.primary and i not in self._reconnect_tasks]
+
+    async def _wait_until_reachable(self, node: int) -> None:
+        while True:
+            try:
+                probe = await connect(self.dsns[node], timeout=CONNECT_TIMEOUT_S)
+                await probe.close()
+                break
+            except CONNECT_ERRORS:
+                await asyncio.sleep(_RETRY_S)
+        del self._reconnect_tasks[node]
+        self._update_replicas()
+
+
+class NodeConnections:
+    """The connections of one session or observer, one per node. Read policies see the nodes through this class.
+
+    Each statement is prepared once per connection.
+    """
+
+    def __init__(self, nodes: NodeTracker, level: Level | None = None) -> None:
+        self._nodes = nodes
+        self._settings = {"synchronous_commit": level, "client_min_messages": "warning"} if level else {}
+        self._query_task: asyncio.Task[Any] | None = None
+        self._is_abandoned = self._warned = False
+        self._prepared: list[dict[str, Any]] = [{} for _ in nodes.names]
+        self._connections: list[Any] = [None] * len(nodes.names)
+
+    @property
+    def primary(self) -> int:
+        return self._nodes.primary
+
+    @property
+    def replicas(self) -> Sequence[int]:
+        return self._nodes.replicas
+
+    async def has_replayed(self, replica: int, lsn: int) -> bool:
+        if self._nodes.replayed[replica] >= lsn:
+            return True
+        try:
+            (position,) = await self.fetch_row(replica, registers.REPLAY_LSN)
+        except (NotConnected, *CONNECT_ERRORS):
+            return False
+        self.record_replay_lsn(replica, position or 0)
+        return self._nodes.replayed[replica] >= lsn
+
+    async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
+        if self._nodes.replayed[replica] >= lsn:
+            return True
+        # WAIT FOR takes no parameters, and asyncpg prepares any statement that it fetches rows from, which costs a
+        # second round trip. So detect a timeout by its error, not by the row that NO_THROW returns.
+        statement = f"WAIT FOR LSN '{lsn_text(lsn)}' WITH (TIMEOUT '{max(1, round(timeout_s * 1000))}ms')"
+        try:
+            await self.open(replica)
+            with self._track_statement(replica):
+                await self._connections[replica].execute(statement, timeout=timeout_s + self._nodes.timeout_s)
+        except (NotConnected, *CONNECT_ERRORS):
+            return False
+        self.record_replay_lsn(replica, lsn)
+        return True
+
+    def record_replay_lsn(self, node: int, lsn: int) -> None:
+        """Record that a replica has replayed at least up to this LSN."""
+        self._nodes.replayed[node] = max(self._nodes.replayed[node], lsn)
+
+    async def open(self, node: int, timeout_s: float = CONNECT_TIMEOUT_S) -> None:
+        """Connect to the node unless already connected. Raises NotConnected."""
+        if self._is_abandoned:
+            raise NotConnected(f"{self._nodes.names[node]}: the load is over")
+        if (connection := self._connections[node]) is not None and not connection.is_closed():
+            return
+        if self._nodes.is_unreachable(node):
+            raise NotConnected(self._nodes.names[node])
+        try:
+            self._connections[node] = await connect(
+                self._nodes.dsns[node], timeout=timeout_s, server_settings=self._settings
+            )
+        except CONNECT_ERRORS as error:
+            self._nodes.mark_unreachable(node)
+            raise NotConnected(
+                f"{self._nodes.names[node]}: {str(error) or f'no answer within {timeout_s:g} s'}"
+            ) from error
+        self._connections[node].add_log_listener(self._on_notice)
+        self._prepared[node] = {}
+
+    def _on_notice(self, _connection: object, message: asyncpg.PostgresLogMessage) -> None:
+        self._warned |= message.severity_en == "WARNING"
+
+    async def fetch_row(self, node: int, statement: str, *arguments: object) -> Sequence[Any]:
+        """Run a statement and return its first row.
+
+        Raises NotConnected if nothing was sent, and otherwise one of the errors in CANNOT_CONNECT.
+        """
+        await self.open(node)
+        prepared, timeout_s = self._prepared[node].get(statement), self._nodes.timeout_s
+        with self._track_statement(node):
+            if prepared is None:
+                prepared = await self._connections[node].prepare(statement, timeout=timeout_s)
+                self._prepared[node][statement] = prepared
+            row: Sequence[Any] | None = await prepared.fetchrow(*arguments, timeout=timeout_s)
+        if self._warned and statement is registers.WRITE:
+            raise LocalOnlyCommit
+        return row or ()
+
+    @contextlib.contextmanager
+    def _track_statement(self, node: int) -> Iterator[None]:
+        """Make the statement in flight cancellable by `abandon`, and mark the node unreachable if the link breaks."""
+        self._query_task, self._warned = asyncio.current_task(), False
+        try:
+            yield
+        except asyncio.CancelledError:
+            if self._is_abandoned:
+                raise TimeoutError from None
+            raise
+        except CONNECT_ERRORS as error:
+            if isinstance(error, asyncpg.InternalClientError):
+                self._connections[node].terminate()  # asyncpg is still reading the server's final messages
+            if self._connections[node].is_closed():
+                self._nodes.mark_unreachable(node)
+            raise
+        finally:
+            self._query_task = None
+
+    def is_lost(self, node: int) -> bool:
+        """Return whether the connection to the node is closed."""
+        connection = self._connections[node]
+        return connection is None or bool(connection.is_closed())
+
+    def abandon(self) -> None:
+        """Stop sending. The statement in flight fails with TimeoutError, and asyncpg cancels it on the server."""
+        self._is_abandoned = True
+        if self._query_task is not None:
+            self._query_task.cancel()
+
+    async def close(self) -> None:
+        """Close every connection, after the server has cancelled any abandoned statement."""
+        closing = (
+            connection.close(timeout=CANCEL_TIMEOUT_S) for connection in self._connections if connection is not None
+        )
+        await asyncio.gather(*closing, return_exceptions=True)
+
+
+async def wait_for_condition(condition: Callable[[], bool], timeout_s: float) -> bool:
+    """Poll until `condition` is true, and return False if `timeout_s` passes first."""
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() >= deadline:
+            return False
+        await asyncio.sleep(_POLL_INTERVAL_S)
+    return True

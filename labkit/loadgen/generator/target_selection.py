@@ -1,0 +1,76 @@
+"""Choosing the target of each request, among all nodes or among those named in a route file that may change."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from labkit._internal import files
+from labkit.loadgen.generator.connections import NodePool
+from labkit.loadgen.generator.records import SUCCESS_CODE
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.routing.policies import Picker, make_picker, update_ewma
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+
+
+class RouteFile:
+    """Reads the route file, which names the nodes that currently serve a load."""
+
+    def __init__(self, path: Path, pools: Sequence[NodePool], choose: Callable[[Sequence[NodePool]], Picker]) -> None:
+        self._path, self._pools, self._choose = path, pools, choose
+        self._file_version = (0, 0)
+        self.serving: list[int] = []
+        self.reload()
+
+    def pick(self) -> int:
+        """Return the index of the node for the next request, chosen by the policy among the serving nodes."""
+        return self.serving[self._pick()]
+
+    def reload(self) -> bool:
+        """Reread the file if it was modified, and return whether the set of serving nodes has changed."""
+        stat = self._path.stat()
+        version = (stat.st_mtime_ns, stat.st_ino)
+        if version == self._file_version:
+            return False
+        named = self._path.read_text(encoding="utf-8").splitlines()
+        self._file_version, before = version, self.serving
+        self.serving = [pool.index for pool in self._pools if pool.name in named]
+        self._pick = self._choose([self._pools[index] for index in self.serving])
+        return self.serving != before
+
+
+def write_route_file(path: Path, *names: str) -> None:
+    """Route the load to the named nodes. The generator notices within 10 ms."""
+    files.write_atomically(path, "\n".join(names) + "\n", durable=False)
+
+
+def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodePool]], Picker]:
+    """Return a function that applies the load's routing policy to a list of pools, seeded for reproducibility.
+
+    Scripts that write go to the writer node, and the policy routes all other scripts.
+    """
+    rng, load = random.Random(spec.seed), spec.workload
+    if not isinstance(load, ScriptWorkload) or not load.writer:
+        return lambda pools: make_picker(spec.policy, pools, rng)
+
+    def split_reads_and_writes(pools: Sequence[NodePool]) -> Picker:
+        readers = [i for i, pool in enumerate(pools) if pool.name in load.readers]
+        (writer,) = (i for i, pool in enumerate(pools) if pool.name == load.writer)
+        pick, write_share = make_picker(spec.policy, [pools[i] for i in readers], rng), load.write_share
+        return lambda: writer if rng.random() < write_share else readers[pick()]
+
+    return split_reads_and_writes
+
+
+def with_latency_tracking(pack: Callable[..., None], pools: Sequence[NodePool]) -> Callable[..., None]:
+    """Wrap a recorder's `pack_into` to update each node's average latency, for the latency-weighted policy."""
+
+    def pack_and_track(
+        buffer: bytearray, at: int, start: int, wait: int, latency: int, rows: int, ended: int, node: int, script: int
+    ) -> None:
+        pack(buffer, at, start, wait, latency, rows, ended, node, script)
+        if ended == SUCCESS_CODE:  # a fast error must not make a node look fast
+            pools[node].latency_ns = update_ewma(pools[node].latency_ns, latency)
+
+    return pack_and_track

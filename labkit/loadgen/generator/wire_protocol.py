@@ -1,0 +1,253 @@
+"""Short reads that bypass libpq: the request is written to libpq's socket, and a simple response is read from it.
+
+A simple response arrives in one piece and holds only a few rows. libpq handles everything else: errors, notices,
+fragmented responses, lost connections and abandoned requests. `DirectSocket.hand_back` first brings libpq up to date,
+so this module needs to parse no other protocol messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import socket
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from psycopg import pq
+
+from labkit.loadgen.generator.connections import ConnectionSlot
+
+MAX_ROWS: Final = 24
+"""The row limit of a simple response. At about 20 rows the costs are equal, and beyond that libpq is faster."""
+_MAX_REQUEST_BYTES: Final = 1024  # any empty socket buffer takes a request of this size in one write
+MAX_READ_BYTES: Final = 8000  # the server sends 8 KiB at a time, and a socketpair holds no more on macOS
+_MAX_TEMPLATES: Final = 4096
+_ENCODE_BATCH_SIZE: Final = 128  # requests encoded at a time, which takes about 0.1 ms
+# Requests sent through libpq after a response that was not simple: a hand-back costs as much as five requests.
+_LIBPQ_FALLBACK_REQUESTS: Final = 100
+
+
+def _encode_message(kind: bytes, body: bytes = b"") -> bytes:
+    return kind + struct.pack(">I", 4 + len(body)) + body
+
+
+_PARSE_COMPLETE: Final = _encode_message(b"1")
+_DESCRIBE_EXECUTE_SYNC: Final = _encode_message(b"D", b"P\0") + _encode_message(b"E", bytes(5)) + _encode_message(b"S")
+_RESPONSE_START: Final = _encode_message(b"2") + b"T"
+_SUFFIX_BY_ROW_COUNT: Final = tuple(
+    (n, _encode_message(b"C", b"SELECT %d\0" % n) + _encode_message(b"Z", b"I")) for n in range(MAX_ROWS + 1)
+)
+ONE_ROW_SUFFIX: Final = _SUFFIX_BY_ROW_COUNT[1][1]
+_DATA_ROW: Final = ord("D")
+_unpack_header: Final = struct.Struct(">6sIH").unpack_from
+_unpack_row: Final = struct.Struct(">BIH").unpack_from
+_unpack_length: Final = struct.Struct(">i").unpack_from
+
+
+class PreparedStatement(dict[Any, bytes]):
+    """A statement that is prepared on every connection, with a cache of its message templates.
+
+    The dictionary maps the lengths of the parameter values to the bytes that libpq would send, with `%b` for each
+    value.
+    """
+
+    __slots__ = ("formats", "libpq_countdown", "name", "result_format", "row_prefixes")
+
+    def __init__(self, name: bytes, formats: Sequence[int] | None, result_format: int) -> None:
+        super().__init__()
+        self.name, self.formats, self.result_format = name, formats, result_format
+        self.libpq_countdown = 0
+        """How many of the next requests must go through libpq."""
+        self.row_prefixes: dict[int, bytes] = {}
+        """The `row_prefix` of verified single-row responses, by response length."""
+
+    def messages(self, requests: Sequence[Any]) -> list[bytes]:
+        """Encode requests, each given as its parameter values or None. A request that is too long becomes b""."""
+        if {*map(len, filter(None, requests))} == {1} and all(requests):
+            return [(shape := self[len(value)]) and shape % value for (value,) in requests]
+        return [(shape := self[tuple(map(len, values or ()))]) and shape % tuple(values or ()) for values in requests]
+
+    def __missing__(self, key: int | tuple[int, ...]) -> bytes:
+        lengths = (key,) if isinstance(key, int) else key
+        formats = self.formats or ()
+        before = b"\0%b\0" % self.name + struct.pack(f">H{len(formats)}HH", len(formats), *formats, len(lengths))
+        after = struct.pack(">HH", 1, self.result_format)
+        size = 4 + len(before) + 4 * len(lengths) + sum(lengths) + len(after)
+        if size > _MAX_REQUEST_BYTES:
+            return b""
+        pieces = [b"B" + struct.pack(">I", size) + before, *(struct.pack(">I", n) for n in lengths)]
+        first, *others = (piece.replace(b"%", b"%%") for piece in pieces)
+        if len(self) >= _MAX_TEMPLATES:
+            self.clear()
+        self[key] = shape = first + b"".join(piece + b"%b" for piece in others) + after + _DESCRIBE_EXECUTE_SYNC
+        return shape
+
+
+EncodedRequest = tuple[Any, Sequence[bytes] | None, int, PreparedStatement, bytes, bytes]
+"""A request encoded in advance: (input of its check, values, script number, statement, message, key).
+
+Once a single-row response has been verified, any other single-row response counts as correct if its first value equals
+its request's key, or if the keys are empty.
+"""
+
+
+def encode_in_batches(
+    requests: Iterator[Any], encode: Callable[[list[Any]], Iterable[EncodedRequest]]
+) -> Iterator[EncodedRequest]:
+    """Return an iterator that encodes the requests in batches with `encode`."""
+    return itertools.chain.from_iterable(
+        map(encode, iter(lambda: list(itertools.islice(requests, _ENCODE_BATCH_SIZE)), []))
+    )
+
+
+class SimpleResponse:
+    """A parser for simple responses. It exposes the latest one through the attributes of libpq's PGresult."""
+
+    __slots__ = ("_data", "_first_row_offset", "nfields", "ntuples", "status")
+
+    def __init__(self) -> None:
+        self._data, self.status = b"", int(pq.ExecStatus.TUPLES_OK)
+        self._first_row_offset = self.nfields = self.ntuples = 0
+
+    def read(self, data: bytes) -> bool:
+        """Parse `data`, and return whether it is exactly one complete simple response, outside a transaction.
+
+        Messages are skipped by their length fields, because a value may contain the bytes that end a response.
+        """
+        try:
+            begins, at, columns = _unpack_header(data)
+            self._first_row_offset = at = at + 6
+            for rows, end in _SUFFIX_BY_ROW_COUNT:
+                kind, length, values = _unpack_row(data, at)
+                if kind != _DATA_ROW or values != columns:
+                    self._data, self.ntuples, self.nfields = data, rows, columns
+                    return data[at:] == end and begins == _RESPONSE_START and columns > 0
+                at += length + 1
+        except struct.error:
+            pass
+        return False
+
+    def row_prefix(self, key: bytes) -> bytes:
+        """Return a single-row response's bytes before the key, or b"" if its first value is not `key`.
+
+        The prefix includes the lengths of the row and the key. So any data of the same length that starts with it and
+        ends with ONE_ROW_SUFFIX is also a simple single-row response.
+        """
+        if not key:
+            return self._data[: self._first_row_offset + 7]
+        return self._data[: self._first_row_offset + 11] if self.get_value(0, 0) == key else b""
+
+    def get_value(self, row: int, column: int) -> bytes | None:
+        """Return a value, or None if it is NULL or the indexes are out of range."""
+        if not (0 <= row < self.ntuples and 0 <= column < self.nfields):
+            return None
+        data, at = self._data, self._first_row_offset
+        while row:
+            at, row = at + 1 + _unpack_length(data, at + 1)[0], row - 1
+        while column:
+            at, column = at + 4 + max(_unpack_length(data, at + 7)[0], 0), column - 1
+        (length,) = _unpack_length(data, at + 7)
+        return data[at + 11 : at + 11 + length] if length >= 0 else None
+
+
+class DirectSocket:
+    """Direct access to the socket of an unencrypted connection. libpq considers the connection idle meanwhile."""
+
+    __slots__ = ("_fd", "_pgconn", "_response", "_slot")
+
+    def __init__(self, slot: ConnectionSlot, pgconn: pq.abc.PGconn) -> None:
+        self._slot, self._pgconn, self._fd, self._response = slot, pgconn, pgconn.socket, SimpleResponse()
+
+    def send(self, request: EncodedRequest) -> int:
+        """Send a request, directly if possible. Return 1 if libpq has data left to flush. Raises OperationalError."""
+        _, values, self._slot.script, statement, message, _ = request
+        if statement.libpq_countdown:
+            statement.libpq_countdown -= 1
+        elif message:
+            try:
+                sent = os.write(self._fd, message)
+            except OSError:
+                pass  # libpq will report the error
+            else:
+                if sent < len(message):
+                    abort_connection(self._fd)
+                self._slot.direct = True
+                return 0
+        self._pgconn.send_query_prepared(statement.name, values, statement.formats, statement.result_format)
+        return self._pgconn.flush()
+
+    def consume(self) -> SimpleResponse | None:
+        """Return a simple response, or None after passing the input to libpq. Raises OperationalError, OSError."""
+        slot = self._slot
+        if not slot.direct:
+            self._pgconn.consume_input()
+            return None
+        try:
+            data, slot.unread = slot.unread or os.read(self._fd, MAX_READ_BYTES), b""
+        except OSError:
+            data = b""  # libpq will report the error
+        if self._response.read(data):
+            slot.direct = False
+            return self._response
+        slot.parameters[3].libpq_countdown = _LIBPQ_FALLBACK_REQUESTS
+        slot.unread = data
+        self.hand_back()
+        if not data:
+            self._pgconn.consume_input()
+        return None
+
+    def hand_back(self) -> None:
+        """Put libpq into the state it would have if it had sent the request in flight and received `slot.unread`.
+
+        libpq sends the request again, to a fake server that replies with those bytes. Raises OSError.
+        """
+        slot = self._slot
+        if not slot.direct:
+            return
+        _, values, _, statement, _, _ = slot.parameters
+        received, slot.unread, slot.direct = slot.unread, b"", False
+        with _fake_server(self._fd) as server:
+            self._pgconn.send_query_prepared(statement.name, values, statement.formats, statement.result_format)
+            if received:
+                server.sendall(received)
+                self._pgconn.consume_input()  # one call suffices: libpq reads at least 8 KiB at a time
+
+
+@contextlib.contextmanager
+def _fake_server(fd: int) -> Iterator[socket.socket]:
+    """Temporarily redirect `fd` to a socketpair, and yield the other end. The real socket stays open and in epoll."""
+    near, far = socket.socketpair()
+    with near, far:
+        near.setblocking(False)
+        real = os.dup(fd)
+        try:
+            os.dup2(near.fileno(), fd, inheritable=False)
+            yield far
+        finally:
+            os.dup2(real, fd, inheritable=False)
+            os.close(real)
+
+
+@contextlib.contextmanager
+def _borrow_socket(fd: int) -> Iterator[socket.socket]:
+    sock = socket.socket(fileno=fd)
+    try:
+        sock.setblocking(False)  # keep libpq's nonblocking mode
+        yield sock
+    finally:
+        sock.detach()
+
+
+def is_unencrypted(fd: int) -> bool:
+    """Return whether a plaintext ParseComplete is waiting on the socket, which rules out TLS and GSSAPI encryption."""
+    with contextlib.suppress(OSError), _borrow_socket(fd) as sock:
+        return sock.recv(len(_PARSE_COMPLETE), socket.MSG_PEEK) == _PARSE_COMPLETE
+    return False
+
+
+def abort_connection(fd: int) -> None:
+    """Shut the connection down after a partial write, caused by a kernel short of memory. The request is lost."""
+    with contextlib.suppress(OSError), _borrow_socket(fd) as sock:
+        sock.shutdown(socket.SHUT_RDWR)

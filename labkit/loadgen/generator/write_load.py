@@ -1,0 +1,128 @@
+"""A background write load: writers append rows, and a ledger records every transaction.
+
+The writers either follow a route file, or find the primary themselves as an application's clients do.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from labkit._internal.remedies import Remedy
+from labkit._internal.units import count
+from labkit.clusters import sql, table_ownership
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.errors import LoadError
+from labkit.loadgen.generator import target_selection
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.background import BackgroundJob
+from labkit.loadgen.generator.blocks import build_block_spec
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.loadgen.generator.proxied_writers import UNKNOWN_SERVER
+from labkit.loadgen.generator.spec import ClientSpec, LoadSpec, Target
+from labkit.loadgen.workloads.append_rows import AppendRows, InsertWorkload
+from labkit.results import layout, ledger
+from labkit.results.schema import LoadFigures
+from labkit.results.store import Run
+
+MAX_DURATION_S = 24 * 3600.0
+SHOW_WARNINGS_OPTION = "-c client_min_messages=warning"
+"""A WARNING is the only sign that a commit's wait for a replica was cancelled, and a role may have warnings off."""
+_STOP_MARGIN_S = 15.0
+
+
+class WriteLoad(BackgroundJob[LoadFigures]):
+    """Writers that start immediately and run in the background. `stop` moves their ledger into the run's tables."""
+
+    def __init__(self, run: Run, generators: GeneratorPool, spec: LoadSpec, serving: str | None) -> None:
+        super().__init__(generators, run_load, spec, spec.timeout_s + _STOP_MARGIN_S, spec.route)
+        self.run, self.spec = run, spec
+        self.serving = serving
+        """The node that the writers are routed to, or None if they find the primary themselves."""
+        self.cut_off = 0
+        """The number of transactions that have no outcome in the ledger because the generator was killed."""
+        self._ledger = layout.ledger_path(run.path, spec.block)
+
+    def follow(self, node: Node) -> None:
+        super().follow(node)
+        self.serving = node.name
+
+    def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
+        """Wait until the serving node, or any node if none is set, has acknowledged this many more transactions.
+
+        Raises LoadError if the load ends first, or WaitTimeout.
+        """
+        before = ledger.count_records(self._ledger)
+        what = count(transactions, "more acknowledged transaction") + f" on {self.serving}" * bool(self.serving)
+        self.wait_until(
+            lambda: ledger.count_acknowledged(self._ledger, self.serving, before) >= transactions, deadline_s, what
+        )
+
+    def _crash_error(self) -> LoadError:
+        remedy = Remedy("audit", "reads it", run=self.run.id)
+        return LoadError("the load generator died; its ledger is kept", remedy=remedy)
+
+    def _on_stopped(self) -> None:
+        if self.route is not None:
+            self.route.unlink()
+        self.cut_off = ledger.move_to_table(self._ledger, self.run, self.spec.block)
+
+
+def create_table(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:
+    """Create the workload's empty table, and wait until every replica has it. Raises ClusterError, WaitTimeout."""
+    with cluster.primary().session() as connection, connection.transaction():
+        table_ownership.check_replaceable(connection, workload.table)
+        for statement in workload.schema:
+            connection.execute(statement)
+        table_ownership.mark_table(connection, workload.table, "rows of a write load")
+    cluster.wait_for_catchup(deadline_s)
+
+
+def ensure_table(primary: Node, workload: InsertWorkload) -> str:
+    """Create the table of `insert` unless it exists; return the cluster's system identifier. Raises ClusterError."""
+    with primary.session() as connection, connection.transaction():
+        connection.execute("SET LOCAL synchronous_commit = local")  # the load may be meant to show that commits hang
+        table_ownership.check_replaceable(connection, workload.table)
+        if table_ownership.is_marked(connection, workload.table) is None:
+            for statement in workload.schema:
+                connection.execute(statement)
+            table_ownership.mark_table(connection, workload.table, "rows of the workload insert")
+        return sql.system_identifier(connection)
+
+
+def start_writers(
+    cluster: Cluster,
+    run: Run,
+    generators: GeneratorPool,
+    workload: AppendRows,
+    *,
+    writers: int | ClientSpec = 10,
+    think_s: float = 0.0,
+    timeout_s: float = 30.0,
+    seed: int = 0,
+    block: int = 0,
+    duration_s: float = MAX_DURATION_S,
+) -> WriteLoad:
+    """Start a closed-loop write load, in which each writer sleeps `think_s` after each response.
+
+    If `writers` is a number, that many writers are routed to the primary. They connect to every running node up front,
+    so that rerouting needs no new connections. If it is a `ClientSpec`, each connection is one writer that searches all
+    nodes for the primary. The load ends on `stop` or after `duration_s`. Raises ClusterError.
+    """
+    clients = route_file = serving = None
+    if isinstance(writers, ClientSpec):
+        clients, writers = writers, writers.connections
+        targets = tuple(
+            Target(node.name, node.own_conninfo("app", options=SHOW_WARNINGS_OPTION), 0) for node in cluster.nodes
+        )
+        targets += (UNKNOWN_SERVER,) * bool(clients.through)
+    else:
+        serving, route_file = cluster.primary().name, layout.route_path(run.path, block)
+        nodes = [node for node in cluster.nodes if node.control.running()]
+        targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
+        route_file.parent.mkdir(exist_ok=True)
+        target_selection.write_route_file(route_file, serving)
+    spec = build_block_spec(run, block, workload, targets, ClosedLoop(writers, think_s), duration_s, timeout_s, seed)
+    spec = replace(spec, ledger=layout.ledger_path(run.path, block), route=route_file, clients=clients)
+    return WriteLoad(run, generators, spec, serving)

@@ -1,0 +1,156 @@
+"""The types that declare a load balancer and supply the inputs for its configuration files. Imports no server code."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import tempfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+READ, WRITE = "read", "write"
+ADMIN_SOCKET = "admin.sock"
+"""The name of the admin socket in a balancer's folder. Anyone who can connect to Envoy's can shut Envoy down."""
+_ADMIN_TIMEOUT_S = 2.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class BalancerSpec:
+    """The declaration of a load balancer or pooler that runs between clients and servers.
+
+    Attributes:
+        name: the name of the executable, also used in commands and route names.
+        title: the display name.
+        position: the sort order in lists.
+        package: the Debian package that installs it, or the Python package if `in_package` gives its path there.
+        oldest: the oldest version that accepts the generated configuration.
+        version_option: the option that prints the version.
+        modes: the balancing or pooling modes. The first is the default.
+        routes: the modes that the `routing` experiment offers.
+        default_routes: the modes that the experiment measures by default.
+        health_checks: how it detects roles and lag. `http`: by the API in health_checks.py, with one port for reads and
+            one for writes. `sql`: by querying the servers, with one port. `none`: not at all, with one read-only port.
+        writer: extra connection keywords for the write endpoint.
+        ended_by: the signal that stops it immediately, even with clients connected.
+        programs: returns the processes to start, with their configuration files.
+        look: returns the backends that it reports. Raises OSError, HTTPException or ValueError if it is unresponsive.
+        check: raises ProviderUnavailable if the given version and mode cannot work on this machine.
+    """
+
+    name: str
+    title: str
+    position: int = 100
+    package: str
+    in_package: str = ""
+    oldest: tuple[int, int]
+    version_option: str = "--version"
+    modes: tuple[str, ...]
+    routes: tuple[str, ...]
+    default_routes: tuple[str, ...] = ()
+    health_checks: Literal["http", "sql", "none"]
+    writer: Mapping[str, str] = field(default_factory=dict)
+    ended_by: signal.Signals = signal.SIGTERM
+    programs: Callable[[BalancerConfig], Iterable[ProcessSpec]]
+    look: Callable[[BalancerConfig], Iterable[Backend]]
+    check: Callable[[str, str], None] | None = None
+
+
+@dataclass(frozen=True)
+class ProcessSpec:
+    """The arguments and configuration files of one balancer process.
+
+    `files` maps file names to contents; only the balancer's user can read them. `part` distinguishes several processes
+    of one balancer.
+    """
+
+    arguments: Sequence[str]
+    files: Mapping[str, str]
+    part: str = ""
+
+
+@dataclass(frozen=True)
+class Backend:
+    """A node behind an endpoint, as the balancer reports it. Its role may be wrong until `checked` is true."""
+
+    endpoint: str
+    node: str
+    connections: int
+    is_up: bool = True
+    checked: bool = True
+
+
+@dataclass(frozen=True)
+class Frontend:
+    """An endpoint for clients. It forwards to the nodes that return 200 for the health check path `asks`."""
+
+    name: str
+    port: int
+    asks: str
+
+
+@dataclass(frozen=True)
+class Upstream:
+    """The details of a node that a balancer configuration needs.
+
+    `private_host` is the node's Unix socket directory, if it has one. Balancers that store passwords connect there,
+    because PgBouncer and Pgpool-II send a cleartext password to any TCP listener that requests one. `app` and `admin`
+    hold the connection keywords of those users.
+    """
+
+    name: str
+    host: str
+    port: int
+    private_host: str
+    application_name: str
+    is_replica: bool
+    app: Mapping[str, object] = field(repr=False)
+    admin: Mapping[str, object] = field(repr=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class BalancerConfig:
+    """The inputs for a balancer's configuration files, and the means to query the balancer once it runs.
+
+    `connections` is the client limit of each endpoint. `health` maps each node to the port of its health check.
+    `ask(*statements, **keywords)` returns the rows of each statement, using one admin connection to the first port.
+    """
+
+    version: str
+    mode: str
+    host: str
+    endpoints: Sequence[Frontend]
+    nodes: Sequence[Upstream]
+    health: Mapping[str, int]
+    connections: int
+    max_lag_bytes: int | None
+    folder: Path
+    ask: Callable[..., Sequence[Sequence[Mapping[str, str]]]]
+
+    @property
+    def port(self) -> int:
+        """The port of the read endpoint."""
+        return self.endpoints[0].port
+
+    @property
+    def replicas(self) -> list[Upstream]:
+        """The nodes that were replicas when the balancer started."""
+        return [node for node in self.nodes if node.is_replica]
+
+    def connect_admin_socket(self) -> socket.socket:
+        """Connect to the balancer's admin socket. Raises OSError."""
+        # Use a short symlink: a socket path is limited to 103 bytes, and the folder's path may be longer.
+        with tempfile.TemporaryDirectory(dir="/tmp") as short_dir, ExitStack() as on_error:
+            Path(short_dir, ADMIN_SOCKET).symlink_to(self.folder / ADMIN_SOCKET)
+            connection = on_error.enter_context(socket.socket(socket.AF_UNIX))
+            connection.settimeout(_ADMIN_TIMEOUT_S)
+            connection.connect(f"{short_dir}/{ADMIN_SOCKET}")
+            on_error.pop_all()
+        return connection
+
+
+def quote_config_value(text: str) -> str:
+    """Quote a string for the configuration files of PgBouncer and Pgpool-II."""
+    return "'" + text.replace("'", "''") + "'"

@@ -1,0 +1,65 @@
+"""Load targets other than one fixed pool per node: watched replicas, libpq's host selection, and balancers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from psycopg.conninfo import make_conninfo
+
+from labkit.clusters.node import SCRAM, Node
+from labkit.loadgen.generator.connections import CONNECT_TIMEOUT_NS
+from labkit.loadgen.generator.spec import ClientSpec, LoadSpec
+from labkit.loadgen.generator.targets import Target
+from labkit.loadgen.routing import ServingNodes
+
+UNLIMITED_LIFETIME_S = 365 * 24 * 3600.0
+_CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_NS / 1e9  # the same timeout as with one pool per node
+
+
+@dataclass(frozen=True)
+class WatchedNodes(ServingNodes):
+    """Serving nodes restricted to those listed in the file `route`, which `watch_replicas` keeps up to date."""
+
+    route: Path | None = None
+
+    def apply_routing(self, load: LoadSpec) -> LoadSpec:
+        return replace(super().apply_routing(load), route=self.route)
+
+
+@dataclass(frozen=True)
+class PerConnectionRouting:
+    """A load target where each connection is assigned a node when it is opened, by libpq's rules or by a balancer."""
+
+    nodes: Sequence[Node]
+    clients: ClientSpec
+
+    @property
+    def targets(self) -> tuple[Target, ...]:
+        return tuple(Target(node.name, node.own_conninfo("app"), 0) for node in self.nodes)
+
+    def apply_routing(self, load: LoadSpec) -> LoadSpec:
+        return replace(load, clients=self.clients)
+
+
+def replicas_via_libpq(
+    replicas: Sequence[Node], connections: int, lifetime_s: float = UNLIMITED_LIFETIME_S
+) -> PerConnectionRouting:
+    """Route each connection like libpq with load_balance_hosts=random and target_session_attrs=prefer-standby."""
+    return PerConnectionRouting(
+        replicas, ClientSpec(connections, lifetime_s, _CONNECT_TIMEOUT_S, "prefer-standby", name="replicas")
+    )
+
+
+def primary_via_libpq(nodes: Sequence[Node], connections: int) -> PerConnectionRouting:
+    """Route each connection like libpq with target_session_attrs=read-write and all nodes as hosts."""
+    return PerConnectionRouting(nodes, ClientSpec(connections, UNLIMITED_LIFETIME_S, _CONNECT_TIMEOUT_S, "read-write"))
+
+
+def via_balancer(balancer: str, conninfo: str, nodes: Sequence[Node], connections: int) -> PerConnectionRouting:
+    """Route each connection through the balancer at `conninfo`, which may forward it to any of `nodes`."""
+    conninfo = make_conninfo(conninfo, require_auth=SCRAM)
+    return PerConnectionRouting(
+        nodes, ClientSpec(connections, UNLIMITED_LIFETIME_S, _CONNECT_TIMEOUT_S, through=conninfo, name=balancer)
+    )

@@ -1,0 +1,87 @@
+"""Continuous polling of nodes. Each node has its own connection and thread, so a hung node delays no other."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+
+import psycopg
+
+from labkit._internal.lsn import parse_lsn
+from labkit.clusters import sql
+from labkit.clusters.waiting import wait_until
+from labkit.errors import ClusterError
+from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
+
+POLL_INTERVAL_S, RESPONSE_TIMEOUT_S = 0.1, 1.0
+_CONNECT_TIMEOUT_S = 2  # does not lengthen a measured outage: a resumed server accepts the pending connection
+_FIRST_POLL_TIMEOUT_S = 25.0
+_ROLE_AND_LSN_SQL = f"SELECT pg_is_in_recovery() || ' ' || coalesce({CURRENT_LSN_SQL}, '0/0')".encode()
+
+
+def poll_node(
+    connect: Callable[..., sql.Connection], query: bytes, stop_event: threading.Event
+) -> Iterator[str | None]:
+    """Run a query repeatedly until `stop_event` is set. Yield each result, or None after an error or timeout."""
+    with contextlib.ExitStack() as stack:
+        connection: sql.Connection | None = None
+        while not stop_event.is_set():
+            try:
+                if connection is None:
+                    connection = stack.enter_context(contextlib.closing(connect(connect_timeout=_CONNECT_TIMEOUT_S)))
+                value = sql.query_with_timeout(connection, query, RESPONSE_TIMEOUT_S)
+            except (ClusterError, psycopg.Error):
+                stack.close()
+                connection, value = None, None
+            yield value
+            stop_event.wait(POLL_INTERVAL_S)
+
+
+@dataclass(frozen=True)
+class NodeStatus:
+    """The last poll result of a node: the time on the monotonic clock, whether the node is a replica, and its LSN."""
+
+    at_s: float
+    is_replica: bool
+    lsn: int
+
+
+class NodePoller:
+    """A background poller of the nodes' roles and LSNs. `nodes` maps names to connection strings.
+
+    Attributes:
+        seen: each node's last successful poll result, however old.
+        answering: whether each node responded to its latest poll.
+        primary_lsn: the last LSN that a primary reported. It is kept while there is no primary.
+    """
+
+    def __init__(self, nodes: Mapping[str, str]) -> None:
+        self.seen: dict[str, NodeStatus] = {}
+        self.answering: dict[str, bool] = {}
+        self.primary_lsn = 0
+        self._stop_event = threading.Event()
+        self._node_count = len(nodes)
+        for node in nodes.items():
+            threading.Thread(target=self._poll, args=node, daemon=True).start()
+
+    def stop(self) -> None:
+        """Stop polling without waiting. The thread of a hung node exits when its query times out."""
+        self._stop_event.set()
+
+    def wait_for_first_poll(self) -> None:
+        """Wait until every node has been polled once, successfully or not. Raises WaitTimeout."""
+        wait_until(lambda: len(self.answering) == self._node_count, _FIRST_POLL_TIMEOUT_S, "every node to be polled")
+
+    def _poll(self, name: str, conninfo: str) -> None:
+        connect = functools.partial(psycopg.connect, conninfo, autocommit=True)
+        for value in poll_node(connect, _ROLE_AND_LSN_SQL, self._stop_event):
+            if value is not None:
+                in_recovery, position = value.split()
+                last = self.seen[name] = NodeStatus(time.monotonic(), in_recovery == "true", parse_lsn(position))
+                if not last.is_replica:
+                    self.primary_lsn = last.lsn
+            self.answering[name] = value is not None

@@ -1,0 +1,65 @@
+"""A background watcher that routes a running load only to replicas that respond and do not lag too far behind."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from labkit.clusters.node import Node
+from labkit.loadgen.generator import target_selection
+from labkit.loadgen.routing.node_polling import POLL_INTERVAL_S, NodePoller, NodeStatus
+
+_UNRESPONSIVE_S = 0.5
+
+
+def eligible_replicas(
+    seen: Mapping[str, NodeStatus], replicas: Sequence[str], now_s: float, silent_s: float, max_lag_bytes: int | None
+) -> list[str]:
+    """Return the replicas that responded recently and are within `max_lag_bytes` of the highest known LSN.
+
+    If all lag too far, return those that respond. If none responds, return them all, because one may have recovered.
+    """
+    responsive = [
+        name
+        for name in replicas
+        if (last := seen.get(name)) is not None and last.is_replica and now_s - last.at_s <= silent_s
+    ]
+    highest_lsn = max((last.lsn for last in seen.values()), default=0)
+    caught_up = [name for name in responsive if max_lag_bytes is None or highest_lsn - seen[name].lsn <= max_lag_bytes]
+    return caught_up or responsive or list(replicas)
+
+
+@contextlib.contextmanager
+def watch_replicas(
+    nodes: Sequence[Node], replicas: Sequence[Node], path: Path, max_lag_bytes: int | None
+) -> Iterator[None]:
+    """Keep a load's route file at `path` up to date during the with-block.
+
+    A replica gets no requests while it has not responded for half a second, or lags by more than `max_lag_bytes`. None
+    disables the lag check.
+    """
+    names, stop_event = [node.name for node in replicas], threading.Event()
+    path.parent.mkdir(parents=True, exist_ok=True)
+    target_selection.write_route_file(path, *names)
+    poller = NodePoller({node.name: node.own_conninfo("app", application_name="labkit-watch") for node in nodes})
+
+    def watch() -> None:
+        current = names
+        while not stop_event.wait(POLL_INTERVAL_S / 2):
+            eligible = eligible_replicas(poller.seen.copy(), names, time.monotonic(), _UNRESPONSIVE_S, max_lag_bytes)
+            if eligible != current:
+                target_selection.write_route_file(path, *eligible)
+                current = eligible
+
+    thread = threading.Thread(target=watch, name="labkit-watch", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        poller.stop()
+        stop_event.set()
+        thread.join()
+        path.unlink(missing_ok=True)

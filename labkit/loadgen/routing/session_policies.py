@@ -1,0 +1,209 @@
+"""Session-aware read policies, which route a read by what the session wrote and read before. Imports no server code.
+
+A session carries a token: an LSN that a replica must have replayed before it may serve the session. PostgreSQL does not
+send such a token, so the application queries it and stores it (in a cookie, a header or a session column):
+
+    after a commit              pg_current_wal_insert_lsn() on the primary, as a separate statement. Inside the
+                                transaction it would return an LSN before the end of the COMMIT record. If the primary
+                                dies in between, no replica is known to have the commit, so only the primary may serve
+                                the session until it has returned an LSN again.
+    with a read on the primary  The same function, in the same statement.
+    with a read on a replica    pg_last_wal_replay_lsn(), in the same statement. A commit becomes visible just before
+                                the replay LSN passes it, so other replicas must have replayed beyond that LSN.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Protocol, assert_never
+
+from labkit._internal import names
+from labkit._internal.names import ReadPolicy
+
+UNKNOWN_LSN = 2**64 - 1
+"""The token of a session whose last commit LSN is unknown. No replica ever reaches this value."""
+POLL_S = 0.001
+"""The interval at which a replica's replay LSN is polled while a session waits for it."""
+
+
+class ClusterView(Protocol):
+    """The view of the cluster that a read policy needs. Nodes are identified by index."""
+
+    @property
+    def primary(self) -> int: ...
+
+    @property
+    def replicas(self) -> Sequence[int]:
+        """The replicas that are believed to be up."""
+        ...
+
+    async def has_replayed(self, replica: int, lsn: int) -> bool:
+        """Return whether the replica has replayed up to `lsn`. Return False if it does not respond."""
+        ...
+
+    async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
+        """Wait on the server for `lsn` (PostgreSQL 19: WAIT FOR LSN). Return whether it was replayed in time."""
+        ...
+
+
+@dataclass(slots=True)
+class SessionState:
+    """The routing state of one session. `turn` is its round-robin counter, offset so that sessions are not in step."""
+
+    turn: int = 0
+    token: int = 0
+    """The LSN that covers the session's writes and its reads on a primary."""
+    wrote_s: float = float("-inf")
+    """The time at which the session's last write was acknowledged, on the monotonic clock."""
+    home: int | None = None
+    """The replica that served the session's last read."""
+    seen: int = 0
+    """The highest replay LSN that the session has seen on a replica."""
+
+    def record_write(self, lsn: int) -> None:
+        """Record an acknowledged commit.
+
+        `lsn` is the LSN queried after the commit: UNKNOWN_LSN if that query failed, 0 if the policy uses no tokens.
+        """
+        self.wrote_s = time.monotonic()
+        self.token = max(self.token, lsn)
+
+    def record_read(self, node: int, lsn: int, *, on_primary: bool) -> None:
+        """Record that `node` served a read at `lsn`."""
+        if on_primary:
+            self.token = lsn if self.token == UNKNOWN_LSN else max(self.token, lsn)
+        else:
+            self.home, self.seen = node, max(self.seen, lsn)
+
+    def required_lsn(self, replica: int) -> int:
+        """Return the LSN that a replica must have replayed to show this session no older data than it has seen.
+
+        The replica that served the last read has already reached this LSN, unless it crashed: after a restart it may
+        accept queries before it has replayed that far again.
+        """
+        return max(self.token, self.seen + (replica != self.home))
+
+
+Router = Callable[[SessionState], Awaitable[int]]
+"""A coroutine function that returns the index of the node for the session's next read."""
+
+
+def uses_lsn_tokens(policy: ReadPolicy) -> bool:
+    """Return whether the policy needs LSN tokens, which cost an extra query after every write."""
+    return policy in ("token-skip", "token-wait", "token-any", "wait-for-lsn")
+
+
+def make_router(
+    policy: ReadPolicy, servers: ClusterView, *, after_write_s: float = 1.0, wait_s: float = 0.1, poll_s: float = POLL_S
+) -> Router:
+    """Return the router that implements a read policy.
+
+    after_write_s: for `primary-after-write`, how long a session reads from the primary after its own write.
+    wait_s: for `token-wait` and `wait-for-lsn`, how long to wait for a replica before falling back to the primary.
+    poll_s: for `token-wait`, the interval between polls.
+    """
+    routers = _Routers(servers, after_write_s, wait_s, poll_s)
+    match policy:
+        case names.PRIMARY_ONLY:
+            return routers.primary
+        case "round-robin" | "remote-apply":
+            return routers.round_robin
+        case "sticky-replica":
+            return routers.sticky
+        case "primary-after-write":
+            return routers.primary_after_write
+        case "token-skip":
+            return routers.skip_lagging
+        case "token-wait":
+            return routers.poll_for_token
+        case "wait-for-lsn":
+            return routers.wait_on_server
+        case "token-any":
+            return routers.any_replica
+        case _:
+            assert_never(policy)
+
+
+class _Routers:
+    def __init__(self, servers: ClusterView, after_write_s: float, wait_s: float, poll_s: float) -> None:
+        self._servers, self._after_write_s, self._wait_s, self._poll_s = servers, after_write_s, wait_s, poll_s
+
+    async def primary(self, memory: SessionState) -> int:
+        del memory
+        return self._servers.primary
+
+    async def round_robin(self, memory: SessionState) -> int:
+        return self._next_node(memory, (self._servers.primary, *self._servers.replicas))
+
+    async def sticky(self, memory: SessionState) -> int:
+        """Keep the session on its replica, and switch only when that replica is down."""
+        if memory.home is None or memory.home not in self._servers.replicas:
+            return self._next_node(memory, self._servers.replicas)
+        return memory.home
+
+    async def primary_after_write(self, memory: SessionState) -> int:
+        if time.monotonic() - memory.wrote_s < self._after_write_s:
+            return self._servers.primary
+        return self._next_node(memory, self._servers.replicas)
+
+    async def skip_lagging(self, memory: SessionState) -> int:
+        """Pick the session's replica or the next one that has replayed the token, or else the primary.
+
+        The session's replica comes first because every switch costs a query: the next replica may lack rows that the
+        last one returned.
+        """
+        replicas = self._servers.replicas
+        for replica in (await self.sticky(memory), *(self._next_node(memory, replicas) for _ in replicas)):
+            if replica in replicas and await self._servers.has_replayed(replica, memory.required_lsn(replica)):
+                return replica
+        return self._servers.primary
+
+    async def poll_for_token(self, memory: SessionState) -> int:
+        """Poll the session's replica until it has replayed the token.
+
+        After a timeout, use the primary for this read and another replica for the next.
+        """
+        replica, deadline = await self.sticky(memory), time.monotonic() + self._wait_s
+        while replica in self._servers.replicas:
+            if await self._servers.has_replayed(replica, memory.required_lsn(replica)):
+                return replica
+            if time.monotonic() >= deadline:
+                break
+            await asyncio.sleep(self._poll_s)
+        memory.home = None
+        return self._servers.primary
+
+    async def wait_on_server(self, memory: SessionState) -> int:
+        """Wait for the session's replica with a single WAIT FOR LSN instead of polling."""
+        replica = await self.sticky(memory)
+        if replica in self._servers.replicas and await self._servers.wait_for_lsn(
+            replica, memory.required_lsn(replica), self._wait_s
+        ):
+            return replica
+        memory.home = None
+        return self._servers.primary
+
+    async def any_replica(self, memory: SessionState) -> int:
+        """Drop the token as soon as any one replica has replayed it. This policy is deliberately wrong.
+
+        GitLab's load balancer once had this bug (gitlab-org/gitlab, issue 413203).
+        """
+        replicas = self._servers.replicas
+        if memory.token:
+            for replica in replicas:
+                if await self._servers.has_replayed(replica, memory.token):
+                    memory.token = 0
+                    break
+            else:
+                return self._servers.primary
+        return self._next_node(memory, replicas)
+
+    def _next_node(self, memory: SessionState, nodes: Sequence[int]) -> int:
+        """Return the session's next node in round-robin order, or the primary if `nodes` is empty."""
+        if not nodes:
+            return self._servers.primary
+        memory.turn += 1
+        return nodes[memory.turn % len(nodes)]

@@ -1,0 +1,180 @@
+"""The service's set of connection pools: picks the node for each read, and avoids nodes that are down or lagging."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import asyncpg
+from psycopg.conninfo import conninfo_to_dict
+
+from labkit._internal.lsn import parse_lsn
+from labkit._internal.remedies import advice
+from labkit._internal.units import count
+from labkit.errors import ClusterError
+from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
+from labkit.loadgen.routing.policies import Picker, make_picker
+from labkit.loadgen.service.asyncpg_connect import connect
+from labkit.loadgen.service.metrics import Metrics
+from labkit.loadgen.service.pool import CONNECT_ERRORS, NodeUnavailable, Pool, PoolExhausted
+from labkit.loadgen.service.spec import ServedNode, ServiceSpec
+from labkit.loadgen.service.timing import RequestTiming
+
+_TRANSIENT_ERRORS = (
+    asyncpg.CannotConnectNowError,  # the server is starting up or shutting down
+    asyncpg.PostgresConnectionError,
+    asyncpg.InterfaceError,
+    asyncpg.InternalClientError,  # the server's role does not match `target_session_attrs`
+    OSError,
+)
+_DNS_RETRY_S = 1.0  # for host names that do not resolve yet
+_LSN_POLL_INTERVAL_S, _LSN_TIMEOUT_S = 0.3, 3.0
+
+
+class NodePools:
+    """One connection pool per node, and the policy that picks among the available nodes."""
+
+    def __init__(self, spec: ServiceSpec, statements: Sequence[str], metrics: Metrics) -> None:
+        self._spec, self._statements, self._metrics = spec, statements, metrics
+        self.pools: list[Pool] = []
+        self._available: list[Pool] = []
+        self._lsns: dict[Pool, int] = {}
+        self._pick: Picker = int
+        self._monitor_tasks: list[asyncio.Task[None]] = []
+
+    async def open(self) -> None:
+        """Open every pool. Nodes that are down are retried in the background, provided that one node responds.
+
+        Raises ClusterError if no node responds, or if a node fails with an error that is not transient.
+        """
+        self.pools = [self._create_pool(node) for node in self._spec.nodes]
+        outcomes = await asyncio.gather(*(pool.open() for pool in self.pools), return_exceptions=True)
+        errors = {}
+        for pool, error in zip(self.pools, outcomes, strict=True):
+            if isinstance(error, BaseException):
+                if not isinstance(error, CONNECT_ERRORS):
+                    raise error
+                errors[pool] = error
+        permanent = {pool: error for pool, error in errors.items() if not isinstance(error, _TRANSIENT_ERRORS)}
+        if permanent or len(errors) == len(self.pools):
+            await self.close()
+            raise _connection_error(permanent or errors)
+        self._monitor_tasks = [asyncio.create_task(self._monitor(pool)) for pool in self.pools]
+
+    def open_in_background(self) -> None:
+        """Open each pool as soon as its node responds, so that the service can start together with its servers.
+
+        A node whose host name does not resolve yet gets its pool once the name resolves.
+        """
+        self._monitor_tasks = [asyncio.create_task(self._monitor_once_resolved(node)) for node in self._spec.nodes]
+
+    async def close(self) -> None:
+        for task in self._monitor_tasks:
+            task.cancel()
+        await asyncio.gather(*self._monitor_tasks, return_exceptions=True)
+        await asyncio.gather(*(pool.close() for pool in self.pools))
+
+    async def read(self, statement: str, *arguments: object, timing: RequestTiming) -> list[Any]:
+        """Run a statement on the node that the policy picks, and return the rows.
+
+        If that node is unavailable, retry once, on another node if there is one. Raises NodeUnavailable.
+        """
+        first = self._pick_pool()
+        try:
+            return await first.fetch(statement, *arguments, timing=timing)
+        except NodeUnavailable as error:
+            second = self._pick_pool(first)
+            if second is first and isinstance(error, PoolExhausted):
+                raise
+            return await second.fetch(statement, *arguments, timing=timing)
+
+    async def _monitor_once_resolved(self, node: ServedNode) -> None:
+        host = str(conninfo_to_dict(node.conninfo).get("host") or "localhost")
+        while not await _resolves(host):
+            await asyncio.sleep(_DNS_RETRY_S)
+        pool = self._create_pool(node)
+        self.pools.append(pool)
+        self.pools.sort(key=lambda other: other.name)
+        await self._monitor(pool)
+
+    async def _monitor(self, pool: Pool) -> None:
+        """Monitor a pool and, if `max_lag_bytes` is set, its node's LSN."""
+        monitors = [pool.monitor()]
+        if self._spec.max_lag_bytes is not None:
+            monitors.append(_poll_lsn(pool.dsn, partial(self._update_lag, pool)))
+        await asyncio.gather(*monitors)
+
+    def _update_lag(self, pool: Pool, position: int) -> None:
+        """Record a node's LSN, and exclude the nodes that lag too far behind the most advanced available node."""
+        assert self._spec.max_lag_bytes is not None
+        self._lsns[pool] = position
+        lsns = {other: lsn for other, lsn in self._lsns.items() if not other.down_reason}
+        highest, lagging_before = max(lsns.values(), default=0), [other for other in self.pools if other.lag_reason]
+        for other, lsn in lsns.items():
+            other.lag_reason = (
+                f"{count(highest - lsn, 'byte')} behind" if highest - lsn > self._spec.max_lag_bytes else ""
+            )
+        if lagging_before != [other for other in self.pools if other.lag_reason]:
+            self._refresh_available()
+
+    def _create_pool(self, node: ServedNode) -> Pool:
+        return Pool(node, self._statements, self._spec, self._metrics, self._refresh_available)
+
+    def _pick_pool(self, avoid: Pool | None = None) -> Pool:
+        available = self._available
+        if not available:
+            raise NodeUnavailable("no node answers")
+        picked = available[self._pick()]
+        if picked is avoid and len(available) > 1:
+            return available[available.index(picked) - 1]
+        return picked
+
+    def _refresh_available(self) -> None:
+        responsive = [pool for pool in self.pools if not pool.down_reason]
+        self._available = [pool for pool in responsive if not pool.lag_reason] or responsive
+        if self._available:
+            self._pick = make_picker(self._spec.policy, self._available)
+
+
+async def _poll_lsn(dsn: str, on_lsn: Callable[[int], None]) -> None:
+    """Poll a node's LSN over a dedicated connection and pass each value to `on_lsn`, until cancelled."""
+    while True:
+        with contextlib.suppress(*CONNECT_ERRORS):
+            async with asyncio.timeout(_LSN_TIMEOUT_S):
+                connection = await connect(dsn)
+            try:
+                while True:
+                    async with asyncio.timeout(_LSN_TIMEOUT_S):
+                        lsn = await connection.fetchval(f"SELECT {CURRENT_LSN_SQL}")
+                    on_lsn(parse_lsn(lsn) if lsn else 0)
+                    await asyncio.sleep(_LSN_POLL_INTERVAL_S)
+            finally:
+                connection.terminate()
+        await asyncio.sleep(_LSN_POLL_INTERVAL_S)
+
+
+async def _resolves(host: str) -> bool:
+    try:
+        await asyncio.get_running_loop().getaddrinfo(host, None)
+    except socket.gaierror:
+        return False
+    return True
+
+
+def _connection_error(errors: dict[Pool, BaseException]) -> ClusterError:
+    """Combine the nodes' connection errors into one ClusterError."""
+    remedies = []
+    if any(isinstance(error, asyncpg.UndefinedTableError) for error in errors.values()):
+        remedies.append(advice("seed the users first"))
+    if any(isinstance(error, asyncpg.TooManyConnectionsError) for error in errors.values()):
+        remedies += [advice("set a higher max_connections there"), advice("use fewer connections")]
+    reasons = {pool.name: str(error) or type(error).__name__ for pool, error in errors.items()}
+    if len(reasons) == 1:
+        [(node, reason)] = reasons.items()
+        return ClusterError(reason, node=node, remedy=remedies)
+    listed = "".join(f"\n  - {node}: {reason}" for node, reason in reasons.items())
+    return ClusterError(f"no connection to {len(reasons)} nodes:{listed}", remedy=remedies)

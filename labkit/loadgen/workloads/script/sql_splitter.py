@@ -1,0 +1,272 @@
+"""Tokenizes the SQL in a script and splits it into statements, by the rules of PostgreSQL's psqlscan.l."""
+
+from __future__ import annotations
+
+import bisect
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection
+from typing import Final
+
+from labkit.errors import BadInput
+from labkit.loadgen.workloads.script.expressions import ParseError
+from labkit.loadgen.workloads.script.steps import Statement, Step
+from labkit.results.checkers.expect_comments import NAME, WORD
+
+TOKEN: Final = re.compile(
+    rf"""(?P<comment>--[^\n]*)
+      | (?P<block>/\*)
+      | (?P<quoted>[eE]'(?:[^'\\]|\\.|'')*'|'(?:[^']|'')*'|"(?:[^"]|"")*"|\$(?P<tag>(?:{NAME})?)\$.*?\$(?P=tag)\$)
+      | (?P<colons>::+)
+      | :(?P<variable>{NAME})
+      | (?P<psql>:(?=['"{{]))
+      | (?P<parameter>\$[0-9]+)
+      | (?P<end>;)
+      | (?P<command>\\)
+      | (?P<word>{NAME}(?:{WORD}|\$)*)
+      | (?P<blank>\s+)
+      | (?P<other>{WORD}|.)""",
+    re.VERBOSE | re.DOTALL,
+)
+_LINE: Final = re.compile(r"(?:\\\r?\n|[^\n])*")
+_ROUTINE: Final = re.compile(r"create (?:or replace )?(?:function|procedure)\b")
+_TYPED_LITERAL_NAMES: Final = ("date", "interval", "time", "timestamp", "timestamptz")
+"""Types whose constants may be written as the type's name followed by a string."""
+
+
+class StatementBuilder:
+    """Collects the tokens of one statement. Leading comments are kept, because some are planner hints."""
+
+    def __init__(self) -> None:
+        self._pieces: list[str] = []
+        self._length = 0
+        self._source_map: list[tuple[int, int]] = []
+        self._names: list[str] = []
+        self._parameter_offsets: list[int] = []
+        self._first_words: list[str] = []
+        self._parentheses = self._blocks = self._brackets = 0
+        self._begin: tuple[int, int] | None = None
+        self._kind: str | None = None
+        self._last, self._last_end = "", -1  # the last token so far, and where it ended in the script
+
+    @property
+    def last_word(self) -> str:
+        """The last token if it is a keyword or identifier, otherwise an empty string."""
+        return self._last if self._kind == "word" else ""
+
+    @property
+    def in_brackets(self) -> bool:
+        return self._brackets > 0
+
+    def follows_value(self, at: int) -> bool:
+        """Return whether a colon at `at` follows a value or name, as in SQL's `a[1:n]` or `json_object('a':b)`."""
+        if self._kind == "word" or self._last == ")":  # must be adjacent: it may be a keyword, or DISTINCT ON (…)
+            return self._last_end == at
+        return self._kind in ("quoted", "tag", "variable") or self._last == "]" or self._last[:1].isdigit()
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the statement has any token other than comments."""
+        return self._begin is not None
+
+    @property
+    def may_end(self) -> bool:
+        """Whether a semicolon would end the statement, that is, outside parentheses and SQL function bodies."""
+        return not self._parentheses and not self._blocks
+
+    def add(self, at: int, piece: str, kind: str | None) -> None:
+        """Append a token whose offset in the script is `at`."""
+        if kind in ("blank", "comment") and not self._pieces:
+            return
+        if not self._source_map or at - self._length != self._source_map[-1][1] - self._source_map[-1][0]:
+            self._source_map.append((self._length, at))
+        if kind not in ("blank", "comment", "block"):
+            self._begin = self._begin or (self._length, at)
+            self._kind, self._last, self._last_end = kind, piece, at + len(piece)
+            self._track_nesting(piece, kind)
+        self._pieces.append(piece)
+        self._length += len(piece)
+
+    def add_variable(self, at: int, name: str) -> None:
+        self._names.append(name)  # each occurrence is a separate parameter, with its own type
+        self._parameter_offsets.append(self._length)
+        self.add(at, f"${len(self._names)}", "variable")
+
+    def build(self, locate: Callable[[int], tuple[int, int]]) -> Statement | None:
+        """Return the statement, or None if it has only comments. `locate` maps a script offset to line and column."""
+        if self._begin is None:
+            return None
+        first, at = self._begin
+        places = tuple((offset, *locate(script_offset)) for offset, script_offset in self._source_map)
+        sql, marks = "".join(self._pieces).rstrip(), tuple(self._parameter_offsets)
+        return Statement(sql, tuple(self._names), locate(at)[0], first=first, places=places, marks=marks)
+
+    def _track_nesting(self, piece: str, kind: str | None) -> None:
+        if kind != "word":
+            self._parentheses = max(0, self._parentheses + (piece == "(") - (piece == ")"))
+            self._brackets = max(0, self._brackets + (piece == "[") - (piece == "]"))
+            return
+        word = piece.lower()
+        if len(self._first_words) < 4:
+            self._first_words.append(word)
+        if self._parentheses or not _ROUTINE.match(" ".join(self._first_words)):
+            return
+        if word == "begin" or (word == "case" and self._blocks):
+            self._blocks += 1
+        elif word == "end" and self._blocks:
+            self._blocks -= 1
+
+
+class SqlParser(ABC):
+    """A base parser that splits SQL into statements and collects errors. Subclasses handle commands and comments."""
+
+    def __init__(self, text: str, known: Collection[str]) -> None:
+        self._text = text
+        self._line_starts = [0, *(match.end() for match in re.finditer("\n", text))]
+        self._steps: list[Step] = []
+        self._known = set(known)
+        self._problems: list[tuple[int, str]] = []
+
+    def read(self, name: str) -> tuple[Step, ...]:
+        """Parse the whole text into steps. Raises BadInput with every problem, each with file, line and column."""
+        at, end = 0, len(self._text)
+        while at < end:
+            try:
+                at = self._parse_statement(at)
+            except ParseError as error:
+                self._problems.append((error.at, error.why))
+                at = self._end_of_line(error.at) + 1
+        problems = self._problems + self._unclosed_blocks()
+        if not problems and not any(isinstance(step, Statement) for step in self._steps):
+            problems.append((0, "there is no SQL statement, so nothing would be sent to a server"))
+        if problems:
+            raise BadInput(
+                ["{}:{}:{}: {}".format(name, *self._line_and_column(at), why) for at, why in sorted(problems)]
+            )
+        return tuple(self._steps)
+
+    @abstractmethod
+    def _parse_command(self, at: int) -> int:
+        """Parse the backslash command at `at`, and return the offset at which to continue."""
+
+    @abstractmethod
+    def _use_variable(self, name: str, at: int) -> None:
+        """Record the use of a variable."""
+
+    def _inspect_token(self, token: re.Match[str], draft: StatementBuilder) -> None:  # noqa: B027
+        """Inspect a comment or a `$1` token before it is added to the statement."""
+
+    def _unclosed_blocks(self) -> list[tuple[int, str]]:
+        """Return an error for each block that is still open at the end of the file."""
+        return []
+
+    def _may_be_set(self, name: str) -> bool:
+        return name in self._known
+
+    def _line_and_column(self, at: int) -> tuple[int, int]:
+        """Return the 1-based line and column of an offset."""
+        line = self._line_number(at)
+        return line, at - self._line_starts[line - 1] + 1
+
+    def _line_number(self, at: int) -> int:
+        return bisect.bisect_right(self._line_starts, at)
+
+    def _end_of_line(self, at: int) -> int:
+        match = _LINE.match(self._text, at)
+        return match.end() if match else at
+
+    def _parse_statement(self, at: int) -> int:
+        """Parse one statement and any backslash command that ends it; return the offset at which to continue."""
+        draft = StatementBuilder()
+        while match := TOKEN.match(self._text, at):
+            kind, piece, begin = match.lastgroup, match[0], match.start()
+            at = match.end()
+            if kind == "variable":
+                self._parse_colon(match, draft)
+                continue
+            if kind in ("comment", "parameter"):
+                self._inspect_token(match, draft)
+            elif kind == "block":
+                at = self._end_of_block_comment(begin)
+                piece = self._text[begin:at]
+            elif kind == "command":
+                self._finish_statement(draft, begin)
+                return self._parse_command(begin)
+            elif kind == "end" and draft.may_end:
+                break
+            elif kind == "psql" and not draft.follows_value(begin):
+                raise ParseError(
+                    begin, "variables in quotation marks are psql's; a script's variable is written as :name"
+                )
+            elif piece in ("'", '"'):
+                raise ParseError(begin, f"the quotation mark {piece} is not closed")
+            elif kind in ("quoted", "tag") and (
+                problem := _check_quoted_variables(piece, draft.last_word, self._known)
+            ):
+                self._problems.append((begin + problem[0], problem[1]))
+            draft.add(begin, piece, kind)
+        return self._finish_statement(draft, at)
+
+    def _parse_colon(self, token: re.Match[str], draft: StatementBuilder) -> None:
+        """Parse `:name` as a variable, unless no such variable exists and the colon is valid SQL here."""
+        name, at = token["variable"], token.start()
+        follows = draft.follows_value(at)
+        is_bound = draft.in_brackets and (self._text.startswith("(", token.end()) or not self._may_be_set(name))
+        if name not in self._known and (follows or is_bound):
+            draft.add(at, ":", "other")
+            draft.add(at + 1, name, "word")
+            return
+        if not follows:
+            self._use_variable(name, at)
+        elif draft.last_word and not draft.in_brackets:
+            why = (
+                f"{draft.last_word}:{name} is not a name: a variable stands for a whole value; choose a name with \\if"
+            )
+            self._problems.append((at, why))
+        else:
+            why = f"the variable :{name} takes the colon with it; write `: :{name}`, or `: {name}` for a column"
+            self._problems.append((at, why))
+        draft.add_variable(at, name)
+
+    def _finish_statement(self, draft: StatementBuilder, at: int) -> int:
+        """Finish the statement that ends at `at`, and return the offset at which to continue."""
+        if statement := draft.build(self._line_and_column):
+            self._steps.append(statement)
+        return at
+
+    def _end_of_block_comment(self, begin: int) -> int:
+        """Return the offset after the block comment that starts at `begin`. Block comments can be nested."""
+        depth = 0
+        for match in re.compile(r"/\*|\*/").finditer(self._text, begin):
+            depth += 1 if match[0] == "/*" else -1
+            if not depth:
+                return match.end()
+        raise ParseError(begin, "the comment that begins with /* is not closed")
+
+
+def _check_quoted_variables(quoted: str, word: str, known: Collection[str]) -> tuple[int, str] | None:
+    """Return (offset, error message) if a quoted string contains a known `:variable`, otherwise None.
+
+    `word` is the token before the string, such as `date` in `date ':day'`.
+    """
+    matches = [match for match in re.finditer(rf"(?<!:):({NAME})", quoted) if match[1] in known]
+    if not matches:
+        return None
+    problem = f"{matches[0][0]} within quotation marks is plain text"
+    if quoted[0] in '"$':
+        return matches[
+            0
+        ].start(), f"{problem}: a variable stands for a whole value, not for a part of a name or of code"
+    mark = quoted.index("'") + 1
+    pieces, end = list[str](), mark
+    for match in [*matches, None]:
+        if text := quoted[end : match.start() if match else -1]:
+            pieces.append(f"{quoted[:mark]}{text}'")
+        if match:
+            pieces.append(match[0])
+            end = match.end()
+    suggestion = " || ".join(pieces)
+    suggestion = f"({suggestion})" if len(pieces) > 1 else suggestion
+    if word.lower() in _TYPED_LITERAL_NAMES:
+        suggestion, quoted = f"{suggestion}::{word}", f"{word} {quoted}"
+    return matches[0].start(), f"{problem}; write {suggestion} instead of {quoted}"

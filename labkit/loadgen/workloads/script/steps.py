@@ -1,0 +1,198 @@
+"""The parsed form of a pgbench script: a sequence of steps, such as SQL statements, \\set and \\sleep."""
+
+from __future__ import annotations
+
+import bisect
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from labkit.loadgen.workloads.script.expressions import Constant, Expression
+from labkit.loadgen.workloads.script.values import Value, to_double
+
+_TRANSACTION_CONTROL: Final = re.compile(
+    r"(begin|start|commit|end|rollback|abort|savepoint|release|prepare\s+transaction)\b", re.IGNORECASE
+)
+_BEGIN: Final = re.compile(r"(begin|start)\b", re.IGNORECASE)
+_COPY: Final = re.compile(r"copy\b", re.IGNORECASE)
+_CHANGES_SETTING: Final = re.compile(r"set\b|.*\bset_config\s*\(", re.IGNORECASE | re.DOTALL)
+_SETS_READ_ONLY: Final = re.compile(
+    r"set\s+(?:session\s+|local\s+)?(?:default_)?transaction_read_only\s*(?:=|to\b)\s*'?(?:on|true|yes|1)'?\s*$",
+    re.IGNORECASE,
+)
+Comparison = Literal["=", "<>", "<", "<=", ">", ">="]
+
+
+@dataclass(frozen=True)
+class ExpectedRows:
+    """The check `-- expect rows>0`: the number of rows that a statement must return or change."""
+
+    comparison: Comparison
+    number: int
+
+
+@dataclass(frozen=True)
+class ExpectedNotNull:
+    """The check `-- expect column balance is not null`, which applies to every row of the result."""
+
+    column: str
+
+
+@dataclass(frozen=True)
+class Statement:
+    """An SQL statement, with $1, $2, … in place of the script's variables.
+
+    `into` is the prefix of the variables that \\gset or \\aset set from the result's last row. `one_row` is true for
+    \\gset, which requires exactly one row.
+    """
+
+    sql: str
+    variables: tuple[str, ...]
+    line: int
+    expects: tuple[ExpectedRows | ExpectedNotNull, ...] = ()
+    into: str | None = None
+    one_row: bool = True
+    binary: bool = False
+    """Whether to request the result in binary format. Validation sets it if every column's type supports that."""
+
+    first: int = 0
+    """The offset of the first keyword in `sql`, after any leading comments."""
+
+    places: tuple[tuple[int, int, int], ...] = ()
+    """A source map of (offset in `sql`, line, column), needed because `:name` and `$1` differ in length."""
+
+    marks: tuple[int, ...] = ()
+    """The offsets of $1, $2, … in `sql`."""
+
+    types: tuple[int, ...] = ()
+    """The parameter type OIDs to prepare with, set by validation. If empty, the server infers the types."""
+
+    rows: str | None = None
+    """The data for COPY FROM stdin, in a setup file."""
+
+    def inline_values(self, values: Mapping[int, str]) -> str:
+        """Return the SQL with `values` (by 0-based parameter index) inlined, as pgbench's simple mode sends it."""
+        sql = self.sql
+        for number in sorted(values, reverse=True):
+            at = self.marks[number]
+            sql = sql[:at] + values[number] + sql[at + len(f"${number + 1}") :]
+        return sql
+
+    def format_position(self, position: bytes | str | None) -> str:
+        """Convert the 1-based error position from a server to "line:column" in the script, or "line" without one."""
+        if not position or not self.places:
+            return str(self.line)
+        at = int(position) - 1
+        offset, line, column = self.places[bisect.bisect_right(self.places, at, key=lambda part: part[0]) - 1]
+        before, newline, last = self.sql[offset:at].rpartition("\n")
+        return f"{line + before.count(newline) + 1}:{len(last) + 1}" if newline else f"{line}:{column + len(last)}"
+
+    @property
+    def is_copy(self) -> bool:
+        return _COPY.match(self.sql, self.first) is not None
+
+    @property
+    def changes_setting(self) -> bool:
+        """Whether the statement changes a session setting (SET or set_config), judging by its text."""
+        return _CHANGES_SETTING.match(self.sql, self.first) is not None
+
+    @property
+    def may_allow_writes(self) -> bool:
+        """Whether the statement sets [default_]transaction_read_only to anything but a literal `on`."""
+        return (
+            self.changes_setting
+            and "transaction_read_only" in self.sql.lower()
+            and not _SETS_READ_ONLY.match(self.sql, self.first)
+        )
+
+    @property
+    def begins_transaction(self) -> bool:
+        return _BEGIN.match(self.sql, self.first) is not None
+
+    @property
+    def changes_transaction(self) -> bool:
+        """Whether this is a transaction control statement, such as BEGIN, COMMIT or SAVEPOINT."""
+        return _TRANSACTION_CONTROL.match(self.sql, self.first) is not None
+
+
+@dataclass(frozen=True)
+class SetVariable:
+    """A \\set command."""
+
+    name: str
+    value: Expression
+    line: int
+
+
+@dataclass(frozen=True)
+class Sleep:
+    """A \\sleep command."""
+
+    time: Expression
+    unit_s: float
+    line: int
+
+
+@dataclass(frozen=True)
+class Jump:
+    """A jump to step number `to`, skipped if the condition `unless` is true. \\if blocks compile to jumps."""
+
+    unless: Expression | None
+    to: int
+    line: int
+
+
+@dataclass(frozen=True)
+class Pipeline:
+    """A pipeline command. Statements between `start` and `end` are sent without waiting for results."""
+
+    does: Literal["start", "sync", "end"]
+    line: int
+
+
+@dataclass(frozen=True)
+class ValuesFromQuery:
+    """The directive `-- values id from SELECT …`: each run of the script sets variables from a random result row."""
+
+    names: tuple[str, ...]
+    query: str
+    line: int
+    column: int
+    """The column of the script at which the query begins."""
+    rows: tuple[tuple[Value, ...], ...] = ()
+    """The query's result, filled in by validation."""
+
+
+Step = Statement | SetVariable | Sleep | Jump | Pipeline | ValuesFromQuery
+
+
+@dataclass(frozen=True)
+class Script:
+    """A successfully parsed script. `name` is its file name, which reports show."""
+
+    name: str
+    steps: tuple[Step, ...]
+    uses: frozenset[str] = frozenset()
+    """The names of the variables that the script reads."""
+
+    is_marked: bool = False
+    """Whether a `-- writes` comment marks the script as writing, regardless of what validation finds."""
+
+    text: str = ""
+
+    @property
+    def sleeps_s(self) -> float:
+        """The sum of the constant sleeps outside \\if branches, or the longest constant sleep if that is more."""
+        sleeps = {
+            i: to_double(step.time.value) * step.unit_s
+            for i, step in enumerate(self.steps)
+            if isinstance(step, Sleep) and isinstance(step.time, Constant)
+        }
+        jumps = [(i, step.to) for i, step in enumerate(self.steps) if isinstance(step, Jump)]
+        unconditional = (seconds for i, seconds in sleeps.items() if not any(begin < i < end for begin, end in jumps))
+        return max(sum(unconditional), *sleeps.values(), 0.0)
+
+    @property
+    def statements(self) -> list[Statement]:
+        return [step for step in self.steps if isinstance(step, Statement)]

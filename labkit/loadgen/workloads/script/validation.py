@@ -1,0 +1,428 @@
+"""Validates scripts on the servers before a load: checks that each statement is accepted, and detects writes.
+
+Every statement is prepared, then run once in a read-only transaction that is rolled back. Nothing is written, and the
+server decides what counts as a write; labkit does not guess from the text. A `-- writes` comment marks a script as
+writing even if no server reports a write.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import re
+from collections.abc import Mapping, Sequence
+from random import Random
+from typing import Final
+
+from psycopg import generators, pq
+
+from labkit._internal.units import count
+from labkit.clusters.node import Node
+from labkit.clusters.sql import Connection
+from labkit.errors import BadInput
+from labkit.loadgen.workloads.script import parameter_types
+from labkit.loadgen.workloads.script.evaluation import ExpressionCompiler, Variables
+from labkit.loadgen.workloads.script.parser import parse_script
+from labkit.loadgen.workloads.script.steps import ExpectedNotNull, Script, SetVariable, Statement, ValuesFromQuery
+from labkit.loadgen.workloads.script.values import ScriptError, Value, decode_text, encode_parameter
+
+MAX_VALUE_ROWS: Final = 1_000_000
+_WRITE_SQLSTATES: Final = (b"25006", b"25001", b"2D000")
+"""SQLSTATEs of a write: read_only_sql_transaction, active_sql_transaction (VACUUM), a procedure that commits."""
+_QUERY_CANCELED: Final = b"57014"
+_TIMEOUT_SOURCES: Final = "timeout_s and the role's statement_timeout"
+_LOCK_NOT_AVAILABLE: Final = b"55P03"
+_LOCK_TIMEOUT_MS: Final = 1000
+"""The lock_timeout. It is short because other sessions' statements queue behind one that waits for a lock."""
+_WRITES_ALLOWED: Final = b"SELECT 'off' IN (current_setting('transaction_read_only'), \
+current_setting('default_transaction_read_only'))"
+_STATIC_ERROR_CLASSES: Final = (b"42", b"0A", b"3F")
+"""SQLSTATE classes that no variable value could avoid: syntax or access rule, unsupported feature, invalid schema."""
+_UNRELATED_ERROR_CLASSES: Final = (b"34", b"40")
+"""SQLSTATE classes that are not the statement's fault: a cursor that an earlier statement opens, or a conflict."""
+_INTEGER_OIDS: Final = (20, 21, 23)  # OIDs of int8, int2, int4
+_FLOAT_OIDS: Final = (700, 701)
+_TEXT_OIDS: Final = (19, 25, 1042, 1043)
+_SUBSTITUTE_VALUES: Final[dict[int, Value]] = {
+    **dict.fromkeys(_INTEGER_OIDS, 1),
+    **dict.fromkeys((*_FLOAT_OIDS, parameter_types.NUMERIC), 0.5),
+}
+"""Substitute values by type OID, for \\gset variables whose trial run returns no row, as when the statement writes."""
+_TYPE_SAMPLES: Final = 100
+"""The number of times that the variables are sampled to infer their types."""
+_INVALID_COLUMN_REFERENCE: Final = b"42P10"
+_TEXT_ONLY_TYPES: Final = b"SELECT oid FROM pg_type WHERE typsend = 0"
+_SET_CONNECTION_CHECK: Final = "SET client_connection_check_interval = 500"
+"""Makes the server check for its client every 500 ms, so statements end soon after the load. Not on every platform."""
+
+
+@dataclasses.dataclass(frozen=True)
+class ValidatedScripts:
+    """Scripts that the servers accept. `refused` lists, for each script, the reasons why it counts as writing."""
+
+    scripts: tuple[Script, ...]
+    refused: tuple[tuple[str, ...], ...]
+    values: Mapping[tuple[str, int], Sequence[bytes | None]] = dataclasses.field(default_factory=dict)
+    """The parameters with which each statement succeeded on the primary, by (script name, step index)."""
+
+    @property
+    def writes(self) -> tuple[bool, ...]:
+        """For each script, whether it writes."""
+        return tuple(map(bool, self.refused))
+
+
+def session_settings(connection: Connection, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
+    """Return the SET statements that start a script's session, so that no statement outlives its client for long.
+
+    They also set client_encoding to UTF8, unless the database is SQL_ASCII and passes bytes through unchanged.
+    """
+    pgconn = connection.pgconn
+    can_check_client = pgconn.exec_(_SET_CONNECTION_CHECK.encode()).status == pq.ExecStatus.COMMAND_OK
+    has_encoding = pgconn.parameter_status(b"server_encoding") != b"SQL_ASCII"
+    in_utf8 = pgconn.parameter_status(b"client_encoding") == b"UTF8"
+    return (
+        *(["SET client_encoding = 'UTF8'"] if has_encoding and not in_utf8 else []),
+        *([] if writes else ["SET default_transaction_read_only = on"]),
+        f"SET statement_timeout = {round(1000 * timeout_s)}",
+        *([_SET_CONNECTION_CHECK] if can_check_client else []),
+    )
+
+
+def validate_scripts(
+    scripts: Sequence[Script], nodes: Sequence[Node], variables: Mapping[str, Value], timeout_s: float
+) -> ValidatedScripts:
+    """Validate the scripts on each node. The first node must be the primary, which supplies values and types.
+
+    Scripts that write on the primary are not tried on replicas. Ctrl-C also cancels the query on the server. Raises
+    BadInput with every error that a node reports, and ClusterError.
+    """
+    write_reasons: list[dict[str, None]] = [{} for _ in scripts]
+    current: Sequence[Script] = scripts
+    trials: _Trials = {}
+    for i, node in enumerate(nodes):
+        with node.session(user="app") as connection:
+            validator = _Validator(connection, variables, timeout_s, trials, node.name if i else "")
+            validated = []
+            for script, reasons in zip(current, write_reasons, strict=True):
+                if reasons:
+                    continue
+                validated.append(validator.validate(script))
+                if script.is_marked:
+                    reasons[f"{script.name}: a comment says that it writes"] = None
+                reasons |= dict.fromkeys(validator.writes)
+                validator.writes.clear()
+        problems = validator.problems if i else _reparse_problems(scripts, validator.names) + validator.problems
+        if problems:
+            lag = _lag_hint(node, nodes[0]) if i else []
+            raise BadInput([*dict.fromkeys(problems), *lag])
+        current = current if i else validated  # keep the values and types from the primary
+    parameters = {key: values for key, (values, state) in trials.items() if not state}
+    return ValidatedScripts(tuple(current), tuple(map(tuple, write_reasons)), parameters)
+
+
+def _reparse_problems(scripts: Sequence[Script], names: set[str]) -> list[str]:
+    """Parse the scripts again with all variables known, including \\gset's and earlier runs'; return any errors."""
+    problems = []
+    for script in scripts:
+        try:
+            parse_script(script.text, script.name, names | script.uses)
+        except BadInput as error:
+            problems += error.problems
+    return problems
+
+
+def _lag_hint(replica: Node, primary: Node) -> list[str]:
+    """Return a hint if the replica lags behind the primary, because a new table may not have reached it yet."""
+    behind = (primary.lsn().flushed or 0) - (replica.lsn().replayed or 0)
+    message = f"{replica.name} is {count(behind, 'byte')} of WAL behind {primary.name}"
+    return [f"{message}; if it lacks a new table, let it catch up, or leave it out"] if behind > 0 else []
+
+
+_Trials = dict[tuple[str, int], tuple[Sequence[bytes | None], bytes]]
+"""The parameters and the resulting SQLSTATE of each statement's trial run, by (script name, step index)."""
+
+
+class _Validator:
+    """Validates scripts over one connection, without writing anything."""
+
+    def __init__(
+        self, connection: Connection, variables: Mapping[str, Value], timeout_s: float, trials: _Trials, replica: str
+    ) -> None:
+        """`trials` holds the primary's trial runs. `replica` is this server's name, or empty for the primary."""
+        self._connection, self._pgconn, self._timeout_s = connection, connection.pgconn, timeout_s
+        self._trials, self._replica = trials, replica
+        self._prefix = f"{replica}, a replica, refuses it: " if replica else ""
+        self._samples: list[Variables] = [{**variables, "client_id": 0} for _ in range(_TYPE_SAMPLES)]
+        self._variables = self._samples[0]  # the sample that trial runs use
+        self.names = {*self._variables}
+        self._column_types: dict[str, int] = {}  # types of `-- values` variables that their values do not imply
+        self._string_variables = {*variables}  # string variables, which pgbench would inline as SQL
+        self._names_incomplete = False  # whether a statement with \gset or \aset failed to prepare
+        self._settings_lost = False  # whether an earlier SET in the script was rolled back
+        self._evaluator = ExpressionCompiler(Random(0), {})
+        self.problems: list[str] = []
+        self.writes: list[str] = []
+        for setting in (
+            *session_settings(connection, timeout_s, writes=False),
+            f"SET lock_timeout = {_LOCK_TIMEOUT_MS}",
+        ):
+            connection.execute(setting.encode())
+        types = self._execute(_TEXT_ONLY_TYPES)
+        self._text_only_types = {int(types.get_value(row, 0) or 0) for row in range(types.ntuples)}
+        self._statement_numbers = itertools.count()
+
+    def _execute(self, sql: bytes) -> pq.abc.PGresult:
+        self._pgconn.send_query(sql)
+        return self._wait_for_result()
+
+    def _wait_for_result(self) -> pq.abc.PGresult:
+        """Wait for the pending query's last result. Ctrl-C is raised at once, and cancels the query on the server."""
+        results: list[pq.abc.PGresult] = self._connection.wait(generators.execute(self._pgconn))
+        return results[-1]
+
+    def validate(self, script: Script) -> Script:
+        """Validate a script, and return it with parameter types, result formats and `-- values` rows filled in."""
+        steps, self._settings_lost = [*script.steps], False
+        for i, step in enumerate(steps):
+            if isinstance(step, Statement):
+                steps[i] = self._validate_statement(step, (script.name, i))
+                self._settings_lost = self._settings_lost or step.changes_setting
+            elif isinstance(step, ValuesFromQuery):
+                self._record_assignment(step.names)
+                steps[i] = with_rows = step if step.rows else self._fetch_values(step, script.name)
+                for sample, variables in enumerate(self._samples if with_rows.rows else ()):
+                    variables.update(
+                        zip(step.names, with_rows.rows[sample * len(with_rows.rows) // _TYPE_SAMPLES], strict=True)
+                    )
+            elif isinstance(step, SetVariable):
+                self._record_assignment([step.name])
+                value = self._evaluator.compile_expression(step.value)
+                for variables in self._samples:
+                    try:
+                        variables[step.name] = value(variables)
+                    except ScriptError:
+                        variables.pop(step.name, None)  # an untaken branch, or an error that the load will report
+        return dataclasses.replace(script, steps=tuple(steps))
+
+    def _record_assignment(self, names: Sequence[str]) -> None:
+        """Record that these variables are assigned, and forget their earlier types."""
+        self.names.update(names)
+        self._string_variables.difference_update(names)
+        for name in names:
+            self._column_types.pop(name, None)
+
+    def _fetch_values(self, step: ValuesFromQuery, name: str) -> ValuesFromQuery:
+        # As a subquery of a single statement, the query can only read.
+        prefix = "SELECT * FROM ("
+        limited = f"{prefix}{step.query}\n) AS labkit LIMIT {MAX_VALUE_ROWS + 1}"
+        self._execute(b"BEGIN READ ONLY")
+        self._pgconn.send_query_params(limited.encode(), None)
+        result, place = self._wait_for_result(), f"{name}:{step.line}"
+        self._execute(b"ROLLBACK")
+        if result.status != pq.ExecStatus.TUPLES_OK:
+            if position := result.error_field(pq.DiagnosticField.STATEMENT_POSITION):
+                place += f":{step.column + min(int(position) - 1 - len(prefix), len(step.query))}"
+            self.problems.append(f"{place}: {_format_error(result)}")
+            return step
+        if result.nfields != len(step.names):
+            self.problems.append(f"{place}: {len(step.names)} names for {result.nfields} columns")
+        elif not result.ntuples:
+            self.problems.append(f"{place}: the query gives no row to take values from")
+        elif result.ntuples > MAX_VALUE_ROWS:
+            self.problems.append(f"{place}: more than {MAX_VALUE_ROWS:,} rows are too many; add LIMIT {MAX_VALUE_ROWS}")
+        else:
+            is_integer = [result.ftype(column) in _INTEGER_OIDS for column in range(result.nfields)]
+            for column, variable in enumerate(step.names):
+                if (kind := result.ftype(column)) not in (*_INTEGER_OIDS, parameter_types.NUMERIC):
+                    self._column_types[variable] = kind if kind in _FLOAT_OIDS else parameter_types.UNTYPED
+            rows = (
+                tuple(_decode_value(result.get_value(row, column), number) for column, number in enumerate(is_integer))
+                for row in range(result.ntuples)
+            )
+            return dataclasses.replace(step, rows=tuple(rows))
+        return step
+
+    def _validate_statement(self, step: Statement, key: tuple[str, int]) -> Statement:
+        place, pgconn, prepared = f"{key[0]}:{step.line}", self._pgconn, b"asked_%d" % next(self._statement_numbers)
+        if step.is_copy:
+            self.problems.append(f"{place}: COPY is not supported")
+            return step
+        step = step if self._replica else dataclasses.replace(step, types=self._infer_types(step))
+        result = self._prepare(step.sql, step.types, prepared)
+        unknown = [
+            name for name in dict.fromkeys(step.variables) if name not in self.names and not self._names_incomplete
+        ]
+        self.problems += [f"{place}: variable :{name} is not set before this" for name in unknown]
+        if result.status != pq.ExecStatus.COMMAND_OK:
+            self.problems.append(
+                f"{_error_location(step, key[0], result)}: {self._prefix}{_format_error(result, step)}"
+            )
+            self._names_incomplete = self._names_incomplete or step.into is not None
+            return step
+        if not self._replica:
+            self.problems += [f"{place}: {why}" for why in self._pgbench_differences(step)]
+        pgconn.send_describe_prepared(prepared)
+        described = self._wait_for_result()
+        columns = {decode_text(described.fname(i) or b""): described.ftype(i) for i in range(described.nfields)}
+        self.problems += [
+            f"{place}: the result has no column {expected.column}, which is expected not to be null"
+            for expected in step.expects
+            if isinstance(expected, ExpectedNotNull) and expected.column not in columns
+        ]
+        parameters = [encode_parameter(self._variables.get(name)) for name in step.variables]
+        for column, kind in columns.items() if step.into is not None else ():
+            self._record_assignment([name := f"{step.into}{column}"])
+            self._string_variables.update([name] if kind in _TEXT_OIDS else [])
+            for variables in self._samples:
+                variables[name] = None if variables is self._variables else _SUBSTITUTE_VALUES.get(kind, "")
+        if step.begins_transaction:
+            self._try_begin(step, place)
+        elif not step.changes_transaction and not unknown:
+            self._trial_run(step, prepared, key, parameters)
+        return dataclasses.replace(
+            step, binary=step.into is None and self._text_only_types.isdisjoint(columns.values())
+        )
+
+    def _prepare(self, sql: str, types: Sequence[int], name: bytes = b"") -> pq.abc.PGresult:
+        self._pgconn.send_prepare(name, sql.encode(errors="surrogateescape"), types)
+        return self._wait_for_result()
+
+    def _can_prepare(self, sql: str, types: Sequence[int]) -> bool:
+        return self._prepare(sql, types).status == pq.ExecStatus.COMMAND_OK
+
+    def _infer_types(self, step: Statement) -> tuple[int, ...]:
+        """Give each parameter the type of its value as a literal.
+
+        If the server rejects that type, as in `name = 9`, let the server infer it, as with `pgbench -M prepared`.
+        """
+        usual = {
+            name: parameter_types.most_common_type(encode_parameter(sample.get(name)) for sample in self._samples)
+            for name in step.variables
+        }
+        wanted = tuple(self._column_types.get(name, usual[name]) for name in step.variables)
+        types = (parameter_types.UNTYPED,) * len(wanted)
+        if wanted == types or self._can_prepare(step.sql, wanted) or not self._can_prepare(step.sql, types):
+            return wanted
+        for at, kind in enumerate(wanted):
+            candidate = (*types[:at], kind, *types[at + 1 :])
+            types = candidate if self._can_prepare(step.sql, candidate) else types
+        return types
+
+    def _pgbench_differences(self, step: Statement) -> list[str]:
+        """Report variables that mean something else when pgbench inlines them than as parameters. Runs nothing."""
+        problems = []
+        zeros = {at: "0" for at, kind in enumerate(step.types) if kind in parameter_types.INTEGER_TYPES}
+        if zeros and _sqlstate(self._prepare(step.inline_values(zeros), step.types)) == _INVALID_COLUMN_REFERENCE:
+            why = (
+                "a variable alone in ORDER BY, GROUP BY or DISTINCT ON is a column number in pgbench, but not in labkit"
+            )
+            problems.append(f"{why}; write the number, or choose between statements with \\if")
+        for at, name in enumerate(step.variables):
+            text = self._variables.get(name)
+            if name not in self._string_variables or not isinstance(text, str) or not text.strip() or text.isdigit():
+                continue
+            is_cast = step.sql.startswith("::", step.marks[at] + len(f"${at + 1}"))
+            if parameter_types.literal_type(encode_parameter(text) or b"") or (
+                is_cast and not text.endswith(("'", ")"))
+            ):
+                continue
+            if self._can_prepare(
+                step.inline_values({at: text}), (*step.types[:at], parameter_types.INT4, *step.types[at + 1 :])
+            ):
+                hint = f"write that SQL in its place; for a text, give it without quotes and write :{name}::text"
+                problems.append(f"pgbench reads the value of :{name} as SQL, and labkit sends it as a text; {hint}")
+        return problems
+
+    def _try_begin(self, step: Statement, place: str) -> None:
+        """Try the script's BEGIN: a replica rejects serializable and read-write transactions."""
+        result = self._execute(step.sql.encode())
+        result = result if result.status != pq.ExecStatus.COMMAND_OK else self._execute(_WRITES_ALLOWED)
+        self._execute(b"ROLLBACK")
+        if result.status != pq.ExecStatus.TUPLES_OK:
+            self.problems.append(f"{place}: {self._prefix}{_format_error(result)}")
+        elif result.get_value(0, 0) == b"t":
+            self.writes.append(f"{place}: it begins a transaction that may write")
+
+    def _trial_run(
+        self, step: Statement, prepared: bytes, key: tuple[str, int], values: Sequence[bytes | None]
+    ) -> None:
+        """Run the statement in a read-only transaction, and record whether it writes or fails."""
+        parameters, primary_state = self._trials.get(key, (values, b""))
+        self._execute(b"BEGIN READ ONLY")
+        self._pgconn.send_query_params(
+            step.sql.encode(), parameters, parameter_types.types_for_values(step.types, parameters)
+        )
+        result = self._wait_for_result()
+        after = self._execute(_WRITES_ALLOWED)
+        self._execute(b"ROLLBACK")
+        place = _error_location(step, key[0], result)
+        may_write = after.status == pq.ExecStatus.TUPLES_OK and after.get_value(0, 0) == b"t"
+        if may_write or step.may_allow_writes:
+            self.writes.append(f"{place}: it allows later statements to write")
+        state = _sqlstate(result)
+        if state in _WRITE_SQLSTATES:
+            self.writes.append(f"{place}: {_format_error(result)}")
+            # The error came before the privilege check. EXPLAIN checks privileges without running the statement.
+            nulls = b", ".join([b"NULL"] * len(parameters))
+            result = self._execute(b"EXPLAIN EXECUTE %b%b" % (prepared, b"(%b)" % nulls if nulls else b""))
+            state = _sqlstate(result)
+        if not self._replica:
+            self._trials[key] = parameters, state
+        if state == _QUERY_CANCELED:
+            self.problems.append(
+                f"{place}: no response within {self._timeout_s:g} s, the shorter of {_TIMEOUT_SOURCES}"
+            )
+        elif state == _LOCK_NOT_AVAILABLE:
+            self.problems.append(f"{place}: it waits for a lock that another session holds")
+        elif self._replica and state not in (b"", primary_state) and not state.startswith(_UNRELATED_ERROR_CLASSES):
+            hint = "measure it on the primary alone, or keep the script there with a comment `-- writes`"
+            self.problems.append(f"{place}: {self._prefix}{_format_error(result)}; {hint}")
+        elif state.startswith(_STATIC_ERROR_CLASSES) or (
+            # After a rejected write or a rolled-back SET, the error may only be due to that missing effect.
+            state
+            and not step.variables
+            and not (self.writes or self._settings_lost)
+            and not state.startswith(_UNRELATED_ERROR_CLASSES)
+        ):
+            self.problems.append(f"{place}: {_format_error(result)}")
+        elif not state and step.into is not None and result.ntuples:
+            for column in range(result.nfields):
+                if (value := result.get_value(result.ntuples - 1, column)) is not None:
+                    for variables in self._samples:
+                        variables[step.into + decode_text(result.fname(column) or b"")] = decode_text(value)
+
+
+def _sqlstate(result: pq.abc.PGresult) -> bytes:
+    return result.error_field(pq.DiagnosticField.SQLSTATE) or b""
+
+
+def _error_location(step: Statement, name: str, result: pq.abc.PGresult) -> str:
+    """Return "file:line" for a statement, with the column if the server reports an error position."""
+    return f"{name}:{step.format_position(result.error_field(pq.DiagnosticField.STATEMENT_POSITION))}"
+
+
+def _format_error(result: pq.abc.PGresult, step: Statement | None = None) -> str:
+    """Format the server's error and hint as one line. Given `step`, add advice about its variables."""
+    fields = (pq.DiagnosticField.MESSAGE_PRIMARY, pq.DiagnosticField.MESSAGE_HINT)
+    parts = [(result.error_field(field) or b"").decode(errors="replace").rstrip(".") for field in fields]
+    if step is None or not step.variables:
+        return "; ".join(filter(None, parts))
+    names = {f"${number}": f":{name}" for number, name in enumerate(step.variables, 1)}
+    parameter = re.search(r"\$\d+", parts[0])
+    if parameter and (name := names.get(parameter[0])):
+        parts[0] = parts[0].replace(parameter[0], name)
+        if _sqlstate(result) != b"42601":
+            parts[1] = f"give it a type, as in {name}::text"
+        elif step.changes_setting:
+            parts[1] = f"SET takes no variable: write SELECT set_config('setting', {name}::text, false)"
+        else:
+            parts[1] = "a variable stands for a value, not for a name"
+    elif _sqlstate(result) == b"42803":
+        parts[1] = "if a GROUP BY expression has a variable, refer to it by column number, as in GROUP BY 1"
+    return "; ".join(filter(None, parts))
+
+
+def _decode_value(text: bytes | None, is_integer: bool) -> Value:
+    if text is None:
+        return None
+    return int(text) if is_integer else decode_text(text)

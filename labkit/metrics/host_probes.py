@@ -1,0 +1,250 @@
+"""Probes of the host machine and of labkit's own processes."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import socket
+import time
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import psutil
+
+from labkit.clusters.system import procfs
+from labkit.metrics.probe import Probe, Reading
+from labkit.results.checkers.host_cpu import BUSY, HOST, IDLE, KERNEL, LAB, PROCESSES, SPEED_CPU, SPEED_UNITS, STOLEN
+
+NO_CPU_ACCOUNTING = (
+    "this system has no CPU accounting: the CPU time of other programs and the hypervisor's steal time are unknown"
+)
+
+
+class HostProbe(Probe):
+    """A probe of the whole machine: load averages, total CPU, memory and network traffic.
+
+    Network traffic includes the loopback interface, through which a local cluster is reached.
+    """
+
+    node, name = "host", "host"
+
+    def __init__(self) -> None:
+        self.accounts = procfs.AVAILABLE and sum(psutil.cpu_times()) > 0
+        """Whether the kernel provides CPU accounting. Some sandboxes report only zeros."""
+        self.not_measured: dict[str, str] = {}
+        if not hasattr(psutil.virtual_memory(), "cached"):
+            self.not_measured["cached_bytes"] = "this operating system does not report its page cache"
+        if not procfs.AVAILABLE:
+            self.not_measured["runnable"] = "this operating system does not report its runnable tasks"
+        if not self.accounts:
+            self.not_measured |= dict.fromkeys((BUSY, IDLE, STOLEN), NO_CPU_ACCOUNTING)
+        self._cpu_before: tuple[float, float] | None = None
+
+    def restart_cpu_percent(self) -> None:
+        """Leave `cpu_percent` out of the next reading: it would describe the time before a block."""
+        self._cpu_before = None
+
+    async def read(self) -> list[Reading]:
+        load = psutil.getloadavg()
+        memory = psutil.virtual_memory()
+        network = psutil.net_io_counters()
+        values = {
+            "load1": load[0],
+            "load5": load[1],
+            "load15": load[2],
+            "memory_used_bytes": memory.used,
+            "memory_available_bytes": memory.available,
+            "received_bytes_total": network.bytes_recv,
+            "sent_bytes_total": network.bytes_sent,
+        }
+        if procfs.AVAILABLE:
+            values["runnable"] = procfs.runnable_tasks()
+        values |= self._cpu(psutil.cpu_times())
+        if "cached_bytes" not in self.not_measured:
+            values["cached_bytes"] = memory.cached
+        return [(self.node, metric, float(value)) for metric, value in values.items()]
+
+    def _cpu(self, times: Any) -> dict[str, float]:
+        """Return the CPU time counters and, except at the first reading, the utilisation since the last one."""
+        stolen = getattr(times, "steal", 0.0)
+        idle = times.idle + getattr(times, "iowait", 0.0)
+        # Sum the busy fields: total minus idle could decrease through rounding on an idle machine. Guest time is
+        # already included in `user` and `nice`.
+        busy = sum(getattr(times, field, 0.0) for field in ("user", "nice", "system", "irq", "softirq"))
+        total = busy + idle + stolen
+        metrics = {BUSY: busy, IDLE: idle, STOLEN: stolen} if self.accounts else {}
+        if self._cpu_before is not None and total > self._cpu_before[0]:
+            spent, unused = total - self._cpu_before[0], idle - self._cpu_before[1]
+            metrics["cpu_percent"] = max(100 * (1 - unused / spent), 0.0)
+        self._cpu_before = total, idle
+        return metrics
+
+
+class CpuSpeedProbe(Probe):
+    """A probe of CPU speed, which measures the CPU time of a small, fixed computation.
+
+    No kernel counter shows this. If another virtual machine uses the sibling hyperthread, or the processor is hot, the
+    same program takes up to twice the CPU time, which affects every result.
+    """
+
+    node, name = HOST, "speed"
+    _WORK = range(2_000)  # takes about 0.1 ms
+    _TRIES = 2  # the faster try counts, as the other may have been interrupted
+
+    def __init__(self) -> None:
+        self._pieces, self._cpu_ns = 0, 0
+
+    async def read(self) -> list[Reading]:
+        self._pieces += 1
+        self._cpu_ns += min(self._time_work() for _ in range(self._TRIES))
+        return [(self.node, SPEED_UNITS, float(self._pieces)), (self.node, SPEED_CPU, self._cpu_ns / 1e9)]
+
+    def _time_work(self) -> int:
+        begun_ns, total = time.thread_time_ns(), 0
+        for number in self._WORK:
+            total += number * number
+        return time.thread_time_ns() - begun_ns
+
+
+class ProcessProbe(Probe):
+    """A probe of the total CPU time and resident memory of a group of processes and their children.
+
+    `pids` may grow. The CPU time of a process that has exited stays in the total while any process of the group is
+    alive.
+    """
+
+    name = "processes"
+
+    def __init__(self, node: str, pids: Sequence[int]) -> None:
+        self.node, self._pids = node, pids
+        self._processes: dict[int, psutil.Process] = {}
+        self._cpu_s: dict[int, float] = {}
+
+    async def read(self) -> list[Reading]:
+        memory_bytes, gone = [], None
+        for pid in self._pids:
+            try:
+                used_s, memory = self._usage(pid)
+                for child in procfs.children_of_all_threads(pid) if procfs.AVAILABLE else ():
+                    with contextlib.suppress(psutil.NoSuchProcess):  # its CPU time passes to its parent
+                        child_s, child_memory = self._usage(child)
+                        used_s, memory = used_s + child_s, memory + child_memory
+                memory_bytes.append(memory)
+                # Keep the counter monotonic: the CPU time of a child that has just exited is briefly missing.
+                self._cpu_s[pid] = max(used_s, self._cpu_s.get(pid, 0.0))
+            except (psutil.NoSuchProcess, FileNotFoundError) as error:
+                gone = error
+        if gone is not None and not memory_bytes:
+            raise gone
+        return [
+            (self.node, PROCESSES, sum(self._cpu_s.values())),
+            (self.node, "memory_bytes", float(sum(memory_bytes))),
+        ]
+
+    def _usage(self, pid: int) -> tuple[float, int]:
+        """Return the CPU seconds of a process and its reaped children, and its resident memory."""
+        process = self._processes.get(pid) or psutil.Process(pid)
+        self._processes[pid] = process
+        with process.oneshot():
+            times = process.cpu_times()
+            reaped_s = times.children_user + times.children_system
+            return times.user + times.system + reaped_s, process.memory_info().rss
+
+
+class LabkitCpuProbe(Probe):
+    """A probe of the CPU time of this process and its children, excluding PostgreSQL and the processes in `others`."""
+
+    node, name = LAB, "lab"
+
+    def __init__(self, others: Sequence[Sequence[int]]) -> None:
+        self._others = others
+        self._ticks: dict[int, int] = {}
+        self._ended_ticks = 0
+
+    async def read(self) -> list[Reading]:
+        now: dict[int, int] = {}
+        others = {pid for pids in self._others for pid in pids}
+        self._collect_ticks(procfs.children_of_all_threads(os.getpid()), others, now)
+        # Track exited children here: this process's child counters would include the CPU time of every reaped server.
+        self._ended_ticks += sum(ticks for pid, ticks in self._ticks.items() if now.get(pid, -1) < ticks)
+        self._ticks = now
+        own_s = 0.0 if os.getpid() in others else time.process_time()
+        ticks = self._ended_ticks + sum(now.values())
+        return [(self.node, PROCESSES, own_s + ticks / procfs.TICKS_PER_S)]
+
+    def _collect_ticks(self, pids: Sequence[int], others: set[int], now: dict[int, int]) -> None:
+        for pid in pids:
+            try:
+                command, fields = procfs.stat(pid)
+                if pid in others or command == "postgres":
+                    continue
+                now[pid] = procfs.own_ticks(fields)
+                self._collect_ticks(procfs.children(pid), others, now)
+            except (OSError, psutil.NoSuchProcess):  # the process has exited meanwhile
+                continue
+
+
+class KernelThreadProbe(Probe):
+    """A probe of the CPU time of kernel threads: the cost of disk and network I/O that no process is charged for.
+
+    There are about sixty such threads on two cores, and over a thousand on a large machine. Reading them is therefore
+    limited to 2 % of one core, and the last value is repeated in between.
+    """
+
+    node, name = KERNEL, "kernel threads"
+    _KTHREADD_PID = 2  # the parent of all other kernel threads
+    _MAX_CPU_SHARE = 0.02
+
+    def __init__(self) -> None:
+        self._ticks: dict[int, int] = {}
+        self._total = 0
+        self._due_s = 0.0
+
+    @classmethod
+    def is_available(cls) -> bool:
+        """Return whether kernel threads are visible. They are not in a container, or without /proc."""
+        try:
+            return procfs.AVAILABLE and procfs.stat(cls._KTHREADD_PID)[0] == "kthreadd"
+        except OSError:
+            return False
+
+    async def read(self) -> list[Reading]:
+        if (begun_s := time.monotonic()) >= self._due_s:
+            now: dict[int, int] = {}
+            for pid in [self._KTHREADD_PID, *procfs.children(self._KTHREADD_PID)]:
+                with contextlib.suppress(OSError):  # the thread has exited meanwhile
+                    now[pid] = procfs.own_ticks(procfs.stat(pid)[1])
+            if self._due_s:
+                self._total += sum(max(ticks - self._ticks.get(pid, 0), 0) for pid, ticks in now.items())
+            self._ticks = now
+            ended_s = time.monotonic()
+            self._due_s = ended_s + (ended_s - begun_s) / self._MAX_CPU_SHARE
+        return [(self.node, PROCESSES, self._total / procfs.TICKS_PER_S)]
+
+
+DOCKER_PROXY = "docker-proxy"
+"""The Docker process that forwards a host port to a container."""
+
+
+def find_docker_proxies(ports: Collection[int]) -> list[int]:
+    """Return the ids of the docker-proxy processes for these ports, whose CPU time counts as the servers'."""
+    pids = []
+    for process in psutil.process_iter(["name", "cmdline"]):
+        arguments = process.info["cmdline"] or []
+        if process.info["name"] == DOCKER_PROXY and "-host-port" in arguments:
+            port = arguments[arguments.index("-host-port") + 1]
+            pids += [process.pid] if port in map(str, ports) else []
+    return pids
+
+
+def is_local_host(host: str) -> bool:
+    """Return whether a host name or address belongs to this machine. An unresolvable name counts as local."""
+    if not host or host.startswith(("/", "@")):
+        return True
+    try:
+        resolved = {str(info[4][0]).partition("%")[0] for info in socket.getaddrinfo(host, None)}
+    except OSError:
+        return True
+    local = {address.address.partition("%")[0] for addresses in psutil.net_if_addrs().values() for address in addresses}
+    return any(address in local or ipaddress.ip_address(address).is_loopback for address in resolved)

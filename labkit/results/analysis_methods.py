@@ -1,0 +1,126 @@
+"""The analysis methods of `Run`. They delegate to the run's experiment."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from labkit.results import analysis_hook
+from labkit.results.schema.answer import Answer
+from labkit.results.schema.blocks import AuditedBlock
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+RUN_MIME = "application/vnd.labkit.run+json"
+"""The MIME type of the notebook output that identifies the run which a notebook produced."""
+
+
+class AnalysisMixin:
+    """The methods of `Run` whose results depend on the run's experiment."""
+
+    @property
+    def answer(self) -> Answer:
+        """The run's result, or why it is unknown. Raises RunUnreadable if a file that it needs is damaged."""
+        return analysis_hook.implementation().answer(self)
+
+    @property
+    def passed(self) -> bool:
+        """Whether the run is complete and valid, and no acknowledged row was lost. If not, `problem` says why.
+
+        A loss counts even where the replication mode allows it. To check only whether the measurement is valid, use
+        `answer.problems`. The rows of a load test are checked by `labkit.audit`, whose result is not part of the run.
+        """
+        return self.problem is None
+
+    @property
+    def problem(self) -> str | None:
+        """The reason why the run did not pass; None if it passed."""
+        return analysis_hook.implementation().problem(self)
+
+    @property
+    def trials(self) -> list[AuditedBlock]:
+        """The run's blocks as trials, each with `verdict`, `counts`, `rto_ms` and `fault_ns`.
+
+        Raises RunUnreadable unless it is a run of failover, durability-matrix or managed-failover.
+        """
+        return cast("list[AuditedBlock]", cast(Any, self).blocks_of(AuditedBlock))
+
+    def report(self, path: str | Path | None = None) -> Path:
+        """Write the run's report as one HTML page, and return its path.
+
+        Without a `path` the page is written into the run's directory. If that is read-only, or the run is a sample of
+        an installed labkit, the page goes into `reports/` of the data folder. Raises RunUnreadable if nothing was
+        measured, and BadInput if the page cannot be written.
+        """
+        return analysis_hook.implementation().report(self, path)
+
+    def requests(self) -> pd.DataFrame:
+        """Return one row per measured request, without the warm-up and the rounds that were replaced by a repeat.
+
+        workload, arm, node: category. round, block: int. latency_ms: float, from the intended send time; NaN if the
+        request's end was not recorded. outcome: category, `ok`, `fail` or `unknown`; for a write also
+        `ok-with-warning`. second: float, the intended send time, with the rounds of an arm joined end to end. phase:
+        category, anything else that distinguishes the blocks of an arm, such as a scenario; mostly empty. vus,
+        offered_per_s: float, the users or the rate of a read load; else NaN. in_table: bool, whether `table()` counts
+        the request.
+
+        A report's latencies come from the rows `in_table` whose outcome is `ok`. For writers, a request is a
+        transaction. In a failover the phase is `before the fault` or `after the fault`. For a run without individual
+        requests the frame is empty, and a warning says what the run has instead. Raises RunUnreadable if a file is
+        damaged.
+        """
+        return analysis_hook.implementation().requests(self)
+
+    def per_second(self) -> pd.DataFrame:
+        """Aggregate `requests()` into one row per workload, arm and second. A long read load uses longer intervals.
+
+        workload, arm: str. round: int. second: float, the middle of the interval. requests_per_s: float, correct
+        responses received in it. errors_per_minute, p50_ms, p90_ms, p99_ms: float, over the requests that were due in
+        it; the latencies are NaN if none succeeded. A read load has more columns; see `frames.per_second`.
+        """
+        return analysis_hook.implementation().per_second(self)
+
+    def resources(self) -> pd.DataFrame:
+        """Return what the nodes and the host used: one row per node and row of `per_second()`, with the same `second`.
+
+            run.resources().pivot_table(index="second", columns="node", values="cpu_percent").plot()
+
+        workload, arm, node: str. second: float. role: str, `primary`, `replica`, or `down` if it did not respond.
+        cpu_percent (of one core), memory_bytes, cached_bytes, read_bytes_per_s, written_bytes_per_s,
+        received_bytes_per_s, sent_bytes_per_s, connections, active_connections: float. lag_bytes, lag_s: float, the
+        replay lag of a replica; lag_s is NaN while the replica sends no feedback. load1, runnable, host_cpu_percent
+        (of all cores): float, of the host.
+
+        A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
+        with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.
+        """
+        return analysis_hook.implementation().resources(self)
+
+    def plot(
+        self, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
+    ) -> Any:
+        """Plot metrics over time, a row for each, with faults marked; return the matplotlib Figure.
+
+            run.plot(["throughput", "errors"])
+
+        The arguments are those of `labkit.plots.side_by_side`, which lists the metrics. A run of several workloads or
+        arms has a column for each, unless `workload=` and `arm=` select one.
+        """
+        return analysis_hook.implementation().plot(self, metrics, {"ax": ax, "axes": axes, **selection})
+
+    def _figures(self) -> pd.DataFrame:
+        return analysis_hook.implementation().table(self)
+
+    def __repr__(self: Any) -> str:
+        return f"<Run {self.id}{f' {self.label!r}' * bool(self.label)}: {self.state}>"
+
+    def __str__(self) -> str:
+        return analysis_hook.implementation().text(self)
+
+    def _repr_mimebundle_(self: Any, **_: Any) -> dict[str, Any]:
+        return {**analysis_hook.implementation().mime_bundle(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
+
+    def _ipython_display_(self: Any) -> None:
+        analysis_hook.implementation().display(self, self._repr_mimebundle_())

@@ -1,0 +1,79 @@
+"""Checks that a run is complete and that its files are unchanged since they were recorded."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from labkit._internal.units import count, number
+from labkit.errors import RunUnreadable
+from labkit.results import layout
+from labkit.results.schema import Block, LoadBlock
+from labkit.results.store import Run
+
+_MAX_NAMED = 4
+
+
+def find_problems(run: Run) -> list[str]:
+    """Return a phrase for each missing or damaged part of a run; empty if the run is intact."""
+    messages = []
+    if run.state == "running":
+        messages.append("the run is still in progress")
+    elif run.state != "complete":
+        messages.append(
+            "; ".join([f"the run did not finish: {explain_incomplete(run)}", *_describe_interrupted_blocks(run)])
+        )
+    missing = Counter(run.record.planned or {}) - Counter(block.cell for block in run.blocks if block.has_figures)
+    if missing:
+        messages.append(_describe_missing_blocks(run, missing))
+    elif messages and run.record.planned is None:
+        messages[0] += f"; it has {count(sum(_is_finished(block) for block in run.blocks), 'finished block')}"
+    if run.state != "running" and (unfinished := run.tables.unfinished_parts()):
+        names = ", ".join(part.relative_to(run.path).as_posix() for part in unfinished)
+        messages.append(f"the files of an unfinished block are not listed in run.json, and are not read: {names}")
+    damaged = [error.reason for error in run.damaged()]
+    if run.events_are_torn and not any(layout.EVENTS in reason for reason in damaged):
+        messages.append("events.jsonl ends in the middle of a line: its last event is lost")
+    return messages + damaged
+
+
+def no_results_error(run: Run) -> RunUnreadable | None:
+    """Return the error for a run in which no block has results; None if one has."""
+    if any(block.has_figures for block in run.blocks):
+        return None
+    reason = "it is running" if run.state == "running" else explain_incomplete(run)
+    return RunUnreadable(f"{run.id} holds no finished block ({reason}); there is nothing to report")
+
+
+def explain_incomplete(run: Run) -> str:
+    """Explain why a run that is no longer running did not complete."""
+    if run.state == "cut off":
+        return "its process was killed"
+    return run.record.problem or "no reason was recorded"
+
+
+def lacks_digests(run: Run) -> bool:
+    """Return whether the run predates digests, so that its files cannot be verified."""
+    return run.record.digests is None
+
+
+def _is_finished(block: Block) -> bool:
+    """Return whether a block ran to its end, whether or not it counts towards the results."""
+    return not (isinstance(block, LoadBlock) and block.interrupted)
+
+
+def _describe_interrupted_blocks(run: Run) -> list[str]:
+    """Describe the blocks that were interrupted but still have results."""
+    short = [block for block in run.blocks if isinstance(block, LoadBlock) and block.has_figures and block.interrupted]
+    return [
+        f"a block of {block.cell} was cut short after {number(block.measured_s)} s, and its figures cover that time"
+        for block in short
+    ]
+
+
+def _describe_missing_blocks(run: Run, missing: Counter[str]) -> str:
+    planned = run.record.planned or {}
+    named = [f"{cell} ({n} of {planned[cell]})" if planned[cell] > 1 else cell for cell, n in missing.items()]
+    more = [f"{len(named) - _MAX_NAMED} more"] if len(named) > _MAX_NAMED else []
+    blocks = count(sum(planned.values()), "planned block")
+    verb = "is" if missing.total() == 1 else "are"
+    return f"{missing.total()} of {blocks} {verb} missing: {'; '.join([*named[:_MAX_NAMED], *more])}"

@@ -1,0 +1,25 @@
+"""The parser for `-- expect` comments, with which a SQL script states the result that it requires.
+
+The forms are `-- expect rows=1` and `-- expect column NAME is not null`; see docs/own_queries.md.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+# Letters, _ and all non-ASCII characters; WORD adds digits. Negated, as the positive range takes 20 ms to compile.
+_LETTER, WORD = r"[^\x00-@\[-^`{-\x7f]", r"[^\x00-/:-@\[-^`{-\x7f]+"
+NAME = rf"{_LETTER}(?:{WORD})?"
+"""The pattern for the name of a column or script variable."""
+_FORM: Final = re.compile(
+    rf"""expect(?:s|ed)?:?\s+(?:
+        rows\s*(?P<comparison>=|<>|<=|>=|<|>)\s*(?P<number>\d+)
+        | column\s+(?P<column>{NAME}|"[^"]+")\s+is\s+not\s+null)""",
+    re.IGNORECASE | re.VERBOSE,
+)
+
+
+def match_comment(comment: str) -> re.Match[str] | None:
+    """Match a comment without its dashes. The groups are `comparison` and `number`, or `column`; None if no match."""
+    return _FORM.fullmatch(comment.strip())

@@ -1,0 +1,70 @@
+"""The impact of a fault on one route's reads: errors, hangs, responses from the wrong node, and rebalancing time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from labkit.results.schema import FaultImpact
+
+BIN_NS = 100_000_000
+HANGS_NS = 1_000_000_000
+_WINDOW_NS = 500_000_000
+"""The window in which a node's share is measured. At 100 requests/s and two replicas, an even share is 25 of 50."""
+
+
+@dataclass(frozen=True)
+class RouteRequests:
+    """Requests of one route, in columns of equal length. Times are ns since the run's epoch."""
+
+    asked_ns: npt.NDArray[np.int64]
+    latency_ns: npt.NDArray[np.int64]
+    ok: npt.NDArray[np.bool_]
+    by_node: npt.NDArray[np.bool_]  # whether the faulted node served the request
+
+    def select(self, chosen: npt.NDArray[Any]) -> RouteRequests:
+        return RouteRequests(self.asked_ns[chosen], self.latency_ns[chosen], self.ok[chosen], self.by_node[chosen])
+
+
+def measure_impact(
+    reads: RouteRequests,
+    trouble_ns: int,
+    back_ns: int | None,
+    to_ns: int,
+    replicas: int,
+    wrong_ns: tuple[int, int] | None = None,
+) -> FaultImpact:
+    """Summarize the requests that were due between `trouble_ns` and `to_ns`.
+
+    `back_ns` is when the faulted node returned as one of `replicas` replicas; None if it did not. `wrong_ns` is the
+    span in which it should have served nothing; None if there is no such span.
+    """
+    affected = reads.select((reads.asked_ns >= trouble_ns) & (reads.asked_ns < to_ns))
+    hanging = affected.latency_ns > HANGS_NS
+    bad_bins = np.unique((affected.asked_ns[~affected.ok | hanging] - trouble_ns) // BIN_NS)
+    return FaultImpact(
+        requests=len(affected.ok),
+        errors=int((~affected.ok).sum()),
+        hanging=int(hanging.sum()),
+        bad_s=len(bad_bins) * BIN_NS / 1e9,
+        longest_s=float(affected.latency_ns.max()) / 1e9 if len(affected.ok) else 0.0,
+        misled=None if wrong_ns is None else _misrouted_share(affected, *wrong_ns),
+        even_s=None if back_ns is None else _rebalance_time_s(affected, back_ns, to_ns, replicas),
+    )
+
+
+def _misrouted_share(reads: RouteRequests, from_ns: int, to_ns: int) -> float | None:
+    answers = reads.select(reads.ok & (reads.asked_ns >= from_ns) & (reads.asked_ns < to_ns))
+    return float(answers.by_node.mean()) if len(answers.ok) else None
+
+
+def _rebalance_time_s(reads: RouteRequests, back_ns: int, to_ns: int, replicas: int) -> float | None:
+    """Return the seconds until the returned node first serves at least half of its even share for half a second."""
+    for begin_ns in range(back_ns, to_ns - _WINDOW_NS + 1, BIN_NS):
+        window = reads.select(reads.ok & (reads.asked_ns >= begin_ns) & (reads.asked_ns < begin_ns + _WINDOW_NS))
+        if len(window.ok) and window.by_node.mean() >= 0.5 / replicas:
+            return (begin_ns - back_ns) / 1e9
+    return None

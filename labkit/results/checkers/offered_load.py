@@ -1,0 +1,69 @@
+"""Checks of whether the servers kept up with the offered load, so that only the load limited throughput."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from labkit.results.checkers.host_cpu import average_usage
+from labkit.results.schema import DROPPED, LoadBlock
+
+ERROR_LIMIT = 0.01  # share of requests
+_MIN_SERVED_SHARE = 0.99  # of the offered rate; below it, requests queue up
+_MIN_THINK_SHARE = 0.9  # of the users' time
+
+
+def kept_up_with_rate(answered: float, offered_per_s: float, seconds: float) -> bool:
+    """Return whether the number of responses kept up with the offered rate."""
+    # Allow five standard deviations; that of a Poisson count is its square root.
+    expected = offered_per_s * seconds
+    return answered >= _MIN_SERVED_SHARE * expected - 5 * math.sqrt(expected)
+
+
+def has_too_many_errors(blocks: Sequence[LoadBlock]) -> bool:
+    """Return whether so many sent requests failed that these blocks say nothing about the servers' capacity."""
+    failed = sum(count for block in blocks for state, count in block.sqlstates.items() if state != DROPPED)
+    return failed > ERROR_LIMIT * sum(block.requests for block in blocks)
+
+
+def explain_load_limit(blocks: Sequence[LoadBlock]) -> str | None:
+    """Explain why only the offered load limited the throughput of these blocks; None if something else did.
+
+    Open loop: responses kept up with the actual arrivals, and not only with the mean rate, from which a small sample
+    can deviate widely. Closed loop: users spent over 90 % of their time thinking and the machine had spare CPU, so even
+    instant responses would raise throughput by at most a ninth.
+    """
+    if has_too_many_errors(blocks):
+        return None
+    seconds = sum(block.measured_s for block in blocks)
+    answered = sum(block.measured for block in blocks)
+    rates = [block.offered_per_s for block in blocks if block.offered_per_s is not None]
+    if len(rates) == len(blocks):
+        offered_rate = sum(rates) / len(rates)
+        kept_up = kept_up_with_rate(answered, offered_rate, seconds) and _kept_up_with_arrivals(blocks)
+        if any(block.dropped for block in blocks) or not kept_up:
+            return None
+        return f"{offered_rate:,.0f} requests/s were offered, {answered / seconds:,.0f} were served"
+    users = [block.vus for block in blocks if block.vus is not None]
+    think_s = min(block.think_s for block in blocks)
+    if len(users) < len(blocks) or not think_s:
+        return None
+    max_rate = sum(users) / len(users) / think_s
+    cpu_usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
+    if answered / seconds < _MIN_THINK_SHARE * max_rate or (cpu_usages and average_usage(cpu_usages).is_saturated):
+        return None
+    return (
+        f"users who think {think_s:g} s can send at most {max_rate:,.0f} requests/s; "
+        f"{answered / seconds:,.0f}/s were served"
+    )
+
+
+def _kept_up_with_arrivals(blocks: Sequence[LoadBlock]) -> bool:
+    """Return whether the responses in the measured parts match the arrivals expected there.
+
+    The tolerance is 1 % plus two binomial standard deviations, and at most 10 %.
+    """
+    arrivals = sum(block.requests for block in blocks)
+    share = sum(block.measured_s for block in blocks) / sum((block.to_ns - block.from_ns) / 1e9 for block in blocks)
+    expected, deviation = arrivals * share, math.sqrt(arrivals * share * (1 - share))
+    return sum(block.measured for block in blocks) >= max(_MIN_SERVED_SHARE * expected - 2 * deviation, 0.9 * expected)

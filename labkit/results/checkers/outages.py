@@ -1,0 +1,153 @@
+"""Outages and split brain, computed from the acknowledgements in the writers' ledger.
+
+A ledger has the columns key, rows, node, intent_ns, done_ns and outcome. `present` holds the keys on the final primary,
+or is None if they were not read back.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from labkit._internal.percentiles import percentile
+from labkit.results.checkers.audit import Keys, keys_of
+from labkit.results.schema import AcknowledgementSpan, Outage, SplitBrain
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+PAUSE_NS = 1_000_000_000
+"""A longer gap in a node's acknowledgements starts a new span: it may have been demoted and promoted again."""
+Span = tuple[int, int]
+
+
+def acknowledgement_spans(writes: pd.DataFrame, present: Keys | None) -> list[AcknowledgementSpan]:
+    """Return the time spans in which each node acknowledged rows, in chronological order."""
+    result = [
+        AcknowledgementSpan(
+            node=node,
+            from_ns=int(span["done_ns"].iloc[0]),
+            to_ns=int(span["done_ns"].iloc[-1]),
+            rows=int(span["rows"].sum()),
+            survived=None if present is None else int(np.isin(keys_of(span), present).sum()),
+        )
+        for node, span in _split_at_pauses(writes, PAUSE_NS)
+    ]
+    return sorted(result, key=lambda span: (span.from_ns, span.node))
+
+
+def _split_at_pauses(writes: pd.DataFrame, pause_ns: int) -> Iterator[tuple[str, pd.DataFrame]]:
+    for node, node_writes in writes[writes["outcome"] == "ok"].groupby("node", observed=True):
+        ordered = node_writes.sort_values("done_ns", kind="stable")
+        for _, span in ordered.groupby((ordered["done_ns"].diff() > pause_ns).cumsum()):
+            yield str(node), span
+
+
+def outage(writes: pd.DataFrame, fault_ns: int) -> Outage:
+    """Compute a trial's outage, and the write rate and commit latency before the fault."""
+    ok = writes[writes["outcome"] == "ok"]
+    counts = {str(k): int(v) for k, v in writes["outcome"].value_counts().items()}
+    first_node = str(writes["node"].iloc[0]) if len(writes) else ""
+    on_first_node = ok[ok["node"].astype(str) == first_node]
+    on_other_nodes = ok[ok["node"].astype(str) != first_node]
+    last = int(on_first_node["done_ns"].max()) if len(on_first_node) else None
+    first = int(on_other_nodes["done_ns"].min()) if len(on_other_nodes) else None
+    before = on_first_node[on_first_node["done_ns"] < fault_ns]
+    latency_ms = (before["done_ns"] - before["intent_ns"]).to_numpy() / 1e6
+    span_s = (before["done_ns"].max() - before["intent_ns"].min()) / 1e9 if len(before) else 0.0
+    return Outage(
+        transactions=counts,
+        last_before_ns=last,
+        first_after_ns=first,
+        rto_ms=(first - last) / 1e6 if first is not None and last is not None else None,
+        rate_per_s=float(before["rows"].sum() / span_s) if span_s else 0.0,
+        commit_p50_ms=percentile(latency_ms, 50) if len(before) else None,
+        commit_p99_ms=percentile(latency_ms, 99) if len(before) else None,
+    )
+
+
+def longest_outage(writes: pd.DataFrame, fault_ns: int, to_ns: int) -> Outage:
+    """Compute the outage for writers that find the primary themselves.
+
+    It is the longest gap between acknowledgements, by any node, that ended after the fault. `to_ns` is when the writers
+    stopped. If the longest gap was still open then, its length is unknown, and `first_after_ns` and `rto_ms` are None.
+    A final gap no longer than PAUSE_NS is ignored.
+    """
+    base = outage(writes, fault_ns)
+    done = np.sort(writes.loc[writes["outcome"] == "ok", "done_ns"].to_numpy(dtype=np.int64))
+    after = done[done > fault_ns]
+    if not len(done) or not len(after):
+        last = int(done[-1]) if len(done) else None
+        return base.changed(last_before_ns=last, first_after_ns=None, rto_ms=None)
+    # The first gap starts at the last acknowledgement before the fault, if there was one.
+    times = done[max(len(done) - len(after) - 1, 0) :]
+    gaps = np.diff(times)
+    longest = int(gaps.argmax()) if len(gaps) else -1
+    final_gap_ns = to_ns - int(done[-1])
+    if final_gap_ns > PAUSE_NS and (longest < 0 or final_gap_ns > gaps[longest]):
+        return base.changed(last_before_ns=int(done[-1]), first_after_ns=None, rto_ms=None)
+    if longest < 0:
+        return base.changed(last_before_ns=None, first_after_ns=int(done[0]), rto_ms=None)
+    last, first = int(times[longest]), int(times[longest + 1])
+    return base.changed(last_before_ns=last, first_after_ns=first, rto_ms=(first - last) / 1e6)
+
+
+@dataclass(frozen=True)
+class PrimaryPeriod:
+    """A period in which a node acknowledged writes without a long pause.
+
+    The node was a primary at some time before `first_ns` (its first response) and at some time after `last_ns` (the
+    last send). With a single transaction, `last_ns` is earlier than `first_ns`.
+    """
+
+    node: str
+    first_ns: int
+    last_ns: int
+
+    def overlap_with(self, other: PrimaryPeriod) -> Span | None:
+        """Return the span in which both nodes were primaries; None if one may have succeeded the other."""
+        if self.node == other.node or self.last_ns <= other.first_ns or other.last_ns <= self.first_ns:
+            return None
+        begin, end = max(self.first_ns, other.first_ns), min(self.last_ns, other.last_ns)
+        return min(begin, end), max(begin, end)
+
+
+def find_overlaps(reigns: list[PrimaryPeriod]) -> list[Span]:
+    """Return the sorted, disjoint spans in which there was more than one primary."""
+    shared = [span for one, other in itertools.combinations(reigns, 2) if (span := one.overlap_with(other))]
+    merged: list[Span] = []
+    for begin, end in sorted(shared):
+        if merged and begin <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(end, merged[-1][1])
+        else:
+            merged.append((begin, end))
+    return merged
+
+
+def split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int = PAUSE_NS) -> SplitBrain | None:
+    """Count the rows that were acknowledged while there were two primaries; None if that never happened.
+
+    An acknowledged transaction committed at some time between its send and its response. If all of node A's may have
+    committed before all of node B's, or vice versa, a change of primary explains the ledger, so an ordinary failover is
+    never mistaken for split brain. Otherwise both were primaries at once.
+    """
+    spans_of_nodes = _split_at_pauses(writes, pause_ns)
+    shared = find_overlaps(
+        [PrimaryPeriod(n, int(s["done_ns"].min()), int(s["intent_ns"].max())) for n, s in spans_of_nodes]
+    )
+    if not shared:
+        return None
+    ok = writes[writes["outcome"] == "ok"]
+    # Acknowledged within one of these spans, or in flight when it ended.
+    within = np.logical_or.reduce([(ok["intent_ns"] <= end) & (ok["done_ns"] >= begin) for begin, end in shared])
+    rows = {str(node): keys_of(node_writes) for node, node_writes in ok[within].groupby("node", observed=True)}
+    return SplitBrain(
+        from_ns=shared[0][0],
+        to_ns=shared[-1][1],
+        acknowledged={node: len(keys) for node, keys in rows.items()},
+        survived=None if present is None else {node: int(np.isin(keys, present).sum()) for node, keys in rows.items()},
+    )

@@ -1,0 +1,55 @@
+"""Deletion of old runs."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import re
+import shutil
+from pathlib import Path
+
+from labkit._internal import files, paths
+from labkit.errors import RunUnreadable
+from labkit.results import layout, sanitize
+
+_RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{6}")
+
+
+def find_older_than(age: dt.timedelta) -> list[Path]:
+    """Return the user's runs that started more than `age` ago, oldest first.
+
+    Runs that are in progress, are samples, are behind a symlink, or were renamed or moved are left out.
+    """
+    cutoff = f"{dt.datetime.now(dt.UTC) - age:%Y%m%dT%H%M%SZ}"
+    old_runs = [
+        path
+        for path in paths.runs().resolve().glob("*/*/")
+        if _RUN_NAME.fullmatch(path.name)
+        and path.name < cutoff
+        and path.resolve() == path
+        and not path.is_relative_to(paths.sample_runs().resolve())
+        and not files.is_locked(path / layout.LOCK_FILE)
+        and _read_experiment(path) == path.parent.name
+    ]
+    return sorted(old_runs, key=lambda path: path.name)
+
+
+def _read_experiment(run: Path) -> object:
+    """Return the experiment named in run.json; None if the file cannot be read."""
+    try:
+        sanitize.check_entry(run / layout.RECORD)
+        return json.loads((run / layout.RECORD).read_bytes())["experiment"]
+    except (OSError, ValueError, KeyError, TypeError, RunUnreadable):
+        return None
+
+
+def size_bytes(run: Path) -> int:
+    """Return the number of bytes that deleting a run frees."""
+    return sum(file.lstat().st_size for file in run.rglob("*"))
+
+
+def delete(run: Path) -> None:
+    """Delete a run, and the `latest` symlink if it points there. Write nothing, because the disk may be full."""
+    shutil.rmtree(run)
+    if (latest := run.parent / layout.LATEST).is_symlink() and not latest.exists():
+        latest.unlink(missing_ok=True)

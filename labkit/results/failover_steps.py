@@ -1,0 +1,113 @@
+"""The table of the steps of a failover and of a failover trial: their names, prerequisites and events.
+
+The code that executes the steps and the code that analyses their events do not import each other, so both use this
+table. To add a step, add an entry to FAILOVER or TRIAL, and a method of the same name to FailoverSteps or TrialSteps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from dataclasses import dataclass
+
+from labkit.results.schema import Event
+from labkit.results.schema import trial_events as events
+
+
+@dataclass(frozen=True)
+class Step:
+    """One step. A failover step records an event of its own name when it ends; any step records `failed` on failure.
+
+    Attributes:
+        name: the name of the method that executes it, also on FailoverDrill.
+        does: its description, as an imperative sentence.
+        moments: the events that it records, in order.
+        needs: the steps that must be completed before it.
+    """
+
+    name: str
+    does: str
+    moments: tuple[type[events.StepEvent], ...]
+    needs: tuple[Step, ...] = ()
+
+    @property
+    def failed(self) -> str:
+        """The event kind that is recorded when the step fails."""
+        return f"{self.name}_failed"
+
+    def missing(self, taken: Container[str]) -> list[str]:
+        """Return the names of the prerequisite steps that are not in `taken`."""
+        return [step.name for step in self.needs if step.name not in taken]
+
+    def __str__(self) -> str:
+        return self.name
+
+
+def event_time_ns(event: Event) -> int:
+    """Return an event's time on the run's clock: the injection time for a fault, else the time of recording."""
+    return event.at_ns if isinstance(event, events.Fault) else event.t_ns
+
+
+# --- the table ----------------------------------------------------------------------------------------------------
+
+WRITE = Step("write", "Start the writers, and wait for `before_s`.", (events.Synchronous, events.WritersStarted))
+LOSE_PRIMARY = Step(
+    "lose_primary",
+    "Hold replicas back if the fault requires it, inject the fault, and detect the primary's loss.",
+    (events.ReplicasHeldBack, events.Fault, events.FailureDetected),
+)
+SURVEY = Step("survey", "Query each surviving replica's LSNs, once it can receive no more WAL.", (events.Survey,))
+DECIDE = Step("decide", "Choose the candidate, or refuse if rows could be lost.", (events.Decide,), needs=(SURVEY,))
+PREFLIGHT = Step(
+    "preflight",
+    "Check for problems that would make the promotion crash or fail. Raises Refused if there are any.",
+    (events.Preflight,),
+    needs=(SURVEY, DECIDE),
+)
+FENCE = Step(
+    "fence",
+    "Make sure that the old primary cannot come back as a second primary.",
+    (events.Fence,),
+    needs=(SURVEY, DECIDE),
+)
+PROMOTE = Step(
+    "promote",
+    "Promote the candidate to primary.",
+    (events.PromoteCalled, events.Promote),
+    needs=(SURVEY, DECIDE, PREFLIGHT, FENCE),
+)
+REPAIR = Step(
+    "repair", "Change inherited settings that would block the new primary.", (events.Repair,), needs=(PROMOTE,)
+)
+ROUTE = Step(
+    "route",
+    "Send the writers to the new primary. With `hold_writes` it serves them only after `repoint`.",
+    (events.Route,),
+    needs=(PROMOTE,),
+)
+REPOINT = Step(
+    "repoint",
+    "Have the other replicas follow the new primary, and wait for a row that it acknowledges.",
+    (events.FirstWrite, events.Repoint, events.WritesResumed),
+    needs=(PROMOTE,),
+)
+STOP_WRITING = Step("stop_writing", "Wait for `after_s`, and stop the writers.", (events.WritersStopped,))
+READ_BACK = Step(
+    "read_back",
+    "Read the rows of the new primary, and audit every row that was written.",
+    (events.ReadBack, events.Audited),
+)
+REJOIN = Step(
+    "rejoin",
+    "Read the old primary's unreplicated rows, and make it a replica. Needs the parameter `rejoin`.",
+    (events.UnreplicatedRowsFound, events.RewindFailed, events.Rejoined),
+)
+
+FAILOVER = (SURVEY, DECIDE, PREFLIGHT, FENCE, PROMOTE, REPAIR, ROUTE, REPOINT)
+"""The steps of a failover, in their order."""
+TRIAL = (WRITE, LOSE_PRIMARY, *FAILOVER, STOP_WRITING, READ_BACK, REJOIN)
+"""The steps of a trial: a failover, with the steps before and after it."""
+
+
+def event_classes() -> list[type[events.StepEvent]]:
+    """Return the event classes of all steps of a trial, in order."""
+    return [moment for step in TRIAL for moment in step.moments]

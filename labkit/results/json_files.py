@@ -1,0 +1,224 @@
+"""Reading and writing of a run's JSON files: run.json, events.jsonl and summary.json.
+
+Errors for a damaged file name the file and the field.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from pydantic import TypeAdapter, ValidationError
+from pydantic_core import ErrorDetails, from_json
+
+from labkit._internal import files
+from labkit._internal.remedies import Remedy, advice
+from labkit.errors import RunDamaged, RunError, RunUnreadable
+from labkit.results import digests, sanitize
+from labkit.results.event_types import type_for_kind
+from labkit.results.schema import SCHEMA_VERSION, Event, LinesDigest, RunRecord, Summary, record_class
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+P = TypeVar("P", bool, int, float, str)
+
+_MAX_PROBLEMS = 3
+_MAX_VALUE_LENGTH = 60
+
+
+def read_record(file: Path) -> RunRecord[Any]:
+    """Read run.json. Raises RunUnreadable (also for a newer schema version), or RunDamaged if it was modified."""
+    content = _read_bytes(file)
+    fields = _parse_object(content, str(file))
+    schema, experiment = fields.get("schema"), fields.get("experiment")
+    if isinstance(schema, int) and schema > SCHEMA_VERSION:
+        reason = f"{file} has schema {schema}, this labkit reads up to {SCHEMA_VERSION}"
+        raise RunUnreadable(reason, remedy=advice("update labkit"))
+    record_type = record_class(experiment if isinstance(experiment, str) else "")
+    try:
+        parsed = record_type.model_validate_json(sanitize.escape_json(content, file), strict=True)
+    except ValidationError as error:
+        raise RunUnreadable(f"{file} cannot be read as a run: {format_validation_error(error)}") from error
+    if parsed.seal is not None and parsed.seal != digests.hash_record(content):
+        raise digests.damage_error(file, digests.MISMATCH)
+    return parsed
+
+
+def read_parameter(file: Path, run_record: RunRecord[Any], name: str, kind: type[P]) -> P:
+    """Return a parameter from run.json. Raises RunUnreadable if it is missing or has another type."""
+    where = f"{file} cannot be read as a run"
+    if name not in run_record.parameters:
+        raise RunUnreadable(f"{where}: parameters.{name} is missing")
+    try:
+        return TypeAdapter(kind).validate_python(run_record.parameters[name], strict=True)
+    except ValidationError as error:
+        (details,) = error.errors(include_url=False)
+        raise RunUnreadable(f"{where}: {_format_problem(details, 'parameters', name)}") from error
+
+
+def read_events(file: Path) -> list[Event]:
+    """Read the events in order; none if the file is missing. Raises RunUnreadable.
+
+    A truncated last line, as left by a crash, is skipped; `is_torn` detects it.
+    """
+    lines, _ = _split_lines(file)
+    return [_parse_event(line, f"{file}, line {number}") for number, line in enumerate(lines, start=1)]
+
+
+def is_torn(file: Path) -> bool:
+    """Return whether the last line of events.jsonl is truncated. Raises RunUnreadable."""
+    return bool(_split_lines(file)[1])
+
+
+def repair_torn_line(file: Path) -> None:
+    """Remove a truncated last line, so that the next event starts on a new line. Raises RunUnreadable."""
+    lines, _ = _split_lines(file)
+    complete = b"".join(line + b"\n" for line in lines)
+    if file.exists() and complete != _read_bytes(file):
+        files.write_atomically(file, complete)
+
+
+def _split_lines(file: Path) -> tuple[list[bytes], bytes]:
+    """Return a file's complete lines (none if it is missing), and the remains of a truncated last line."""
+    content = _read_bytes(file) if file.exists() else b""
+    complete, newline, rest = content.rpartition(b"\n")
+    lines = (complete + newline).splitlines()
+    try:
+        from_json(rest)
+    except ValueError:
+        return lines, rest
+    return [*lines, rest], b""  # only the newline is missing: a truncated JSON object would not parse
+
+
+def read_summary(file: Path) -> Summary | None:
+    """Read summary.json; None if the file is missing. Raises RunUnreadable."""
+    if not file.exists():
+        return None
+    content = _read_bytes(file)
+    _parse_object(content, str(file))
+    try:
+        return Summary.model_validate_json(sanitize.escape_json(content, file), strict=True)
+    except ValidationError as error:
+        remedy = Remedy("report", "makes it again", run=str(file.parents[1]))
+        raise RunUnreadable(f"{file} cannot be read: {format_validation_error(error)}", remedy=remedy) from error
+
+
+def format_validation_error(error: ValidationError) -> str:
+    """Describe the first few validation errors, each with its field."""
+    errors = error.errors(include_url=False)
+    text = "; ".join(_format_problem(details) for details in errors[:_MAX_PROBLEMS])
+    return text + (f"; and {len(errors) - _MAX_PROBLEMS} more" if len(errors) > _MAX_PROBLEMS else "")
+
+
+def _format_problem(details: ErrorDetails, *within: str) -> str:
+    field = ".".join(str(part) for part in (*within, *details["loc"]))
+    if details["type"] == "missing":
+        return f"{field} is missing"
+    if details["type"] == "value_error":
+        return f"{field}: {details['ctx']['error']}"
+    shown = repr(details["input"])
+    shown = shown if len(shown) <= _MAX_VALUE_LENGTH else f"{shown[:_MAX_VALUE_LENGTH]}…"
+    return f"{field} {details['msg'].removeprefix('Input ')}, not {shown}"
+
+
+def _read_bytes(file: Path) -> bytes:
+    try:
+        return file.read_bytes()
+    except OSError as error:
+        raise RunUnreadable(f"{file} cannot be read: {error.strerror}") from error
+
+
+def _parse_object(content: bytes, where: str) -> dict[str, Any]:
+    try:
+        parsed = from_json(content)
+    except ValueError as error:
+        raise RunUnreadable(f"{where} is not JSON, it was truncated or overwritten: {error}") from error
+    if not isinstance(parsed, dict):
+        raise RunUnreadable(f"{where} is not a JSON object")
+    return parsed
+
+
+def _parse_event(line: bytes, where: str) -> Event:
+    fields = _parse_object(line, where)
+    kind, line = fields.get("kind"), sanitize.escape_json(line, where)
+    try:
+        parsed = type_for_kind(kind if isinstance(kind, str) else "").model_validate_json(line, strict=True)
+    except ValidationError as error:
+        raise RunUnreadable(f"{where} cannot be read as an event: {format_validation_error(error)}") from error
+    if missing := {"kind", "t_ns"} - parsed.model_fields_set:
+        raise RunUnreadable(f"{where} cannot be read as an event: {', '.join(sorted(missing))} is missing")
+    return parsed
+
+
+class RecordFile:
+    """The writer of run.json. It replaces the file atomically, and adds a digest of the content."""
+
+    def __init__(self, file: Path, record: RunRecord[Any]) -> None:
+        self._file, self._record = file, record
+        self._experiment, self._parameters = record.experiment, dict(record.parameters)
+        self._scripts = dict(record.scripts)
+
+    def write(self) -> None:
+        """Write the record to the file.
+
+        Raises RunError if the experiment, its parameters or an already recorded script have changed.
+        """
+        current = self._record
+        is_same = (current.experiment, current.parameters) == (self._experiment, self._parameters)
+        if not is_same or not self._scripts.items() <= current.scripts.items():
+            remedy = Remedy("run", "makes another run", experiment=self._experiment)
+            raise RunError(f"{self._file} records the run's parameters; they cannot be changed later", remedy=remedy)
+        self._scripts = dict(current.scripts)
+        content = current.model_dump_json(indent=1, by_alias=True, exclude_unset=True, exclude={"seal"})
+        current.seal = digests.hash_record(content)
+        sealed = f'{content.removesuffix("}").rstrip()},\n "seal": "{current.seal}"\n}}'
+        files.write_atomically(self._file, sealed)
+
+
+class EventLog:
+    """A run's events.jsonl. `record.events` holds the file's length and digest as of the last recorded block."""
+
+    def __init__(self, file: Path, record: RunRecord[Any]) -> None:
+        self._file, self._record = file, record
+
+    def append(self, event: Event, t_ns: int) -> None:
+        """Add an event, stamped with a time on the run's clock."""
+        content = {"t_ns": t_ns, "kind": event.kind} | event.as_json()
+        with self._file.open("a", encoding="utf-8") as file:
+            file.write(json.dumps(content, ensure_ascii=False) + "\n")
+
+    def read(self) -> list[Event]:
+        """Return the events in order. Raises RunUnreadable, or RunDamaged if they differ from those recorded."""
+        if damaged := self.damaged():
+            raise damaged[0]
+        return read_events(self._file)
+
+    def frame(self) -> pd.DataFrame:
+        """Return one row per event: t_ns, kind and its fields. Without events, the frame has only those two columns."""
+        import pandas as pd  # imported late: processes that only write runs do not need it
+
+        recorded = self.read()
+        if not recorded:
+            return pd.DataFrame({"t_ns": pd.Series(dtype="int64"), "kind": pd.Series(dtype="str")})
+        return pd.DataFrame([event.as_json() for event in recorded])
+
+    @property
+    def is_torn(self) -> bool:
+        """Whether the last event was only partly written. Readers skip such an event."""
+        return is_torn(self._file)
+
+    def current_digest(self) -> LinesDigest | None:
+        """Return the current length and digest for run.json. If the file is damaged, keep the recorded values."""
+        return self._record.events if self.damaged() else digests.hash_lines(self._file)
+
+    def damaged(self) -> list[RunDamaged]:
+        """Return a list with the error if the file differs from what was recorded, else an empty list."""
+        if self._record.events is None:
+            return []
+        try:
+            digests.verify_lines(self._file, self._record.events, ended=self._record.status == "complete")
+        except RunDamaged as error:
+            return [error]
+        return []

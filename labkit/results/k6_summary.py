@@ -1,0 +1,177 @@
+"""A parser for k6's end-of-test summary.
+
+It reads the output of `--summary-export`, the data passed to `handleSummary`, and the form that both take with
+`--new-machine-readable-summary` (k6 1.5; internal/lib/summary/machine_readable.go). labkit itself writes the second
+form, in labkit/analysis/export.py.
+
+Times are always in milliseconds, whatever `summaryTimeUnit` is. See "Custom summary" at https://grafana.com/docs/k6.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from pydantic_core import from_json
+
+from labkit._internal.input_files import read_text
+from labkit._internal.remedies import advice
+from labkit.errors import BadInput
+from labkit.results.schema import GeneratorSummary
+
+_PERCENTS = {"min": 0.0, "med": 50.0, "max": 100.0}
+_PERCENTILE = re.compile(r"p\(?(\d+(?:\.\d+)?)\)?")
+_LABKIT_METRIC = re.compile(r"iterations\{workload:.*,arm:.*\}")
+_MAX_MIB = 16
+
+
+class IterationSummary(GeneratorSummary):
+    """The summary of a test without HTTP, with iterations as requests. It has no latency: iterations include sleep."""
+
+
+def read(file: Path, tags: str = "", measured_s: float | None = None) -> GeneratorSummary:
+    """Read the request statistics from a k6 summary, or the iteration statistics if the test sent no HTTP requests.
+
+    Args:
+        tags: count only requests with these k6 tags, such as `phase:measured`. The test needs a threshold on each
+            tagged metric, or its summary does not separate them.
+        measured_s: how long those requests were sent; by default the duration of the test.
+
+    Only the percentiles in the summary are returned, and k6's default has no p99. Raises BadInput with the file and the
+    field.
+    """
+    summary = _Summary(file, _read_metrics(file), tags)
+    over_http = summary.metric("http_reqs") is not None
+    counter = summary.metric("http_reqs" if over_http else "iterations")
+    if counter is None:
+        raise _bad_summary(file, f"metrics has neither {summary.name('http_reqs')} nor {summary.name('iterations')}")
+    requests = int(counter.number("count"))
+    if measured_s is None:
+        rate = counter.number("rate")
+        if not requests or not rate:
+            raise _bad_summary(file, f"{counter.path}: no request was made")
+        measured_s = requests / rate
+    errors = _count_errors(summary, requests, over_http=over_http)
+    trend = _success_durations(summary, errors) if over_http else summary.metric("iteration_duration")
+    of_requests = over_http or any(
+        map(_LABKIT_METRIC.fullmatch, summary.metrics)
+    )  # labkit exports requests as iterations
+    if errors == requests or not of_requests:  # k6 writes zeros for a metric without samples
+        trend = None
+    return (GeneratorSummary if of_requests else IterationSummary)(
+        measured_s=measured_s,
+        requests=requests,
+        errors=errors,
+        mean_ms=_mean(trend),
+        percentiles_ms=_percentiles(trend) if trend else {},
+        turn_ms=_mean(summary.metric("iteration_duration")),
+    )
+
+
+def _count_errors(summary: _Summary, requests: int, *, over_http: bool) -> int:
+    """Count the failed requests, or the failed checks if k6 did not classify the requests."""
+    if over_http and (failed := summary.metric("http_req_failed")):
+        return int(failed.number("passes"))  # in http_req_failed, a "pass" is a failed request
+    checks = summary.metric("checks")
+    return min(int(checks.number("fails")), requests) if checks else 0  # one request may fail several checks
+
+
+def _success_durations(summary: _Summary, errors: int) -> _Metric | None:
+    successful = summary.metric("http_req_duration", "expected_response:true")
+    return successful if errors and successful else summary.metric("http_req_duration")
+
+
+def _mean(trend: _Metric | None) -> float | None:
+    return trend.number("avg") if trend and "avg" in trend.values else None
+
+
+def _percentiles(trend: _Metric) -> dict[str, float]:
+    known = {name: _parse_percent(name) for name in trend.values}
+    return {f"{percent:g}": trend.number(name) for name, percent in known.items() if percent is not None}
+
+
+def _parse_percent(name: str) -> float | None:
+    """Return the percentile that a k6 statistic such as `p(95)` or `med` stands for; None for other statistics."""
+    match = _PERCENTILE.fullmatch(name)
+    return float(match[1]) if match else _PERCENTS.get(name)
+
+
+@dataclass(frozen=True)
+class _Metric:
+    file: Path
+    path: str
+    values: dict[str, Any]
+
+    def number(self, name: str) -> float:
+        """Return a value. Raises BadInput if it is missing, or is not a finite, non-negative number."""
+        if name not in self.values:
+            raise _bad_summary(self.file, f"{self.path}.{name} is missing")
+        value = self.values[name]
+        if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
+            raise _bad_summary(self.file, f"{self.path}.{name} is {value!r:.60}, which is neither a count nor a time")
+        return value
+
+
+@dataclass(frozen=True)
+class _Summary:
+    file: Path
+    metrics: dict[str, Any]
+    tags: str
+
+    def name(self, metric: str, *tags: str) -> str:
+        """Return k6's name for the submetric with these tags and the summary's own."""
+        all_tags = ",".join(filter(None, (self.tags, *tags)))
+        return f"{metric}{{{all_tags}}}" if all_tags else metric
+
+    def metric(self, metric: str, *tags: str) -> _Metric | None:
+        """Return a metric, or None if it is absent. Raises BadInput if its values are not a JSON object."""
+        name = self.name(metric, *tags)
+        if name not in self.metrics:
+            return None
+        path, values = f"metrics.{name}", self.metrics[name]
+        if isinstance(values, dict) and "values" in values:
+            path, values = f"{path}.values", values["values"]
+        if not isinstance(values, dict):
+            raise _bad_summary(self.file, f"{path} is {values!r:.60}, not a JSON object")
+        return _Metric(self.file, path, values)
+
+
+def _read_metrics(file: Path) -> dict[str, Any]:
+    try:
+        content = from_json(read_text(file, _MAX_MIB))
+    except ValueError as error:
+        raise _bad_summary(file, f"it is not JSON, or is truncated: {error}") from error
+    match content:
+        case {"metrics": dict(metrics)}:
+            return metrics
+        case {"results": {"metrics": list(listed)} as results}:
+            duration_s = _Metric(file, "config", _dict_or_empty(content.get("config"))).number("duration")
+            checks = _dict_or_empty(results.get("checks")).get("metrics")
+            return _convert_metric_list(file, [*listed, *(checks if isinstance(checks, list) else [])], duration_s)
+    raise _bad_summary(file, "it has neither metrics, a JSON object, nor results.metrics, a list")
+
+
+def _convert_metric_list(file: Path, listed: list[Any], duration_s: float) -> dict[str, Any]:
+    """Convert the new format's metric list to the older mapping: add counters' rates, and rename rates' fields."""
+    metrics = {}
+    for entry in map(_dict_or_empty, listed):
+        name, values = str(entry.get("name")), _dict_or_empty(entry.get("values"))
+        metric = _Metric(file, f"metrics.{name}.values", values)
+        if name.partition("{")[0] in ("http_reqs", "iterations"):
+            values = values | {"rate": metric.number("count") / duration_s if duration_s else 0}
+        elif "matches" in values:
+            values = {"passes": metric.number("matches"), "fails": metric.number("total") - metric.number("matches")}
+        metrics["checks" if name == "checks_succeeded" else name] = {"values": values}
+    return metrics
+
+
+def _dict_or_empty(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def _bad_summary(file: Path, reason: str) -> BadInput:
+    remedy = advice("let k6 write one: k6 run --summary-export summary.json script.js")
+    return BadInput(f"{file} cannot be read as a summary of k6: {reason}", remedy=remedy)

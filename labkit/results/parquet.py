@@ -1,0 +1,452 @@
+"""A run's tables and their columns, stored as write-once Parquet files ("parts"). No other module uses Parquet.
+
+Every page has a checksum, which is verified on reading. When a block ends, the digests of its parts are recorded in
+run.json. A part that changes afterwards is damaged and is not used. If a run has digests, a part without one is not
+used either, because its origin is unknown. data/README.md describes the columns.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self, get_args
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from labkit.errors import RunDamaged, RunUnreadable
+from labkit.results import digests, layout, sanitize
+from labkit.results.layout import Table, View
+from labkit.results.schema import RunRecord
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+# Arrow's default allocator retains freed memory: 80 MiB after reading five million requests in batches.
+pa.set_memory_pool(pa.system_memory_pool())
+
+_MIN_ROWS_FOR_THREADS = 100_000
+"""Fewer rows are decoded in the calling thread: a handover to Arrow's thread pool would cost more than it saves."""
+
+TEXT = pa.dictionary(pa.int32(), pa.string())
+
+SCHEMAS: dict[Table, pa.Schema] = {
+    "ops": pa.schema(
+        {
+            "block": pa.int32(),  # number of the block in run.json
+            "node": TEXT,
+            "start_ns": pa.int64(),  # since the run's epoch: the intended send time (open loop: the scheduled time)
+            "wait_ns": pa.int64(),  # from start until a connection was free and the request was sent
+            "latency_ns": pa.int64(),  # from start until the response was read; includes wait_ns
+            "outcome": TEXT,  # ok, fail, unknown
+            "sqlstate": TEXT,  # "" when ok
+            "rows": pa.int32(),
+        }
+    ),
+    "timings": pa.schema(  # requests to the HTTP service: the durations below latency_ns add up to it
+        {
+            "block": pa.int32(),
+            "start_ns": pa.int64(),  # as in ops
+            "latency_ns": pa.int64(),
+            "wait_ns": pa.int64(),
+            "way_in_ns": pa.int64(),  # from sending until the service's application was called
+            "handler_ns": pa.int64(),  # in the application, excluding pool_ns and query_ns
+            "pool_ns": pa.int64(),  # waiting for a connection to a node
+            "query_ns": pa.int64(),  # waiting for the node
+            "way_out_ns": pa.int64(),  # from the application's response until the client read it
+        }
+    ),
+    "scripts": pa.schema(  # the rows of ops for a load of several scripts; script is "" if never sent
+        {"block": pa.int32(), "script": TEXT, "start_ns": pa.int64(), "latency_ns": pa.int64(), "outcome": TEXT}
+    ),
+    "writes": pa.schema(
+        {
+            "block": pa.int32(),
+            "key": pa.int64(),  # of the transaction's first row; its other rows have consecutive keys
+            "rows": pa.int32(),
+            "node": TEXT,  # the node that it was sent to
+            "intent_ns": pa.int64(),  # since the run's epoch: just before it was sent
+            "done_ns": pa.int64(),  # when the writer saw it end; -1 if labkit was killed first
+            "outcome": TEXT,  # ok, ok-with-warning, fail, unknown
+            "sqlstate": TEXT,
+        }
+    ),
+    "survivors": pa.schema(
+        {
+            "block": pa.int32(),
+            "node": TEXT,
+            "view": TEXT,  # promoted: the new primary; other: the other replica; old: the failed primary
+            "key": pa.int64(),
+            "xid": pa.int64(),  # the transaction that wrote the row
+        }
+    ),
+    "ghosts": pa.schema(  # unreplicated rows, which only the failed primary had
+        {
+            "block": pa.int32(),
+            "key": pa.int64(),
+            "xid": pa.int64(),
+            "commit_lsn": pa.int64(),  # -1 if the transaction's commit record was not found in the WAL
+            "commit_utc": TEXT,
+        }
+    ),
+    "positions": pa.schema(  # one row per poll of a node; a missing LSN or timeline is -1
+        {
+            "block": pa.int32(),
+            "asked_ns": pa.int64(),  # since the run's epoch: just before all nodes were queried
+            "t_ns": pa.int64(),  # when the node's response was read
+            "node": TEXT,
+            "role": TEXT,  # primary, replica
+            "timeline": pa.int32(),  # the timeline that a primary writes or a replica receives
+            "received": pa.int64(),  # a promoted primary keeps reporting its last received and replayed LSNs
+            "replayed": pa.int64(),
+            "flushed": pa.int64(),  # of a primary
+            "inserted": pa.int64(),  # primary only: the WAL insert position, in memory
+            "streams": pa.int32(),  # 1 if the node's WAL receiver is streaming
+            "waits_for": pa.int32(),  # primary only: the number of replicas that a commit waits for
+        }
+    ),
+    "sessions": pa.schema(  # one row per operation of a session on one register
+        {
+            "block": pa.int32(),
+            "session": pa.int32(),
+            "op": TEXT,  # write, read
+            "key": pa.int32(),  # of the register
+            "version": pa.int64(),  # the version written or read, counted from 1; 0: the register did not exist
+            "node": TEXT,  # the node that it was sent to
+            "start_ns": pa.int64(),  # since the run's epoch: just before it was sent
+            "end_ns": pa.int64(),  # when the response was read; always after start_ns
+            "outcome": TEXT,  # ok, fail, unknown
+            "reply_to": pa.int64(),  # for a write that replies to register key - 1: the version read there; else 0
+        }
+    ),
+    "snapshots": pa.schema(  # one row per statement of an observer that read all shared registers
+        {
+            "block": pa.int32(),
+            "observer": pa.int32(),
+            "node": TEXT,
+            "start_ns": pa.int64(),
+            "end_ns": pa.int64(),
+            "versions": pa.list_(pa.int32()),  # of the registers 0, 1, …; 0: the register did not exist
+        }
+    ),
+    "samples": pa.schema({"t_ns": pa.int64(), "node": TEXT, "metric": TEXT, "value": pa.float64()}),
+}
+
+
+@dataclass(frozen=True)
+class RowGroupLocation:
+    """The location of a row group: its part and its index there."""
+
+    part: Path
+    group: int
+
+
+class Tables:
+    """The tables of a run directory, each a folder of parts. Every block has its own parts, so it can be read alone.
+
+    If `record` has digests, each part is verified once, before it is first read. A part without a digest is then read
+    only if this object created it.
+    """
+
+    def __init__(self, folder: Path, record: RunRecord[Any] | None = None) -> None:
+        self._folder, self._record = folder, record
+        self._verified: set[str] = set()  # parts that match their digests
+        self._created: set[Path] = set()  # parts that this process writes; they get digests when their block ends
+
+    def new(self, table: Table, part: int | str | None = None, view: View | None = None) -> Path:
+        """Return the path for a new part, named after a block and view, a given name, or the next number.
+
+        Raises RunUnreadable if the part already exists.
+        """
+        if part is None:
+            part = f"{len(layout.list_parts(self._folder, table)):05d}"
+        name = part if isinstance(part, str) else layout.block_prefix(part, view)
+        path = layout.part_path(self._folder, table, name)
+        if path.exists():
+            raise RunUnreadable(f"{path} is already written; raw files are never reopened")
+        self._created.add(path)
+        return path
+
+    def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
+        """Return whether a table, or one block or view of it, has a part on disk or listed in run.json."""
+        begins = layout.optional_prefix(block, view)
+        kept = (self._folder / table).exists()
+        return bool(layout.list_parts(self._folder, table, begins) or (kept and self._listed_parts(table, begins)))
+
+    def table(
+        self, table: Table, columns: Sequence[str] | None = None, block: int | None = None, view: View | None = None
+    ) -> pd.DataFrame:
+        """Read a table, or one block of it, into one frame. Text columns are categories.
+
+        Raises RunUnreadable if there are no parts, and RunDamaged if one differs from what was recorded.
+        """
+        read = []
+        for part in self._verified_parts(table, block, view):
+            with _open_part(part) as file:
+                _check_columns(part, table, file)
+                threads = file.metadata.num_rows >= _MIN_ROWS_FOR_THREADS
+                read.append(file.read(columns=list(columns) if columns else None, use_threads=threads))
+        combined = pa.concat_tables(read).unify_dictionaries()
+        return sanitize.check_text_columns(
+            combined.to_pandas(use_threads=len(combined) >= _MIN_ROWS_FOR_THREADS), self._folder / table
+        )
+
+    def batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
+        """Read a table, or one block of it, one row group at a time, to limit memory use.
+
+        Raises RunUnreadable if there are no parts, and RunDamaged if one differs from what was recorded.
+        """
+        return (rows for _, rows in self.located_batches(table, columns, block))
+
+    def located_batches(
+        self, table: Table, columns: Sequence[str], block: int | None = None
+    ) -> Iterator[tuple[RowGroupLocation, pd.DataFrame]]:
+        """Yield the same frames as `batches`, each with its location for `read_at`."""
+        for part in self._verified_parts(table, block):
+            with _open_part(part) as file:
+                _check_columns(part, table, file)
+                for group in range(file.num_row_groups):
+                    yield (
+                        RowGroupLocation(part, group),
+                        sanitize.check_text_columns(_read_group(file, group, columns), part),
+                    )
+
+    def read_at(self, place: RowGroupLocation, columns: Sequence[str]) -> pd.DataFrame:
+        """Read the row group at a location from `located_batches`, which has verified the part. Raises RunDamaged."""
+        with _open_part(place.part) as file:
+            return _read_group(file, place.group, columns)
+
+    def collect_digests(self, without: Sequence[Path] = ()) -> dict[str, str]:
+        """Return part -> digest: the recorded digests, plus those of parts that this process has since finished."""
+        excluded = {self._relative_name(file) for file in without}
+        by_part = {name: digest for name, digest in self._digests.items() if name not in excluded}
+        for part in self._all_parts():
+            name = self._relative_name(part)
+            if name not in by_part and name not in excluded and self._was_created_here(part):
+                by_part[name] = digests.hash_file(part)
+                self._verified.add(name)
+        return by_part
+
+    def damaged(self) -> list[RunDamaged]:
+        """Return an error for each part that fails its digest, or that should have a digest and has none."""
+        errors = []
+        for name in self._digests:
+            try:
+                self._verify(name)
+            except RunDamaged as error:
+                errors.append(error)
+        return errors + [
+            _unlisted_error(part) for part in self._unlisted_parts(self._all_parts()) if not self._is_unfinished(part)
+        ]
+
+    def unfinished_parts(self) -> list[Path]:
+        """Return the parts that have no digest because their block did not finish. They are never read."""
+        return [part for part in self._unlisted_parts(self._all_parts()) if self._is_unfinished(part)]
+
+    def _all_parts(self) -> list[Path]:
+        return [part for table in SCHEMAS for part in layout.list_parts(self._folder, table)]
+
+    @property
+    def _digests(self) -> Mapping[str, str]:
+        return (self._record.digests if self._record is not None else None) or {}
+
+    def _relative_name(self, part: Path) -> str:
+        return part.relative_to(self._folder).as_posix()
+
+    def _listed_parts(self, table: Table, begins: str) -> list[str]:
+        """Return the table's parts that have a digest in run.json and whose names start with `begins`."""
+        prefix = f"{table}/{begins}"  # built once: this runs for each block, over thousands of parts
+        return [name for name in self._digests if name.startswith(prefix)]
+
+    def _unlisted_parts(self, parts: Sequence[Path]) -> list[Path]:
+        """Return the parts that have no digest and were not created here; none if the run has no digests at all."""
+        if self._record is None or self._record.digests is None:
+            return []
+        return [
+            part
+            for part in parts
+            if self._relative_name(part) not in self._digests and not self._was_created_here(part)
+        ]
+
+    def _was_created_here(self, part: Path) -> bool:
+        return part in self._created or any(layout.is_shard(part, own) for own in self._created)
+
+    def _is_unfinished(self, part: Path) -> bool:
+        """Return whether an unlisted part belongs to an unfinished block. Digests are recorded when a block ends."""
+        assert self._record is not None
+        finished = {block.block for block in self._record.blocks}
+        return self._record.status != "complete" and layout.block_number(part) not in finished
+
+    def _verified_parts(self, table: Table, block: int | None, view: View | None = None) -> list[Path]:
+        begins = layout.optional_prefix(block, view)
+        listed = self._listed_parts(table, begins)
+        for name in listed:
+            self._verify(name)
+        parts = layout.list_parts(self._folder, table, begins)
+        unlisted = self._unlisted_parts(parts)
+        for part in unlisted:
+            if not self._is_unfinished(part):
+                raise _unlisted_error(part)
+        parts = [part for part in parts if part not in unlisted]
+        if unlisted and not parts:
+            raise digests.damage_error(unlisted[0], "is not listed in run.json, its block did not end", "measure again")
+        if not parts:
+            raise _missing_table_error(self._folder, table, self._record, was_noted=bool(listed))
+        return parts
+
+    def _verify(self, name: str) -> None:
+        """Raise RunDamaged if a part is missing or does not match its recorded digest."""
+        part = self._folder / name
+        if not part.exists():
+            if part.parent.exists():
+                raise digests.damage_error(part, "is missing")
+            return  # deleting a whole table to save space is allowed, and is not damage
+        if name in self._verified:
+            return
+        if digests.hash_file(part) != self._digests[name]:
+            raise digests.damage_error(part, digests.MISMATCH)
+        self._verified.add(name)
+
+
+def _read_group(file: pq.ParquetFile, group: int, columns: Sequence[str]) -> pd.DataFrame:
+    threads = file.metadata.row_group(group).num_rows >= _MIN_ROWS_FOR_THREADS
+    frame: pd.DataFrame = file.read_row_group(group, list(columns), use_threads=threads).to_pandas(use_threads=threads)
+    return frame
+
+
+@contextlib.contextmanager
+def _open_part(part: Path) -> Iterator[pq.ParquetFile]:
+    """Open a part for reading. Raises RunDamaged if it is unreadable or a page fails its checksum."""
+    try:
+        with pq.ParquetFile(part, page_checksum_verification=True) as file:
+            yield file
+    except (pa.ArrowException, OSError) as error:
+        raise digests.damage_error(part, f"cannot be read: {error}") from error
+
+
+# Avoid `pa.array`: it imports pandas, which would cost every load generator most of a second and 40 MB.
+def _numeric_array(values: npt.ArrayLike, kind: pa.DataType) -> pa.Array:
+    """Convert numbers to an Arrow array, without copying if the type matches. Raises ValueError if one does not fit."""
+    given = np.asarray(values)
+    numbers = np.ascontiguousarray(given, str(kind))  # older versions of `to_pandas_dtype` load pandas too
+    if numbers.dtype != given.dtype and not np.array_equal(numbers, given):
+        raise ValueError(f"not all of these are {kind}: {given}")
+    return pa.Array.from_buffers(kind, len(numbers), [None, pa.py_buffer(numbers)])
+
+
+def _to_arrow(values: Any, kind: pa.DataType) -> pa.Array:
+    """Convert a column passed to `PartWriter.write` to an Arrow array."""
+    if isinstance(values, tuple):
+        return _dictionary_array(*values)
+    if kind == TEXT:
+        codes: dict[str, int] = {}
+        return _dictionary_array([codes.setdefault(word, len(codes)) for word in values], codes)
+    if isinstance(values, np.ndarray) and values.ndim == 2:
+        ends = np.arange(len(values) + 1, dtype=np.int32) * np.int32(values.shape[1])
+        return pa.ListArray.from_arrays(
+            _numeric_array(ends, pa.int32()), _numeric_array(values.ravel(), kind.value_type)
+        )
+    return _numeric_array(values, kind)
+
+
+def _dictionary_array(codes: npt.ArrayLike, words: Iterable[str]) -> pa.DictionaryArray:
+    """Build a dictionary-encoded text array from indices into `words`."""
+    encoded = [word.encode() for word in words]
+    ends = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
+    dictionary = pa.StringArray.from_buffers(len(encoded), pa.py_buffer(ends), pa.py_buffer(b"".join(encoded)))
+    return pa.DictionaryArray.from_arrays(_numeric_array(codes, pa.int32()), dictionary)
+
+
+def _missing_table_error(folder: Path, table: str, record: RunRecord[Any] | None, *, was_noted: bool) -> RunUnreadable:
+    """Build the error for a table that a run lacks. `was_noted` means that run.json lists parts of it."""
+    message, existing = f"{folder.parent.name}/{folder.name} holds no {table}", layout.list_tables(folder)
+    if was_noted:
+        return RunUnreadable(f"{message}: they are not kept")
+    if table in get_args(Table) and (record is None or not (record.blocks or record.status == "complete")):
+        return RunUnreadable(f"{message}: it was interrupted before anything was measured")
+    if table in existing:
+        return RunUnreadable(f"{message} of the block that was asked for")
+    has = f"its tables are {', '.join(existing)}" if existing else "it has no tables"
+    return RunUnreadable(f"{message}: {has}; run.table() has its figures, and run.requests() its measured requests")
+
+
+def _unlisted_error(part: Path) -> RunDamaged:
+    return digests.damage_error(part, "is not listed in run.json", "remove it from the run if it is a stray file")
+
+
+def _check_columns(part: Path, table: Table, file: pq.ParquetFile) -> None:
+    """Raise RunDamaged if a part lacks a column of its table, or has one of the wrong type."""
+    actual = {column.name: _value_type(column.type) for column in file.schema_arrow}
+    problems = [
+        f"column {column.name} is {actual[column.name]}, not {_value_type(column.type)}"
+        if column.name in actual
+        else f"column {column.name} is missing"
+        for column in SCHEMAS[table]
+        if actual.get(column.name) != _value_type(column.type)
+    ]
+    if problems:
+        raise digests.damage_error(part, f"cannot be read as a part of {table}: {'; '.join(problems)}")
+
+
+def _value_type(kind: pa.DataType) -> pa.DataType:
+    """Return the type of a column's values, ignoring dictionary encoding."""
+    return kind.value_type if pa.types.is_dictionary(kind) else kind
+
+
+class PartWriter:
+    """One Parquet part of a table, written row group by row group; a context manager.
+
+    The part appears under its final name only when closed, so a reader never meets a file without a footer.
+    """
+
+    def __init__(self, path: Path, table: Table) -> None:
+        self.path, self._schema, self._partial = path, SCHEMAS[table], layout.partial_path(path)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._writer = pq.ParquetWriter(
+            self._partial,
+            self._schema,
+            compression="zstd",
+            use_dictionary=[f.name for f in self._schema if f.type == TEXT],
+            column_encoding={f.name: "DELTA_BINARY_PACKED" for f in self._schema if pa.types.is_integer(f.type)},
+            write_statistics=False,
+            write_page_checksum=True,
+        )
+        self.rows = 0
+        self._write_error: OSError | None = None
+
+    def write(self, columns: Mapping[str, Any]) -> None:
+        """Append one row group from arrays of equal length.
+
+        A text column may be a (codes, words) pair, and a column of equally long lists may be a two-dimensional array.
+        Raises OSError if the file cannot be written, and the same error on every later call.
+        """
+        if self._write_error is not None:
+            raise self._write_error  # Arrow would only say that the file is closed, and hide why
+        batch = pa.record_batch(
+            [_to_arrow(columns[each.name], each.type) for each in self._schema], schema=self._schema
+        )
+        try:
+            self._writer.write_batch(batch)
+        except OSError as error:
+            self._write_error = error  # otherwise close() would succeed silently and leave a file without a footer
+            raise
+        self.rows += batch.num_rows
+
+    def close(self) -> None:
+        """Write the footer and rename the part to its final name. A part that cannot be finished is deleted."""
+        try:
+            self._writer.close()
+            if self._write_error is None:
+                self._partial.replace(self.path)
+        finally:
+            self._partial.unlink(missing_ok=True)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,86 @@
+"""Selection of recorded runs by name or label, for programs that want their results.
+
+The commands use `store.open_run` instead: they also audit and resume interrupted runs, and must not report an older run
+in place of one that crashed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from labkit._internal import paths
+from labkit._internal.progress import log
+from labkit._internal.remedies import advice
+from labkit.errors import RunNotFound, RunUnreadable
+from labkit.results import labels, layout, run_names, store
+from labkit.results.store import Run, RunStore, read_run
+
+RunReference = Run | str | Path
+
+
+def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -> Run:
+    """Open a recorded run by label, id, unique part of an id, directory, `latest` or `<experiment>/latest`.
+
+    A Run is returned unchanged. If several runs share the label, the newest is opened.
+
+    `latest` is the newest run that is readable and has measured something; a warning is logged if a newer one is
+    skipped. If no run qualifies, it is the newest run. With `experiment`, only that experiment's runs count.
+
+    Searches your runs first, then the samples that ship with labkit. Raises RunNotFound, RunUnreadable.
+    """
+    if isinstance(name, Run):
+        return name
+    prefix, _, last = str(name).rpartition("/")
+    own = RunStore(paths.runs())
+    newest_first = own.ids(prefix or experiment)[::-1] if last == layout.LATEST else []
+    for run_id in newest_first:
+        with contextlib.suppress(RunUnreadable):
+            run = read_run((own.root / run_id).resolve())
+            if any(block.has_figures for block in run.blocks):
+                if run_id != newest_first[0]:
+                    log.warning("%s has no results, so %s is %s", newest_first[0], name, run.id)
+                return run
+    return store.open_run(name, experiment)
+
+
+def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
+    """Open the run with exactly this name, for checking thresholds.
+
+    An id that merely contains the name does not match. `latest` never falls back to a sample, or to the run before one
+    that crashed. Raises RunNotFound, RunUnreadable.
+    """
+    if isinstance(name, Run):
+        return name
+    is_latest = str(name).rpartition("/")[2] == layout.LATEST
+    for root in (paths.runs(), *[paths.sample_runs()] * (not is_latest)):
+        if (path := run_names.find(root, name, experiment, parts=False)) is not None:
+            return read_run(path)
+    accepted = "thresholds take a run's label, its name in the list of runs, its full id or its directory"
+    remedy = advice("no sample is judged in its place" if is_latest else accepted)
+    of = f" of {experiment}" if experiment else ""
+    raise RunNotFound(
+        f"there is no run {str(name)!r}{of} in {paths.runs()}",
+        remedy=[*run_names.numeric_id_remedies(str(name)), remedy],
+    )
+
+
+def resolve_runs(
+    given: RunReference | Sequence[RunReference], opened: Callable[[RunReference], Run] = open_run
+) -> list[Run]:
+    """Return the runs on one side of a comparison, given as a run, a name, a sequence of these, or a label."""
+    if isinstance(given, str) and (repeated := labelled(given)):
+        return repeated
+    return [opened(each) for each in ([given] if isinstance(given, RunReference) else given)]
+
+
+def labelled(label: str) -> list[Run]:
+    """Return the runs that repeat one measurement under a label, oldest first; empty if no run has the label.
+
+    These are the newest run and the earlier complete runs of the same experiment. The newest is included even if it
+    failed, so that older runs cannot pass in its place. Raises RunUnreadable.
+    """
+    folders = labels.find_runs(paths.runs(), label)
+    candidates = [read_run(path.resolve()) for path in folders if path.parent == folders[-1].parent]
+    return [run for run in candidates[:-1] if run.state == "complete"] + candidates[-1:]

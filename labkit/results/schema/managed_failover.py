@@ -1,0 +1,107 @@
+"""Blocks of managed-failover: the fault injected into a managed cluster, and how its manager and writers reacted."""
+
+from __future__ import annotations
+
+from labkit._internal import names
+from labkit.results.schema.base import Record
+from labkit.results.schema.blocks import AuditedBlock
+
+
+class PhaseReached(Record):
+    """The end of a failover phase, according to the manager's log. Times are ns since the run's epoch."""
+
+    phase: names.FailoverPhase
+    at_ns: int
+    node: str
+    text: str  # the line of the log
+
+
+class ManagerPreset(Record):
+    """A manager and preset planned for a run, with the timings that the manager documents.
+
+    `promises` maps a fault to the shortest and longest outage, in seconds, that `source` gives for these timings.
+    `phases` maps a fault and a phase to the same bounds for the time from the fault to the end of the phase. Both are
+    empty if nothing is documented.
+    """
+
+    manager: names.Manager
+    preset: str
+    title: str  # the display name
+    store: str  # where it keeps the cluster state (its DCS)
+    version: str | None = None  # None: not known
+    timings: dict[str, int] = {}  # under the manager's own setting names
+    promises: dict[str, tuple[float, float]] = {}
+    phases: dict[str, dict[names.FailoverPhase, tuple[float, float]]] = {}
+    source: str = ""
+
+
+class FaultKind(Record):
+    """The description of a fault planned for a run."""
+
+    fault: str
+    does: str  # a sentence without its full stop
+    serves: bool  # the old primary can keep serving clients, so a failover would be a false one
+
+
+class SkippedCase(Record):
+    """A requested part of the experiment that could not be run."""
+
+    what: str  # a manager, a preset, a fault or a mode, or several of them
+    reason: str
+
+
+class PrimaryClaim(Record):
+    """A time span in which a node reported itself as primary: it responded, and was not in recovery."""
+
+    node: str
+    from_ns: int
+    to_ns: int
+    committed_ns: int | None = None  # when it acknowledged a direct test write; None: it did not, or none was sent
+
+
+class AcknowledgementSpan(Record):
+    """A time span in which a node acknowledged rows without a long pause; see labkit.results.checkers.outages."""
+
+    node: str
+    from_ns: int
+    to_ns: int
+    rows: int
+    survived: int | None  # how many of them the last primary has; None: not read back
+
+
+class SplitBrain(Record):
+    """The rows acknowledged while two nodes acted as primary; see labkit.results.checkers.outages."""
+
+    from_ns: int
+    to_ns: int
+    acknowledged: dict[str, int]  # node -> rows, in that time
+    survived: dict[str, int] | None  # node -> how many of them the last primary has; None: not read back
+
+
+class ManagedBlock(AuditedBlock):
+    """One trial of a managed cluster.
+
+    `rto_ms` is the longest time after the fault in which no writer's row was acknowledged by any node, from
+    `last_before_ns` to `first_after_ns`; the latter two are None where no row was acknowledged before, or after.
+    """
+
+    manager: names.Manager
+    preset: str
+    timings: dict[str, int]  # under the manager's own setting names
+    postgresql: str  # version
+    healed_ns: int | None = None  # when the fault was removed: a paused agent resumed, or a link restored
+    phases: list[PhaseReached] = []
+    claims: list[PrimaryClaim] = []
+    acknowledged: list[AcknowledgementSpan] = []
+    split_brain: SplitBrain | None = None  # None: two nodes never acknowledged rows at the same time
+    false_failover: bool | None = None  # another node became primary although the old one could serve; None: not known
+    by_itself: bool | None = None  # the old primary rejoined as a replica without labkit's help; None: not awaited
+
+    @property
+    def measures_waiting(self) -> bool:
+        """Always true: an outage lasts until a lease expires or a health check fires."""
+        return True
+
+    @property
+    def cell(self) -> str:
+        return f"{self.manager} {self.preset} {self.fault} {self.mode}/{self.level}"

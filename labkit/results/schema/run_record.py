@@ -1,0 +1,336 @@
+"""The model of run.json: a run's parameters, environment and results."""
+
+from __future__ import annotations
+
+import datetime as dt
+import functools
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, Generic, TypedDict, TypeVar, cast
+
+from pydantic import ConfigDict, Field, field_validator, model_validator
+
+from labkit._internal.names import LOAD_TEST
+from labkit.results.schema.answer import Answer
+from labkit.results.schema.base import Record, ReplicationMode, Status
+from labkit.results.schema.blocks import AttemptBlock, Block, CostBlock, LessonBlock, LoadBlock, TrialBlock
+from labkit.results.schema.consistency import ConsistencyBlock
+from labkit.results.schema.imported import IMPORTED, ImportedBlock
+from labkit.results.schema.interleaved import Interleaved
+from labkit.results.schema.managed_failover import FaultKind, ManagedBlock, ManagerPreset, SkippedCase
+from labkit.results.schema.routing import RouteBlock
+
+Scalar = bool | int | float | str | None
+B = TypeVar("B", bound=Block)
+
+
+class Epoch(Record):
+    """Time 0 of a run."""
+
+    utc: str  # ISO 8601
+    monotonic_ns: int  # the same moment on the monotonic clock of the machine that executes the run
+
+    @field_validator("utc")
+    @classmethod
+    def _has_time_zone(cls, utc: str) -> str:
+        if dt.datetime.fromisoformat(utc).tzinfo is None:
+            raise ValueError(f"{utc!r} has no time zone")
+        return utc
+
+
+class Git(Record):
+    """The Git checkout that a run was executed from."""
+
+    commit: str
+    dirty: bool  # it had uncommitted changes
+
+
+class Host(Record):
+    """The machine that executed a run, without identifying details."""
+
+    cores: int
+    cores_given: float | None = None  # set if the user may use fewer cores than the machine has
+    memory_bytes: int
+    cpu: str
+    os: str
+
+
+class Postgresql(Record):
+    """The PostgreSQL version and binaries of the servers."""
+
+    version: str
+    binaries: str | None = None
+
+
+class Server(Record):
+    """A server's role and settings at the start of the run."""
+
+    name: str
+    role: str | None  # primary or replica; None if it was not known
+    settings: dict[str, str]  # the relevant settings, as PostgreSQL shows them
+
+
+class NonDefaultSetting(Record):
+    """A setting whose value differs from PostgreSQL's built-in default."""
+
+    value: str
+    default: str
+
+
+class ServerConfiguration(Record):
+    """A server's configuration at the start of a read load: the things that a user may change between runs."""
+
+    version: str
+    tls: bool  # whether labkit's connections are encrypted
+    settings: dict[str, NonDefaultSetting]  # numeric, boolean and enum settings, and a few strings that hold no secret
+    indexes: dict[str, str] | None = None  # schema.name -> table and columns; None: a replica, or too many
+
+
+class RecordedDataset(Record):
+    """The parameters that determine the rows of the users table."""
+
+    users: int
+    locale: str
+    seed: int
+
+
+class Seeding(Record):
+    """The size of the users table and the time taken to load it. The times are zero if it was already loaded."""
+
+    spec: RecordedDataset
+    already_there: bool
+    table_bytes: int
+    index_bytes: int
+    copy_s: float = 0.0
+    index_s: float = 0.0
+    analyze_s: float = 0.0
+    checkpoint_s: float = 0.0
+    catchup_s: float = 0.0
+
+    @property
+    def rows(self) -> int:
+        return self.spec.users
+
+    @property
+    def total_s(self) -> float:
+        return self.copy_s + self.index_s + self.analyze_s + self.checkpoint_s + self.catchup_s
+
+
+class ReplicationStatRow(Record):
+    """A row of pg_stat_replication. Columns that labkit's role may not see are None."""
+
+    application_name: str
+    user: str | None = None
+    client_addr: str | None = None
+    client_port: int | None = None
+    pid: int | None = None
+    state: str | None = None
+    sync_state: str | None = None
+    sync_priority: int | None = None
+    sent_lsn: str | None = None
+    write_lsn: str | None = None
+    flush_lsn: str | None = None
+    replay_lsn: str | None = None
+    replay_lag_bytes: int | None = None
+    write_lag_s: float | None = None
+    flush_lag_s: float | None = None
+    replay_lag_s: float | None = None
+    backend_start: str | None = None  # ISO 8601
+
+
+class SamplerOverhead(Record):
+    """The overhead of metrics sampling."""
+
+    interval_s: float
+    ticks: int
+    missed: int  # ticks that could not be taken in time
+    rows: int
+    cpu_s: float
+    cost_fraction: float  # of one core
+
+
+class Demonstration(Record):
+    """A quorum-commit demonstration: one commit while some replicas are stopped."""
+
+    mode: ReplicationMode
+    stopped: list[str]
+    states: dict[str, str]  # replica -> sync_state on the primary at that time
+    commit_ms: float | None  # None: it waited beyond the deadline
+    key: int
+    later_on_replicas: list[str] = []  # the replicas that have the row once all are running again
+    cancelled: str | None = None  # the server's message, if the wait was cancelled
+    on_primary: bool | None = None  # whether the primary had the row at that point
+
+
+class Difference(Record):
+    """A setting that differs between two compared arms: `connections: 32 → 64`."""
+
+    thing: str
+    before: str  # the baseline's value
+    after: str  # the candidate's value
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_text(cls, stored: Any) -> Any:
+        """Accept the format of older runs, which stored the three fields as one string."""
+        if not isinstance(stored, str):
+            return stored
+        thing, colon, sides = stored.partition(": ")
+        before, arrow, after = sides.partition(" → ")
+        if not (colon and arrow):
+            raise ValueError(f"{stored!r} is not written `thing: before → after`")
+        return {"thing": thing, "before": before, "after": after}
+
+    def __str__(self) -> str:
+        return f"{self.thing}: {self.before} → {self.after}"
+
+
+class Comparison(Record):
+    """Two arms that are compared, and what differs between them. If several things differ, the cause is unknown."""
+
+    arm: str
+    against: str
+    differs: list[Difference]
+
+    @property
+    def in_words(self) -> str:
+        """The differences as one line of text; empty if there are none."""
+        return "; ".join(map(str, self.differs))
+
+
+class LinesDigest(Record):
+    """The length and digest of the complete lines of an append-only file, at the time of recording."""
+
+    bytes: int
+    digest: str
+
+
+class RunRecord(Record, Generic[B]):
+    """The content of run.json. A field that is None or empty has not been recorded."""
+
+    model_config = ConfigDict(frozen=False, validate_assignment=True)
+
+    schema_version: int = Field(alias="schema")
+    experiment: str
+    status: Status
+    problem: str | None = None  # why it failed
+    epoch: Epoch
+    parameters: dict[str, Scalar]  # all of them, defaults included
+    label: str = ""  # the user's name for the run; repeats of one measurement share it
+    note: str = ""  # the user's free-text note
+    blocks: list[B] = []
+    planned: dict[str, int] | None = None  # cell -> number of blocks; None for an adaptive run, or if not recorded
+    digests: dict[str, str] | None = None  # part of a table -> its digest; None: the run predates digests
+    events: LinesDigest | None = None  # the digest of events.jsonl; None: the run predates digests
+    scripts: dict[str, str] = {}  # script name -> digest of its text, which is saved among the logs
+    seal: str | None = None  # the digest of the rest of run.json; None: the run predates digests
+    versions: dict[str, str] = {}  # package or library -> version
+    git: Git | None = None  # None outside a checkout
+    host: Host | None = None
+    provider: str | None = None
+    cluster: str | None = None
+    postgresql: Postgresql | None = None
+    nodes: list[Server] = []
+    configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
+    dataset: Seeding | None = None
+    comparisons: list[Comparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
+    interleaved: list[Interleaved] = []  # interleaved comparisons, from which throughput changes are computed
+    replication: list[ReplicationStatRow] = []  # before the load
+    replication_after: list[ReplicationStatRow] = []
+    not_measured: dict[str, dict[str, str]] = {}  # node -> metric -> why there are no samples of it
+    sampler: SamplerOverhead | None = None
+    found_per_s: float | None = None  # max-throughput only: the highest sustained rate; None if there was none
+    demonstrations: list[Demonstration] = []  # quorum-commit only
+    managers: list[ManagerPreset] = []  # managed-failover only: the planned managers
+    faults: list[FaultKind] = []  # managed-failover only
+    left_out: list[SkippedCase] = []  # managed-failover only: the parts that could not be run
+
+    @field_validator("digests", "scripts")
+    @classmethod
+    def _check_paths_are_inside_run(cls, named: dict[str, str] | None) -> dict[str, str] | None:
+        for name in named or ():
+            if {"", ".", ".."} & set(name.split("/")):
+                raise ValueError(f"{name!r:.60} is not the name of a file inside the run")
+        return named
+
+    @field_validator("blocks")
+    @classmethod
+    def _check_unique_block_numbers(cls, blocks: list[B]) -> list[B]:
+        twice = [str(number) for number, count in Counter(block.block for block in blocks).items() if count > 1]
+        if twice:
+            raise ValueError(f"there is more than one block {', '.join(twice)}")
+        return blocks
+
+
+class RunFields(TypedDict, total=False):
+    """The fields of RunRecord that `Run.update` may set while a run is executing."""
+
+    label: str
+    note: str
+    blocks: Sequence[Block]
+    planned: Mapping[str, int]
+    scripts: Mapping[str, str]
+    versions: Mapping[str, str]
+    git: Git | None
+    host: Host
+    provider: str
+    cluster: str
+    postgresql: Postgresql
+    nodes: Sequence[Server]
+    configured: Mapping[str, ServerConfiguration]
+    dataset: Seeding
+    comparisons: Sequence[Comparison]
+    interleaved: Sequence[Interleaved]
+    replication: Sequence[ReplicationStatRow]
+    replication_after: Sequence[ReplicationStatRow]
+    not_measured: Mapping[str, Mapping[str, str]]
+    sampler: SamplerOverhead
+    found_per_s: float | None
+    demonstrations: Sequence[Demonstration]
+    managers: Sequence[ManagerPreset]
+    faults: Sequence[FaultKind]
+    left_out: Sequence[SkippedCase]
+
+
+class Summary(Record):
+    """The machine-readable summary of a run, summary.json. `labkit report` writes it anew each time."""
+
+    id: str
+    path: str
+    status: Status
+    valid: bool
+    problems: list[str]  # why the run is not valid
+    disturbed: bool | None = None  # other programs took CPU while it was measured; None: not known
+    headline: list[dict[str, Any]]  # rows of the experiment's headline table; unknown values are None
+    differences: list[dict[str, Any]]  # rows of its table of differences
+    verdicts: list[str]  # the sentences of the answer
+    answer: Answer | None = None  # None if the result is unknown, and in summaries of earlier releases
+
+
+BLOCKS: dict[str, type[Block]] = {
+    # generated: blocks
+    "read-scaling": LoadBlock,
+    "cpu-budget": LoadBlock,
+    "measuring-honestly": LoadBlock,
+    "max-throughput": LoadBlock,
+    "concurrency-sweep": LoadBlock,
+    "streaming-replication": LessonBlock,
+    "read-consistency": ConsistencyBlock,
+    "service": LoadBlock,
+    "routing": RouteBlock,
+    "quorum-commit": CostBlock,
+    "failover": TrialBlock,
+    "durability-matrix": TrialBlock,
+    "promotion-crash": AttemptBlock,
+    "managed-failover": ManagedBlock,
+    # end of generated
+    IMPORTED: ImportedBlock,
+    LOAD_TEST: LoadBlock,
+}
+"""Experiment -> its block class. Other experiments use Block, which has a number and keeps any other fields."""
+
+
+@functools.cache
+def record_class(experiment: str) -> type[RunRecord[Any]]:
+    """Return the RunRecord class for an experiment, parameterized with that experiment's block class."""
+    return cast(type[RunRecord[Any]], RunRecord[BLOCKS.get(experiment, Block)])  # type: ignore[misc]
