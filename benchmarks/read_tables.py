@@ -71,7 +71,8 @@ def _share(blocks: pd.DataFrame, what: str, of: str = "") -> str:
     return (
         format_small_percent(value)
         if pd.isna(low)
-        else f"{format_small_percent(value)} ({format_small_percent(low).removesuffix(' %')} … {format_small_percent(high)})"
+        else f"{format_small_percent(value)} "
+        f"({format_small_percent(low).removesuffix(' %')} … {format_small_percent(high)})"
     )
 
 

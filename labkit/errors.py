@@ -165,3 +165,6 @@ class RunDamaged(RunUnreadable):
     """A file of a run differs from what was recorded, so no result is derived from it. The message names the file."""
 
     exit_code = 1
+
+
+deprecation.names(__name__)

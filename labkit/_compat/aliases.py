@@ -1,4 +1,4 @@
-"""What earlier releases had under other names. `labkit/_internal/deprecation.py` asks, when somebody uses one of them."""
+"""Resolves the module paths, names and arguments of earlier releases. `_internal/deprecation.py` calls it on demand."""
 
 from __future__ import annotations
 
@@ -21,26 +21,28 @@ from labkit._internal.deprecation import also_a_function
 
 
 def spec(name: str) -> ModuleSpec | None:
-    """How to load a module that an earlier release had; None if it had none of that name."""
+    """Return the import spec for a module of an earlier release, or None if no release had that module."""
     is_package = not name.endswith(".__main__")
-    return ModuleSpec(name, _Loader(), origin=__name__, is_package=is_package) if _homes(name) else None
+    return ModuleSpec(name, _Loader(), origin=__name__, is_package=is_package) if _current_modules(name) else None
 
 
 class _Loader(Loader):
-    """Makes a module without a file, which looks its names up where they are today."""
+    """Creates an alias module, which looks up each attribute in the module that defines it today."""
 
     def create_module(self, _: ModuleSpec) -> None:
         return None
 
     def get_code(self, name: str) -> types.CodeType:
         """Return the code that `python -m` executes for an old path, as in `python -m labkit.lab.service`."""
-        return compile(f"import runpy; runpy.run_module({_homes(name)[0]!r}, run_name='__main__')", name, "exec")
+        return compile(
+            f"import runpy; runpy.run_module({_current_modules(name)[0]!r}, run_name='__main__')", name, "exec"
+        )
 
     def exec_module(self, module: types.ModuleType) -> None:
-        module.__doc__ = f"The names of {', '.join(_homes(module.__name__))}, as an earlier release had them."
+        module.__doc__ = f"The names of {', '.join(_current_modules(module.__name__))}, as an earlier release had them."
         vars(module).update(
             __getattr__=functools.partial(attribute, module.__name__),
-            __dir__=lambda: [] if frozen_time.is_frozen() else _listed(module.__name__),
+            __dir__=lambda: [] if frozen_time.is_frozen() else _list_names(module.__name__),
         )
         # Python is about to bind the module to its name, which today may be that of a function: `labkit.cluster`.
         name = module.__name__.removeprefix("labkit.")
@@ -49,35 +51,35 @@ class _Loader(Loader):
 
 
 @functools.cache
-def _homes(module: str) -> tuple[str, ...]:
-    """The modules in which the names of an earlier one are today. What a package held is in the package of today."""
+def _current_modules(module: str) -> tuple[str, ...]:
+    """Return the modules that now hold the names of an old module. Submodules move with their package by default."""
     if known := MODULES.get(module.removeprefix("labkit.")):
         homes = ((home, f"labkit.{home}") for home in known.split())
-        return tuple(real for home, full in homes for real in (_homes(full) if home in MODULES else (full,)))
+        return tuple(real for home, full in homes for real in (_current_modules(full) if home in MODULES else (full,)))
     package, _, name = module.rpartition(".")
-    found = (f"{home}.{name}" for home in (_homes(package) if package else ()))
+    found = (f"{home}.{name}" for home in (_current_modules(package) if package else ()))
     return tuple(home for home in found if importlib.util.find_spec(home) is not None)
 
 
 def attribute(module: str, name: str, level: int = 3) -> Any:
-    """A name of a module that it had in an earlier release, with a warning that says what it is called today."""
+    """Return an attribute that `module` had in an earlier release, with a warning that gives today's name."""
     if name == "__all__":
-        return _listed(module)
+        return _list_names(module)
     old = f"{PUBLIC.get(module, module)}.{name}"
     if old.removeprefix("labkit.") in MODULES:
         return importlib.import_module(old)
-    home, today = _found(module, name)
+    home, today = _locate(module, name)
     if home is None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     value = getattr(importlib.import_module(home), today)
     if old != (path := f"{PUBLIC.get(home, home)}.{today}"):
-        _warn(old, _said(home, today, value) or path, level)
+        _warn(old, _suggest_replacement(home, today, value) or path, level)
     return value
 
 
-def _found(module: str, name: str) -> tuple[str | None, str]:
-    """The module in which a name is today, None if in none, and what it is called there."""
-    homes = _homes(module)
+def _locate(module: str, name: str) -> tuple[str | None, str]:
+    """Return the module that now defines an old name (None if there is none), and the name that it has there."""
+    homes = _current_modules(module)
     for place in (module, *homes):
         if known := NAMES.get(f"{place}.{name}".removeprefix("labkit.")):
             home, _, today = known.rpartition(".")
@@ -90,36 +92,36 @@ def _found(module: str, name: str) -> tuple[str | None, str]:
     return None, name
 
 
-def _said(home: str, name: str, value: object) -> str:
-    """How the front door says a name, or what is written instead of one that is gone; empty if neither is known."""
+def _suggest_replacement(home: str, name: str, value: object) -> str:
+    """Return the public spelling of a name, or the replacement of a removed one. Return "" if there is neither."""
     if home == "labkit._compat.functions":
-        from labkit._compat.functions import INSTEAD  # loads all that reads runs
+        from labkit._compat.functions import INSTEAD  # imported late: it loads pandas and the analysis code
 
         return INSTEAD.get(name, repr(value))
     return f"labkit.{name}" if name in vars(labkit)["__all__"] and getattr(labkit, name) is value else ""
 
 
-def _listed(module: str) -> list[str]:
-    """The names of a module, for editors and `import *`."""
+def _list_names(module: str) -> list[str]:
+    """List the public names of an old module, for editors and `import *`."""
     prefix = f"{module}.".removeprefix("labkit.")
     found = {name.removeprefix(prefix) for name in NAMES if name.startswith(prefix)}
-    for home in map(importlib.import_module, _homes(module)):
+    for home in map(importlib.import_module, _current_modules(module)):
         found |= set(getattr(home, "__all__", dir(home)))
     return sorted(name for name in found if not name.startswith("_") and "." not in name)
 
 
 def member(owner: object, name: str) -> Any:
-    """An attribute that an object had in an earlier release."""
+    """Return an attribute that the object's class had in an earlier release, with a warning."""
     for kind in type(owner).__mro__:
         if known := MEMBERS.get(f"{kind.__name__}.{name}"):
-            new, made = known
+            new, getter = known
             _warn(f"{kind.__name__}.{name}", new, level=4)
-            return made(owner)
+            return getter(owner)
     raise AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}")
 
 
 def arguments(function: Callable[..., Any], renamed: Mapping[str, str], named: Mapping[str, Any]) -> dict[str, Any]:
-    """Named arguments by the names that they have today. Raises TypeError for one that is given twice."""
+    """Translate old keyword arguments to today's names. Raises TypeError if both names of one are given."""
     found = dict(named)
     for old, new in renamed.items():
         if old in found:

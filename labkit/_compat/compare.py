@@ -12,7 +12,7 @@ _STATISTICS = "labkit.analysis.statistics.compare"  # by its name: `import labki
 
 
 def __dir__() -> list[str]:
-    """Tools look up all names of every module, and must not load pandas by that."""
+    """List the names, unless that would load pandas: tools such as freezegun inspect every loaded module."""
     is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.is_frozen())
     return _public() if is_harmless else []
 

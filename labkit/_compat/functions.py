@@ -1,4 +1,4 @@
-"""What earlier releases had that is not there any more as it was, in terms of what is there today."""
+"""Functions and constants that were removed since an earlier release, reimplemented on today's code."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ INSTEAD = {
     "scalability": "labkit.experiments.concurrency_sweep.findings.scalability",
     "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
 }
-"""What is written today; for the others their value."""
+"""The replacement that the warning suggests. For a constant, the warning shows its value instead."""
 
 
 def upper_bound(trials: int) -> float:
-    """The largest rate of losing trials that so many trials without one leave likely, at 95 %."""
+    """Return the 95 % upper bound on the share of trials that lose rows, given `trials` trials without a loss."""
     return intervals.proportion_upper_bound(0, trials)
 
 
 def conditions(run: Run, *others: Run) -> pd.DataFrame:
-    """Where and with what runs were made: one row per fact, one column per run."""
+    """Return the machine and versions of runs: one row per fact, one column per run."""
     return tables.conditions_of([run], others) if others else tables.conditions(run)
 
 
 def scalability(run: Run) -> pd.DataFrame:
-    """What the law says of each arm, and r_squared: float, the share of the variance of its blocks that it explains."""
+    """Return the Universal Scalability Law's fit for each arm, with its coefficient of determination as r_squared."""
     found, blocks, laws = sweep.scalability(run), frames.blocks(run), sweep.laws(run)
     explained = []
     for arm in found["arm"]:
@@ -55,6 +55,6 @@ def scalability(run: Run) -> pd.DataFrame:
 
 
 def more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | None:
-    """What more nodes would give; None where nothing is extrapolated."""
+    """Predict the throughput with more nodes, or return None if the run allows no extrapolation."""
     found = sweep.more_nodes(run, up_to)
     return None if isinstance(found, str) else found

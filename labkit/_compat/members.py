@@ -1,4 +1,4 @@
-"""What objects had under other names, and how it is read today. Imports nothing that errors need."""
+"""Attributes that public classes had in earlier releases, and how to compute each."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def _event(run: Any) -> Callable[..., None]:
     return event
 
 
-def _in_a_terminal(error: Any) -> str:
+def _format_for_terminal(error: Any) -> str:
     from labkit.cli import error_text
 
     return error_text.format_error(error)
@@ -24,15 +24,15 @@ def _in_a_terminal(error: Any) -> str:
 
 def _astray(cluster: Any) -> Callable[[], dict[str, str]]:
     def astray() -> dict[str, str]:
-        """Nodes that do not follow the primary, and what to do with each."""
-        return {name: _in_a_terminal(error) for name, error in cluster.detached_replicas().items()}
+        """Return the nodes that do not follow the primary, with a remedy for each."""
+        return {name: _format_for_terminal(error) for name, error in cluster.detached_replicas().items()}
 
     return astray
 
 
 MEMBERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "Cluster.astray": ("Cluster.detached_replicas", _astray),
-    "Cluster.when_stopped": ("Cluster.stopped", lambda cluster: _in_a_terminal(cluster.stopped)),
+    "Cluster.when_stopped": ("Cluster.stopped", lambda cluster: _format_for_terminal(cluster.stopped)),
     "ClusterError.message": ("ClusterError.reason", lambda error: error.reason),
     "ConcurrencySweep.user_levels": ("ConcurrencySweep.levels", lambda parameters: list(parameters.levels)),
     "Run.abandoned": ("Run.state == 'cut off'", lambda run: run.state == "cut off"),
@@ -41,4 +41,4 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "Run.part": ("Run.tables.new(…)", lambda run: lambda table, name: run.tables.new(table, name)),
     "StepSummary.verb": ("StepSummary.step.name", lambda summary: summary.step.name),
 }
-"""Class and earlier name -> what to write today, and how the object gives it."""
+"""`Class.old_name` -> the replacement to suggest, and a function that computes the old value from the object."""

@@ -1,4 +1,4 @@
-"""Where the modules and names of earlier releases are today, without the `labkit.` before each."""
+"""Tables that map the modules and names of earlier releases to today's, all without the prefix `labkit.`."""
 
 from pathlib import Path
 
@@ -118,8 +118,8 @@ MODULES = {
         "loadgen.workloads.search_users"
     ),
 }
-"""Earlier module -> the modules in which its names are, in the order in which they are asked. A module of a package
-that is listed and that is not itself listed has kept its name in the package of today."""
+"""Old module -> the modules that are searched for its names, in order. An unlisted submodule of a listed package has
+kept its name within the new package."""
 
 NAMES = {
     "analysis.frames.Block": "analysis.frames.measured_blocks.MeasuredBlock",
@@ -204,7 +204,7 @@ NAMES = {
     "synchronous.Synchronous": "_internal.replication.Replication",
     "synchronous.parse_names": "_compat.functions.parse_names",
 }
-"""Earlier name -> today's, where it is not found by MODULES or was another one."""
+"""Old name -> today's name, for names that were renamed or that MODULES does not lead to."""
 
 _SENTENCES = "compared confounded difference generator_busy limits no_interval of_arms piled_up what_of"
 _EXPERIMENTS = (
@@ -216,9 +216,25 @@ NAMES |= {
     for folder in _EXPERIMENTS.split()
     for name in ("lead", "verdicts")
 }
-_BESIDE_THEM = "Run arm_in_prose capital count each interval percent"  # that module had imported them
+NAMES |= {f"analysis.report.sentences.{name}": f"_compat.sentences.{name}" for name in _SENTENCES.split()}
+
+# `labkit.sentences` and `labkit.tables` had imported these, so programs could take them from there.
+_IMPORTED = {
+    "Run": "results.store.Run",
+    "Words": "analysis.formatting.TextTable",
+    "answer": "analysis.answers.run_comparison.build_answer",
+    "arm_in_prose": "analysis.formatting.arm_with_article",
+    "arm_words": "analysis.formatting.arm_label",
+    "capital": "analysis.formatting.capitalize_first",
+    "count": "_internal.units.count",
+    "each": "analysis.frames.row_helpers.iter_rows",
+    "instead": "analysis.formatting.placeholder_table",
+    "interval": "analysis.formatting.percent_interval",
+    "matching": "analysis.frames.row_helpers.filter_rows",
+    "percent": "analysis.formatting.percent",
+}
 NAMES |= {
-    f"analysis.report.sentences.{name}": f"_compat.sentences.{name}" for name in f"{_SENTENCES} {_BESIDE_THEM}".split()
+    f"analysis.report.{module}.{name}": today for module in ("sentences", "tables") for name, today in _IMPORTED.items()
 }
 
 for _line in Path(__file__).with_name("moved.txt").read_text(encoding="utf-8").splitlines():
@@ -233,4 +249,4 @@ PUBLIC = {
     "labkit.analysis.report.tables": "labkit.tables",
     "labkit.analysis.statistics.compare": "labkit.compare",
 }
-"""What the front door calls some of today's modules."""
+"""Internal module -> the name under which `labkit` exports it."""

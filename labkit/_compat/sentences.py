@@ -1,4 +1,4 @@
-"""The sentences of `labkit.sentences` in earlier releases. Today a run's Answer says what they said."""
+"""The functions that `labkit.sentences` had in earlier releases. `run.answer` replaces them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS
 from labkit.results.checkers.comparisons import CONNECTIONS
 from labkit.results.store import Run
 
-_FEW = 4  # comparisons that a head lists
+_FEW = 4  # with more comparisons than this, a summary gives only their number
 _METRICS = {
     "mean_ms": "mean latency",
     "p50_ms": "median latency",
@@ -30,7 +30,7 @@ _METRICS = {
 
 
 def of_arms(run: Run, row: Any) -> str:
-    """`difference` for a row of `compare.arms`; where nothing but connections differs, how many they are."""
+    """Describe a row of `compare.arms`, with the numbers of connections if nothing else differs."""
     for pair in compare.comparisons(run):
         things = [what.thing for what in pair.differs]
         if (pair.arm, pair.against) == (row.arm, row.against) and things == [CONNECTIONS]:
@@ -40,18 +40,19 @@ def of_arms(run: Run, row: Any) -> str:
 
 
 def compared(run: Run) -> Sentences:
-    """What is compared with what, and what differs between the two; many comparisons of one thing each in short."""
+    """Describe each comparison of the run and what differs between its two arms."""
     found = compare.comparisons(run)
     if len(found) > _FEW and all(len(pair.differs) == 1 for pair in found):
         return Sentences([f"{len(found)} comparisons, in each of which one thing differs: they are listed below."])
     return Sentences(
-        f"Compared: {arm_with_article(pair.against)} → {arm_with_article(pair.arm)} ({pair.in_words or 'nothing differs'})."
+        f"Compared: {arm_with_article(pair.against)} → {arm_with_article(pair.arm)} "
+        f"({pair.in_words or 'nothing differs'})."
         for pair in found
     )
 
 
 def confounded(run: Run) -> list[str]:
-    """One sentence for each comparison in which several things differ: runs before connections were shared out."""
+    """Return a sentence for each comparison in which several things differ, as in runs of labkit 0.1."""
     return [
         f"{len(pair.differs)} things differ between {arm_with_article(pair.arm)} and {arm_with_article(pair.against)} "
         f"({pair.in_words}), so any of them may be the cause of a difference."
@@ -61,26 +62,28 @@ def confounded(run: Run) -> list[str]:
 
 
 def difference(row: Any, other: str = "") -> str:
-    """One sentence for one row of `compare.arms`: who did more, by how much, how sure that is."""
-    return _said(row, other or arm_with_article(row.arm), arm_with_article(row.against), what_of(row), "round")
+    """Describe one row of `compare.arms`: the direction, the size and the confidence interval of the difference."""
+    return _describe_difference(
+        row, other or arm_with_article(row.arm), arm_with_article(row.against), what_of(row), "round"
+    )
 
 
 def what_of(row: Any) -> str:
-    """What a row of `compare.arms` or `compare.runs` compares."""
+    """Name the metric and workload of a row of `compare.arms` or `compare.runs`."""
     if row.metric == "requests_per_s":
         return f"{row.workload} requests per second"
     return f"the {_METRICS[row.metric]} of {row.workload}"
 
 
 def no_interval(n: int, unit: str = "round") -> str:
-    """Why a comparison of n rounds says nothing."""
+    """Explain why n rounds give no confidence interval."""
     if n >= compare.FEWEST:
         return f"in some {unit} there was nothing to compare, or every {unit} gave the same"
     gives = "gives" if n == 1 else "give"
     return f"{count(n, unit)} {gives} no interval, so nothing can be concluded: at least {compare.FEWEST} are needed"
 
 
-def _said(row: Any, other: str, against: str, what: str, unit: str) -> str:
+def _describe_difference(row: Any, other: str, against: str, what: str, unit: str) -> str:
     if math.isnan(row.relative_low):
         return capitalize_first(f"{what}, {other} against {against}: {no_interval(row.n, unit)}.")
     n = f"{count(row.n, unit)}{' a side' * (unit == 'run')}"
@@ -96,8 +99,7 @@ def _said(row: Any, other: str, against: str, what: str, unit: str) -> str:
 
 
 def limits(found: pd.DataFrame, where: str = "") -> list[str]:
-    """What limited throughput, and how that is known, for the rows of `bottleneck`: one sentence for all of which the
-    same is said."""
+    """Name the bottleneck and its evidence for the rows of `bottleneck`. Rows with equal results share a sentence."""
     alike: dict[tuple[str, str], list[str]] = {}
     for row in iter_rows(found):
         alike.setdefault((row.limit, row.reason), []).append(f"{row.workload} on {arm_with_article(row.arm)}")
@@ -108,9 +110,10 @@ def limits(found: pd.DataFrame, where: str = "") -> list[str]:
 
 
 def piled_up(run: Run) -> list[str]:
-    """Where requests came at a rate and waited longer and longer: then latency tells how long the run was."""
+    """Warn about open loads whose queue kept growing, so that their latency depends on the run's length."""
     return [
-        f"{capitalize_first(arm_with_article(row.arm))} answered {row.ended_per_s:,.0f} of the {row.offered_per_s:,.0f} "
+        f"{capitalize_first(arm_with_article(row.arm))} answered "
+        f"{row.ended_per_s:,.0f} of the {row.offered_per_s:,.0f} "
         f"{row.workload} requests per second that were due: the others piled up, so their latency depends on how long "
         "the run was."
         for row in iter_rows(frames.piled_up(run))
@@ -118,12 +121,13 @@ def piled_up(run: Run) -> list[str]:
 
 
 def generator_busy(run: Run) -> list[str]:
-    """Where the load generator had hardly any time left, which is no proof that it was the limit; empty if nowhere."""
+    """Warn about blocks in which the load generator nearly filled its core, so that it may have been the bottleneck."""
     where = block_stats.generator_busy(run)
     if not where:
         return []
     named = f"{', '.join(where[:4])} and {len(where) - 4} more" if len(where) > 4 else ", ".join(where)
     return [
-        f"The load generator used more than {MAX_GENERATOR_CPU_PERCENT:.0f} % of its core ({named}): it may have measured "
+        f"The load generator used more than {MAX_GENERATOR_CPU_PERCENT:.0f} % "
+        f"of its core ({named}): it may have measured "
         "itself; raise `processes` to see."
     ]

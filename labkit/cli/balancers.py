@@ -49,15 +49,14 @@ def balancer_command(
     started = balancer(which).start(
         cluster, folder, mode, max_lag_bytes=max_lag_bytes, connections=connections, base_port=port
     )
+    owns_servers = PROVIDER_DECLARATIONS[cluster.provider].owns_servers
     try:
         with started as running:
             click.echo(
                 f"{running.name} {running.version} serves cluster {name}; Ctrl-C ends it. Its log is {running.log}"
             )
             for purpose, get_conninfo in (("reads ", running.read), ("writes", running.write)):
-                click.echo(
-                    f"  {purpose}  {_psql_command(get_conninfo, running.folder, PROVIDER_DECLARATIONS[cluster.provider].owns_servers)}"
-                )
+                click.echo(f"  {purpose}  {_psql_command(get_conninfo, running.folder, owns_servers)}")
             while True:
                 running.check_running()
                 time.sleep(_POLL_INTERVAL_S)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args
 from weakref import WeakKeyDictionary
 
+from labkit._internal import deprecation
 from labkit.analysis.answers import html, plain_text
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
@@ -234,3 +235,6 @@ def render_report_to(run: Run, html: Path) -> Path:
         except OSError as error:
             raise BadInput(f"path: {html} cannot be written ({error.strerror}); name another file") from error
     return notebook_results.LinkedPath(page)
+
+
+deprecation.names(__name__)

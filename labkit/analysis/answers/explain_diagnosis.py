@@ -104,7 +104,10 @@ def diagnose(measured: StatementExplained) -> Explanation:
     primary, replica = measured.primary, measured.replica
     ratio, low, high = _time_ratio(primary.took_ms, replica.took_ms)
     times = f"{formatting.number(ratio, 3)} times as long"
-    says = f"On the replica it takes {times} ({formatting.number(low, 3, math.floor)} to {formatting.number(high, 3, math.ceil)})."
+    says = (
+        f"On the replica it takes {times} ({formatting.number(low, 3, math.floor)} "
+        f"to {formatting.number(high, 3, math.ceil)})."
+    )
     evidence: _Evidence = {}
     if replica.cancelled:
         tries = count(replica.cancelled + len(replica.took_ms), "execution")
@@ -232,7 +235,10 @@ def _throttling_evidence(primary: StatementTimings, replica: StatementTimings) -
     cpu, cpu_low, _ = _time_ratio(primary.control_ms, replica.control_ms, _means)
     if not (took_low > _SIMILAR_FACTOR and cpu_low > _SIMILAR_FACTOR):
         return ""
-    times = f"{formatting.number(took, 3)} times as long there, and one that reads no table {formatting.number(cpu, 3)} times"
+    times = (
+        f"{formatting.number(took, 3)} times as long there, and one that reads "
+        f"no table {formatting.number(cpu, 3)} times"
+    )
     return f"{replica.node} gets less CPU: on average the statement takes {times}."
 
 

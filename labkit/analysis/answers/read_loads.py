@@ -74,7 +74,10 @@ def precision_follow_up(rows: Sequence[KeyFigure], section: str) -> FollowUp:
     n = min((len(row.rounds) for row in rows), default=0)
     widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
     margin = f"The change is known to about ± {formatting.abs_percent(max(widths))} %." if widths else ""
-    text = f"{count(n, 'round')} per arm, interleaved. {margin or f'A confidence interval needs {MIN_ROUNDS} that differ.'}"
+    text = (
+        f"{count(n, 'round')} per arm, interleaved. "
+        f"{margin or f'A confidence interval needs {MIN_ROUNDS} that differ.'}"
+    )
     if any(row.interleaved for row in rows):
         text = f"The arms alternated in short turns, so the machine's drift cancels out. {margin}".strip()
     return FollowUp(

@@ -120,7 +120,10 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
         if row.change is not None:
             ax.plot(row.change, place, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
         interval = f" ({formatting.row_interval(row)})" if formatting.row_interval(row) else ""
-        values = f"{formatting.number(row.before)} → {formatting.number(row.value)}, {formatting.change(row.change)}{interval}"
+        values = (
+            f"{formatting.number(row.before)} → {formatting.number(row.value)}, "
+            f"{formatting.change(row.change)}{interval}"
+        )
         label = textwrap.fill(f"{measure_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
         ax.text(scale.low, place - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})
     ax.axvline(0, color="black", linewidth=0.8, zorder=1)

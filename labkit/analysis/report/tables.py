@@ -10,6 +10,7 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit._internal.units import MIB, count, gib
 from labkit.analysis import frames
 from labkit.analysis.answers import paired_changes
@@ -373,3 +374,6 @@ def _condition_values(run: Run) -> dict[str, str]:
     }
     facts |= {name: value for name, value in run.parameters.items() if name != "run_id"}
     return {name: UNKNOWN if value is None else str(value) for name, value in facts.items()}
+
+
+deprecation.names(__name__)

@@ -38,7 +38,8 @@ def _hint(step: PoolStep) -> str:
     utilization = step.load / step.capacity_per_s
     if utilization > 1:
         return (
-            f"The pool can serve {step.capacity_per_s:,.0f} a second, and more arrive. Watch the bar: the queue grows for "
+            f"The pool can serve {step.capacity_per_s:,.0f} a second, and more "
+            "arrive. Watch the bar: the queue grows for "
             "as long as you wait, while the query takes no longer than before."
         )
     busy = f"The connections are busy {formatting.percent(utilization)} of the time."

@@ -49,7 +49,10 @@ def _latency_growth(run: Run) -> RunAnswer:
     if _users_at_plateau(levels) > fewer:
         return RunAnswer(None, "Too few numbers of users were measured beyond that point.")
     before, after = map(float, levels["mean_ms"].iloc[-2:])
-    text = f"From {fewer:,} to {most:,} users the mean went from {formatting.duration(before)} to {formatting.duration(after)}."
+    text = (
+        f"From {fewer:,} to {most:,} users the mean went from {formatting.duration(before)} "
+        f"to {formatting.duration(after)}."
+    )
     law = "Little's law: users = throughput × latency. If throughput stays flat, latency grows with the users."
     return RunAnswer((after / before) ** (1 / math.log2(most / fewer)), f"{text} {law}")
 

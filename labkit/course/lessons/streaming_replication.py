@@ -49,7 +49,8 @@ def _slot_limit_outcome(run: Run) -> RunAnswer:
     return RunAnswer(
         _LOST,
         f"{kept}, then the primary deleted that WAL. {rebuilt.node} needed a new base backup, which took "
-        f"{formatting.duration(1e3 * rebuilt.seconds)}; an archive of the WAL would have spared that. By default a slot "
+        f"{formatting.duration(1e3 * rebuilt.seconds)}; an archive of the "
+        "WAL would have spared that. By default a slot "
         "has no limit, and the primary's disk fills up instead.",
     )
 

@@ -62,7 +62,10 @@ def answer(run: Run) -> Answer:
     named = [f"{formatting.number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
     says = f"It reached {' and '.join(named)}."
     if len(curves) > 2 or len(says) > _MAX_HEADING_CHARS:
-        says = f"It reached {formatting.min_to_max(curve.peak_per_s for curve in curves)} requests/s, depending on the arm."
+        says = (
+            f"It reached {formatting.min_to_max(curve.peak_per_s for curve in curves)} "
+            "requests/s, depending on the arm."
+        )
     rounds = min(int(curve.levels["rounds"].loc[curve.peak_users]) for curve in curves)
     few_rounds = [caveats.too_few_rounds(rounds)] if rounds < intervals.MIN_ROUNDS else []
     workload = search_hit_ratio.workload_label(run, run.blocks_of(LoadBlock)[0].workload)
@@ -138,7 +141,10 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
     if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:
         where = "" if len(rising) == len(curves) else f" on {arm_with_article(rising[0].arm)}"
         return f"More than {count(rising[0].max_users, 'user')} may raise it further{where}."
-    return f"It took {_format_users([curve.plateau_users for curve in curves])} to get {formatting.percent(PLATEAU_SHARE)} of that."
+    return (
+        f"It took {_format_users([curve.plateau_users for curve in curves])} to "
+        f"get {formatting.percent(PLATEAU_SHARE)} of that."
+    )
 
 
 def _throughput_fell(run: Run, curve: _ThroughputCurve) -> bool:

@@ -153,7 +153,10 @@ def more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | str:
     pair = next((each for each in pairs if node_counts.get(each.against) != node_counts.get(each.arm)), pairs[0])
     for arm in (pair.against, pair.arm):
         if arm not in fitted:
-            return f"fewer than {scalability_law.MIN_USER_LEVELS} numbers of users were measured on {arm_with_article(arm)}"
+            return (
+                f"fewer than {scalability_law.MIN_USER_LEVELS} numbers of users "
+                f"were measured on {arm_with_article(arm)}"
+            )
         if not fitted[arm].fits:
             return f"the scalability law does not fit {arm_with_article(arm)}"
         nodes, rates = _peak_rates(run, arm)

@@ -168,7 +168,8 @@ def _notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
         )
     if any(fault.endswith("all-behind") for fault in all_cells.loc[all_cells["waited"], "fault"]):
         notes.append(
-            f"Replicas that are held behind receive nothing for {formatting.number(run.parameter('behind_s', float))} s "
+            "Replicas that are held behind receive nothing for "
+            f"{formatting.number(run.parameter('behind_s', float))} s "
             "before the kill. Commits that wait for them stop then, so their outage includes that time."
         )
     if run.parameters.get("hold_writes") and len(_split_by_waiting(all_cells)) > 1:

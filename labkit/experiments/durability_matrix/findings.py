@@ -32,7 +32,7 @@ WAITING_LABELS = {True: "waited for a replica", False: "waited for no replica"}
 def cells(run: Run) -> pd.DataFrame:
     """Return one row per mode, level and fault.
 
-    It has the columns of `labkit.analysis.frames.failover_trials.loss_statistics`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
+    It has the columns of `failover_trials.loss_statistics`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
     trials), rto_max_ms and commit_p50_ms.
     """
     return summarize_by_cell(trials(run), ["mode", "level", "fault"], _time_columns)

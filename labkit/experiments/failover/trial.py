@@ -67,7 +67,7 @@ def run_trial(
 
 
 class TrialSteps:
-    """A trial on a healthy cluster, run step by step: call `run_step` for each of labkit.results.failover_steps.TRIAL in order.
+    """A trial on a healthy cluster, run step by step: call `run_step` for each of `failover_steps.TRIAL` in order.
 
     As a context manager, it stops all writers on exit. `facts` is set by `read_back`.
     """

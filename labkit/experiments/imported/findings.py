@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.formatting import Table, number
 from labkit.analysis.report import tables
@@ -51,3 +52,6 @@ def rounds(run: Run) -> pd.DataFrame:
     if any(block.files for block in imported_blocks(run)):
         columns["files"] = pd.Series([", ".join(block.files) for block in imported_blocks(run)])
     return Table(tables.by_arm(frame, columns, "number"))
+
+
+deprecation.names(__name__)

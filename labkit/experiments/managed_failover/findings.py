@@ -363,7 +363,7 @@ def _recommend_stable(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
 
 
 def _share_at_least(hits: int, total: int) -> float:
-    """Return the lower confidence bound of a proportion, the counterpart of `share_at_most`."""
+    """Return the lower confidence bound of a proportion, the counterpart of `proportion_upper_bound`."""
     return 1 - proportion_upper_bound(total - hits, total)
 
 

@@ -142,7 +142,8 @@ class ManagedFailover(ServerParameters):
         if self.stores == 2:
             problems.append("stores: an etcd of 2 members survives no more losses than one of 1; use 1 or 3")
         problems += [
-            f"presets: {preset!r} is none of {join_list(self.manager)}; there are: {join_list(self._available_presets())}"
+            f"presets: {preset!r} is none of {join_list(self.manager)}; there "
+            f"are: {join_list(self._available_presets())}"
             for preset in self.presets
             if preset not in self._available_presets()
         ]

@@ -104,7 +104,8 @@ def _largest_step_follow_up(run: Run) -> FollowUp:
         step = max(costly, key=lambda step: step.ratio)
         text = (
             f"From {step.before} to {step.after} a commit takes {formatting.number(step.ratio, 2)} times as long "
-            f"({formatting.value_interval(step.low, step.high)}). {len(costly)} of {count(len(steps), 'step')} show a cost."
+            f"({formatting.value_interval(step.low, step.high)}). {len(costly)} "
+            f"of {count(len(steps), 'step')} show a cost."
         )
     elif all(np.isnan(step.low) for step in steps):
         text = f"Unknown: it needs {intervals.MIN_ROUNDS} rounds of two settings that are one step apart."

@@ -253,7 +253,8 @@ def _violation_warnings(all_anomalies: pd.DataFrame) -> list[Caveat]:
     """
     return [
         Caveat(
-            phrase=f"{row.policy} violated its guarantee ({row.scenario}): {ANOMALY_LABELS[row.anomaly]}, {row.count:,} of "
+            phrase=f"{row.policy} violated its guarantee ({row.scenario}): "
+            f"{ANOMALY_LABELS[row.anomaly]}, {row.count:,} of "
             f"{row.chances:,}",
             tag="guarantee violated",
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit._internal import paths
+from labkit._internal import deprecation, paths
 from labkit.analysis.answers import formatting
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide, Stacked
 from labkit.analysis.frames.row_helpers import filter_rows
@@ -73,3 +73,6 @@ def _policy_bars(blocks: pd.DataFrame, measure: str) -> list[Bar]:
         small = f"misses {formatting.percent(missed / reads)}" if missed else ""
         bars.append(Bar(name, middle, formatting.number(middle), small, low, high, "red" if missed else "blue"))
     return bars
+
+
+deprecation.names(__name__)

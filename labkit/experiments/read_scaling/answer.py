@@ -262,7 +262,10 @@ def _describe_quota(run: Run) -> str:
     is_named = len({block.workload for block in counted_blocks(run)}) > 1
     start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
     if row.shows == "nothing" or not _is_large_change(row):
-        return f"{start} {name}throughput {_change_verb(row)} ({formatting.change(row.change)}, CI {formatting.row_interval(row)})."
+        return (
+            f"{start} {name}throughput {_change_verb(row)} ({formatting.change(row.change)}, "
+            f"CI {formatting.row_interval(row)})."
+        )
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
 
 

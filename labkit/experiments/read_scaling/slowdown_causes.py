@@ -119,7 +119,10 @@ def _statement_causes(run: Run) -> Iterator[SlowdownCause]:
             )
         if causes:
             side = replica if explained.ratio > 1 else explained.measured.primary
-            takes = f"{name} takes {formatting.two_digits(max(explained.ratio, 1 / explained.ratio))} times as long on {side.node}"
+            takes = (
+                f"{name} takes {formatting.two_digits(max(explained.ratio, 1 / explained.ratio))} "
+                f"times as long on {side.node}"
+            )
             yield SlowdownCause(
                 causes[0], side is replica, f"{takes}: {'; '.join(_CAUSE_PHRASES[each] for each in causes)}."
             )

@@ -163,7 +163,10 @@ def _slow_replica_follow_up(run: Run) -> list[FollowUp]:
     text = f"No significant gain over {ROUND_ROBIN} on any route."
     if better := [row for row in rows if row.shows == "better"]:
         best = max(better, key=lambda row: row.change or 0.0)
-        text = f"{best.label} serves {paired_changes.assess_gain([best]).short} than {ROUND_ROBIN} ({formatting.row_interval(best)} %)."
+        text = (
+            f"{best.label} serves {paired_changes.assess_gain([best]).short} than "
+            f"{ROUND_ROBIN} ({formatting.row_interval(best)} %)."
+        )
     return [FollowUp(question="What if one replica is slow?", answer=text, section=_STEADY_STATE_SECTION)]
 
 

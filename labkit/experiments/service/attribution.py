@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit._internal.names import direct_arm
 from labkit.analysis.answers import formatting
 from labkit.analysis.formatting import arm_label, format_interval, number, percent, placeholder_table
@@ -126,3 +127,6 @@ def cpu_table(run: Run) -> pd.DataFrame:
     if len(idle := http_service.cpu_per_request(run)["idle_service_cores"].dropna()):
         rows["idle services", "together"] = {"share of a core": formatting.percent(float(idle.mean()))}
     return pd.DataFrame.from_dict(rows, orient="index").fillna("–")
+
+
+deprecation.names(__name__)

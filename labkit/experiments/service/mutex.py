@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pandas as pd
 
-from labkit._internal import names
+from labkit._internal import deprecation, names
 from labkit._internal.names import Policy
 from labkit.analysis import frames
 from labkit.analysis.answers import formatting
@@ -91,3 +91,6 @@ def summary_notes(run: Run) -> list[str]:
 
 def _describe_threads(cost: PickCost) -> str:
     return "alone" if cost.threads == 1 else f"by {count(cost.threads, 'thread')} at once"
+
+
+deprecation.names(__name__)

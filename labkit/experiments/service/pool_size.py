@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit._internal.names import pool_size_arm
 from labkit.analysis.answers import formatting
 from labkit.analysis.formatting import TextTable, count, format_interval, number, placeholder_table
@@ -184,3 +185,6 @@ def _fit_table(fits: str, more: dict[str, str] | None = None) -> pd.DataFrame:
 def _format_estimate(pool: queueing.PoolModel, name: str) -> str:
     low, high = pool.intervals[name]
     return f"{number(1e3 * getattr(pool, name))} ms ({format_interval(1e3 * low, 1e3 * high)})"
+
+
+deprecation.names(__name__)

@@ -163,7 +163,8 @@ def _conflict_follow_up(run: Run) -> list[FollowUp]:
     return [
         FollowUp(
             question="What happens to a long read?",
-            answer=f"{read.node} cancelled it {formatting.duration(1e3 * read.after_s)} after the primary had deleted and "
+            answer=f"{read.node} cancelled it {formatting.duration(1e3 * read.after_s)} "
+            "after the primary had deleted and "
             f"vacuumed its rows (SQLSTATE {read.sqlstate}).",
             section="What happens to a long read on a replica?",
         )

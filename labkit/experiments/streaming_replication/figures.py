@@ -10,6 +10,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
+from labkit._internal import deprecation
 from labkit._internal.units import MIB
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.plots.style import (
@@ -113,3 +114,6 @@ def _stack_panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axe
         sheet.legend(handles, labels, loc="outside upper center", ncols=len(labels), columnspacing=1.2)
     sheet.alt = alt
     return sheet
+
+
+deprecation.names(__name__)

@@ -81,7 +81,8 @@ def attach_cluster(name: str) -> Cluster:
     problems = list(cluster.problems)
     if len(cluster.nodes) < 2:
         problems.append(
-            f"{ATTACH_VARIABLE} names one server: with one address it is unknown which node acknowledged a row; name all "
+            f"{ATTACH_VARIABLE} names one server: with one address it is unknown "
+            "which node acknowledged a row; name all "
             "hosts of the cluster"
         )
     if problems:

@@ -56,7 +56,8 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
     if not is_file and not all(entry.startswith((*_URI_SCHEMES, *_PATRONI_SCHEMES)) for entry in entries):
         # Require URIs: a keyword/value connection string contains spaces itself, so it cannot be split.
         raise BadInput(
-            f"{ATTACH_VARIABLE} takes URIs separated by spaces, such as postgresql://user@host1/labkit, or the path of a "
+            f"{ATTACH_VARIABLE} takes URIs separated by spaces, such as "
+            "postgresql://user@host1/labkit, or the path of a "
             "YAML file (its name ends in .yaml), which may hold connection strings of any form. A space in a password "
             "is written %20"
         )

@@ -141,7 +141,8 @@ class AttachProvider:
                     )
                 except ClusterError as error:
                     problems.append(
-                        f"{' '.join(str(error).split())}; check this server, and what {ATTACH_VARIABLE} says of it: host, "
+                        f"{' '.join(str(error).split())}; check this server, and what "
+                        f"{ATTACH_VARIABLE} says of it: host, "
                         "port, database, user and password"
                     )
                 else:

@@ -54,7 +54,10 @@ def _cpu_problem(text: str, capacity: Capacity) -> str | None:
     if cpus == 0:
         return None
     if not MIN_CPUS <= cpus <= capacity.cpus:
-        return f"{CPUS_VARIABLE}: {text} is out of range, the engine can give a node between {MIN_CPUS} and {capacity.cpus}"
+        return (
+            f"{CPUS_VARIABLE}: {text} is out of range, the engine can give a "
+            f"node between {MIN_CPUS} and {capacity.cpus}"
+        )
     return (
         None if capacity.limits_cpus else f"{CPUS_VARIABLE}: the engine's kernel cannot limit CPU (CFS quota); unset it"
     )
@@ -71,5 +74,8 @@ def _memory_problem(text: str, capacity: Capacity) -> str | None:
         return None
     if not MIN_MEMORY_BYTES <= wanted <= capacity.memory_bytes:
         max_mib = capacity.memory_bytes // MIB
-        return f"{MEMORY_VARIABLE}: {text} is out of range, a node can have between {MIN_MEMORY_BYTES // MIB}m and {max_mib}m"
+        return (
+            f"{MEMORY_VARIABLE}: {text} is out of range, a node can have between "
+            f"{MIN_MEMORY_BYTES // MIB}m and {max_mib}m"
+        )
     return None if capacity.limits_memory else f"{MEMORY_VARIABLE}: the engine's kernel cannot limit memory; unset it"

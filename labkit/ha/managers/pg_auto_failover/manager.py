@@ -218,7 +218,8 @@ def _check_socket_path(spec: ManagedSpec) -> None:
     socket = f"{servers}/pg{spec.replicas + 1}/.s.PGSQL.65535"
     if len(socket.encode()) > MAX_SOCKET_PATH_BYTES:
         raise BadInput(
-            f"the cluster's folder is too deep: the path of a Unix socket has at most {MAX_SOCKET_PATH_BYTES} bytes, {socket} "
+            "the cluster's folder is too deep: the path of a Unix socket has at "
+            f"most {MAX_SOCKET_PATH_BYTES} bytes, {socket} "
             f"has {len(socket.encode())}",
             subject="cluster specification",
             remedy=set_variable("LABKIT_DATA", "a folder with a shorter path"),
