@@ -93,5 +93,5 @@ class Echo:
     def http_checker(self) -> Callable[[HttpResponse, tuple[bytes]], bool]:
         return lambda answer, request: answer.body == request[0]
 
-    def http_judge(self) -> Callable[[object, tuple[bytes]], bool]:
+    def json_checker(self) -> Callable[[object, tuple[bytes]], bool]:
         return lambda parsed, request: f"/{parsed}" == request[0].decode()

@@ -24,8 +24,8 @@ import signal, sys
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 signal.signal(signal.SIGINT, signal.default_int_handler)
 from labkit import cli
-from labkit.course.playground.ui import session as audience, web_server as connections
-audience.LEFT_S, connections.PATIENCE_S = float(sys.argv.pop(1)), float(sys.argv.pop(1))
+from labkit.course.playground.ui import session, web_server
+session.IDLE_TIMEOUT_S, web_server.CLIENT_TIMEOUT_S = float(sys.argv.pop(1)), float(sys.argv.pop(1))
 cli.main()
 """
 
