@@ -82,7 +82,7 @@ def clustered_proportion_interval(found: Sequence[int], trials: Sequence[int]) -
 
 
 def trials_needed(share: float) -> int:
-    """Return how many trials without an event it takes for `proportion_interval` to end below `proportion_interval`."""
+    """Return how many trials without an event it takes for `proportion_interval` to end below `share`."""
     return math.ceil(math.log(1 - _QUANTILE) / math.log1p(-share))
 
 

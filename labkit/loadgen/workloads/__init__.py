@@ -4,7 +4,7 @@ A workload is a small picklable description. `requests` and `checker` run inside
 bytes in PostgreSQL's binary format and cost about a microsecond per request.
 
 A module in this package that sets `OFFERED` to a subclass of `ReadWorkload` becomes a choice for the parameters
-`create_workload` and `workloads`. The parameter classes and the HTTP service import such a module, so it may import only the
+`workload` and `workloads`. The parameter classes and the HTTP service import such a module, so it may import only the
 standard library, base.py and `labkit._internal.names`.
 """
 
