@@ -1,4 +1,4 @@
-"""A replica was told by hand to promote, and is no primary yet: no second one is made beside it."""
+"""Failover while a replica has a pending manual promotion: a second primary is never created."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ def files(node: Node) -> Repairable:
     return node.control
 
 
-def hang_with_a_request(node: Node) -> None:
-    """The file is what `pg_ctl promote` leaves there."""
+def hang_with_promote_request(node: Node) -> None:
+    """Pause the node and leave the `promote` file that `pg_ctl promote` would write."""
     faults.inject(node, "pause")
     files(node).put("promote", "")
 
 
-def test_a_replica_that_hangs_with_a_request_to_promote_is_ended(own_cluster: Cluster) -> None:
+def test_failover_kills_a_hung_replica_that_has_a_promote_request(own_cluster: Cluster) -> None:
     cluster = own_cluster
     pg1, pg2, pg3 = cluster.nodes
     insert(pg1)
     cluster.wait_for_catchup(20)
     faults.inject(pg1, "kill")
-    hang_with_a_request(pg2)
+    hang_with_promote_request(pg2)
     done = on_own("failover")
     assert done.exit_code == 0, done.output
     assert not pg2.control.running()
@@ -43,12 +43,12 @@ def test_a_replica_that_hangs_with_a_request_to_promote_is_ended(own_cluster: Cl
     assert (pg2.role(), pg3.role()) == ("replica", "primary")
 
 
-def test_a_refusal_at_the_fence_leaves_it_a_replica(own_cluster: Cluster) -> None:
+def test_refusal_at_the_fence_step_leaves_the_killed_replica_a_standby(own_cluster: Cluster) -> None:
     pg1, pg2, _ = own_cluster.nodes
     insert(pg1)
     own_cluster.wait_for_catchup(20)
     pg1.control.stop("fast")
-    hang_with_a_request(pg2)
+    hang_with_promote_request(pg2)
     with contextlib.closing(FailoverSteps(own_cluster, pg1, Policy(max_lag_bytes=0))) as steps:
         steps.survey()
         steps.decide()
@@ -64,7 +64,7 @@ def test_a_refusal_at_the_fence_leaves_it_a_replica(own_cluster: Cluster) -> Non
 
 
 def begin_a_slow_promotion(cluster: Cluster) -> None:
-    """pg3 has taken the request, and so deleted its file. It then asks an archive that does not answer."""
+    """Start promoting pg3, which consumes its `promote` file and then blocks in `restore_command`."""
     pg1, _, pg3 = cluster.nodes
     taken = "received promote request"
     slow = f"grep -q 'received promote reques[t]' {pg3.control.describe()['log']} && sleep 60; exit 1"
@@ -75,10 +75,12 @@ def begin_a_slow_promotion(cluster: Cluster) -> None:
     pg1.control.stop("fast")
     with pg3.session() as connection:
         sql.begin_promotion(connection)
-    wait_until(lambda: taken in pg3.control.log_tail() and "promote" not in files(pg3).list_files("."), 20, "it", pg3)
+    wait_until(
+        lambda: taken in pg3.control.log_tail() and "promote" not in files(pg3).list_files("."), 20, "promotion", pg3
+    )
 
 
-def test_a_replica_that_hangs_in_the_middle_of_its_promotion_is_ended(own_cluster: Cluster) -> None:
+def test_failover_kills_a_replica_that_hangs_during_its_promotion(own_cluster: Cluster) -> None:
     begin_a_slow_promotion(own_cluster)
     pg3 = own_cluster.node("pg3")
     faults.inject(pg3, "pause")
@@ -88,9 +90,9 @@ def test_a_replica_that_hangs_in_the_middle_of_its_promotion_is_ended(own_cluste
     assert not pg3.control.running()
 
 
-def test_nobody_is_promoted_beside_one_that_answers_in_the_middle_of_its_promotion(own_cluster: Cluster) -> None:
+def test_failover_is_refused_while_a_responsive_replica_is_being_promoted(own_cluster: Cluster) -> None:
     begin_a_slow_promotion(own_cluster)
     refused = on_own("failover", "--accept-data-loss")
     assert refused.exit_code == 2, refused.output
-    assert "pg3 was told" in refused.stderr
+    assert "pg3 is being promoted" in refused.stderr
     assert own_cluster.node("pg2").role() == "replica"

@@ -1,4 +1,4 @@
-"""Failovers that must not happen, and failovers that are cut off."""
+"""Failovers that must be refused, invalid parameters, and the audit of tampered rows."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.checkers import audit
 
 
-def test_one_failover_at_a_time(own_cluster: Cluster) -> None:
+def test_second_concurrent_failover_is_refused(own_cluster: Cluster) -> None:
     cluster, old = own_cluster, own_cluster.node("pg1")
     with (
         contextlib.closing(FailoverSteps(cluster, old)),
-        pytest.raises(ClusterError, match="under way"),
+        pytest.raises(ClusterError, match="in progress"),
     ):
         FailoverSteps(cluster, old)
 
 
-def test_what_cannot_be_proven_is_refused_and_nothing_is_promoted_until_it_is_overridden(own_cluster: Cluster) -> None:
-    """ANY 1 of two: with one of them gone with the primary, the only copy of a row may be gone."""
+def test_unproven_quorum_is_refused_until_data_loss_is_accepted(own_cluster: Cluster) -> None:
+    """With ANY 1 of two replicas, the one that died with the primary may have been the only one with a row."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     faults.stop_receiving(cluster.node("pg2"))
@@ -62,8 +62,8 @@ def test_a_paused_replica_is_never_promoted(own_cluster: Cluster) -> None:
         failover.run()
 
 
-def test_rows_that_are_tampered_with_are_all_found(cluster: Cluster) -> None:
-    """On a real server: deletions, duplicates and inventions, planted by hand."""
+def test_audit_finds_deleted_duplicated_and_unexpected_rows(cluster: Cluster) -> None:
+    """The defects are planted with SQL on a real server."""
     import pandas as pd
 
     write_load.create_table(cluster, AppendRows(), deadline_s=20)
@@ -86,7 +86,7 @@ def test_rows_that_are_tampered_with_are_all_found(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "message"),
     [
         ({"mode": "ANY 3"}, "ANY 3 .*2 replicas"),
         ({"mode": "SOME 1"}, "not a .*mode"),
@@ -94,12 +94,12 @@ def test_rows_that_are_tampered_with_are_all_found(cluster: Cluster) -> None:
         ({"provider": "attach"}, "attached servers"),
     ],
 )
-def test_what_cannot_be_is_refused_before_anything_starts(values: dict[str, str], said: str) -> None:
-    with pytest.raises(BadInput, match=said):
+def test_invalid_failover_parameters_are_rejected(values: dict[str, str], message: str) -> None:
+    with pytest.raises(BadInput, match=message):
         Failover.build(values)
 
 
-def test_a_matrix_of_impossible_modes_is_refused_at_once() -> None:
+def test_durability_matrix_rejects_a_mode_that_needs_more_replicas() -> None:
     with pytest.raises(BadInput, match=r"ANY 2 .*1 replica"):
         DurabilityMatrix.build({"replicas": 1, "modes": "async,ANY 2"})
     assert len(DurabilityMatrix().cells) == 32

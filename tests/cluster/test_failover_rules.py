@@ -1,4 +1,4 @@
-"""States of a cluster in which the obvious failover would lose commits without a word, or make two primaries."""
+"""Cluster states in which a naive failover would silently lose commits or create two primaries."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, fencing
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
 
-def test_the_last_commit_alone_is_missed(make_cluster: MakeCluster) -> None:
-    """All of the transaction has arrived but the word that it is committed: the last record of the primary's WAL."""
+def test_missing_final_commit_record_counts_as_a_lost_commit(make_cluster: MakeCluster) -> None:
+    """The replica has the entire transaction except its commit record, the last record of the primary's WAL."""
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     insert(pg1)
@@ -42,8 +42,8 @@ def test_the_last_commit_alone_is_missed(make_cluster: MakeCluster) -> None:
     assert pg2.role() == "replica"
 
 
-def test_a_node_that_missed_a_failover_is_no_candidate(make_cluster: MakeCluster) -> None:
-    """Overridden, its history is another than that of the node which it replaces: the two are told apart."""
+def test_node_that_missed_a_failover_is_not_eligible(make_cluster: MakeCluster) -> None:
+    """If it is promoted anyway, its history differs from that of the node it replaces, and rejoin detects this."""
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     insert(pg1)
@@ -51,7 +51,7 @@ def test_a_node_that_missed_a_failover_is_no_candidate(make_cluster: MakeCluster
     faults.inject(pg1, "kill")
     assert on_own("failover").exit_code == 0
     insert(pg2, 20)
-    on_own("up")  # starts pg1, which follows nobody
+    on_own("up")  # starts pg1, which has no upstream
     faults.inject(pg2, "kill")
     refused = on_own("failover")
     assert refused.exit_code == 2, refused.output
@@ -64,11 +64,11 @@ def test_a_node_that_missed_a_failover_is_no_candidate(make_cluster: MakeCluster
     done = on_own("rejoin", "pg2")
     assert done.exit_code == 0, done.output
     cluster.wait_for_catchup(20)
-    assert (rows(pg1), rows(pg2)) == (3, 3), "it has kept nothing of its own"
+    assert (rows(pg1), rows(pg2)) == (3, 3), "pg2 has discarded its unreplicated rows"
 
 
-def test_a_promise_that_one_replica_still_has_proves_nothing(make_cluster: MakeCluster) -> None:
-    """Commits waited for one replica. pg4 was down when that was set, and says two: then one of them would be left."""
+def test_outdated_sync_setting_on_one_replica_does_not_prove_a_quorum(make_cluster: MakeCluster) -> None:
+    """Commits used ANY 1. pg4 was down at that change and still has ANY 2, which would imply a surviving replica."""
     cluster = make_cluster(replicas=3)
     pg1, pg2, pg3, pg4 = cluster.nodes
     cluster.synchronous("ANY", 2, deadline_s=20)
@@ -90,8 +90,8 @@ def test_a_promise_that_one_replica_still_has_proves_nothing(make_cluster: MakeC
     assert "with 5 commits" in done.stderr
 
 
-def test_what_lies_on_a_replica_s_disk_counts(own_cluster: Cluster) -> None:
-    """The only one with the last commits applies them an hour later, and was restarted: it says that it has nothing."""
+def test_unreplayed_wal_on_disk_counts_when_choosing_the_candidate(own_cluster: Cluster) -> None:
+    """Only pg3 has the last commits. It delays replay by an hour and was restarted, so it reports no received WAL."""
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, deadline_s=20)
     insert(pg1)
@@ -108,17 +108,17 @@ def test_what_lies_on_a_replica_s_disk_counts(own_cluster: Cluster) -> None:
     assert rows(pg3) == 9
 
 
-def test_a_replica_that_is_down_is_not_taken_for_the_primary(own_cluster: Cluster) -> None:
-    """The primary hangs meanwhile. It would go on beside another one."""
+def test_stopped_replica_is_not_mistaken_for_the_old_primary(own_cluster: Cluster) -> None:
+    """The real primary hangs meanwhile, and would later resume beside the new one."""
     pg1, pg2, pg3 = own_cluster.nodes
     insert(pg1)
     faults.inject(pg1, "pause")
     pg2.control.stop("fast")
     refused = on_own("failover", "--old", "pg2")
     assert refused.exit_code == 2, refused.output
-    assert "pg2: its files" in refused.stderr
+    assert "pg2: it has a standby.signal" in refused.stderr
     assert pg3.role() == "replica"
-    done = on_own("failover")  # finds the one that is no replica
+    done = on_own("failover")  # finds the node that is not a standby
     assert done.exit_code == 0, done.output
     assert not pg1.control.running()
     pg2.control.start()
@@ -126,7 +126,7 @@ def test_a_replica_that_is_down_is_not_taken_for_the_primary(own_cluster: Cluste
     assert own_cluster.primary() is pg3
 
 
-def test_a_loss_is_counted_from_the_newest_wal_whoever_is_named(own_cluster: Cluster) -> None:
+def test_loss_is_counted_from_the_newest_wal_even_if_the_wrong_node_is_named(own_cluster: Cluster) -> None:
     """pg3 is a replica that is down. Only pg1 has the last commits."""
     pg1, pg2, pg3 = own_cluster.nodes
     insert(pg1)
@@ -142,14 +142,14 @@ def test_a_loss_is_counted_from_the_newest_wal_whoever_is_named(own_cluster: Clu
     ):
         steps.run()
     assert [remedy.arguments for remedy in refused.value.remedies] == [{"old": "pg1"}]
-    assert fencing.write_standby_signal(pg1) == ""  # now its files say no more than those of pg3
+    assert fencing.write_standby_signal(pg1) == ""  # now its files look like a standby's, as those of pg3 do
     done = on_own("failover", "--old", "pg3", "--accept-data-loss")
     assert done.exit_code == 0, done.output
     assert "5 commits; only pg1" in done.stdout
 
 
-def test_what_outlives_the_primary_acknowledges_nothing(make_cluster: MakeCluster) -> None:
-    """The server alone is killed; a backend that is busy does not notice before it has committed."""
+def test_backend_that_outlives_the_postmaster_cannot_acknowledge_a_commit(make_cluster: MakeCluster) -> None:
+    """Only the postmaster is killed. A busy backend would not notice that before it commits."""
     pg1, pg2 = make_cluster(replicas=1).nodes
     insert(pg1)
     outcome: list[str] = []
@@ -179,7 +179,7 @@ def test_what_outlives_the_primary_acknowledges_nothing(make_cluster: MakeCluste
     assert outcome == ["unknown"]
 
 
-def test_a_primary_that_refuses_connections_is_not_dead(cluster: Cluster) -> None:
+def test_failover_is_refused_if_the_primary_only_rejects_connections(cluster: Cluster) -> None:
     pg1 = cluster.node("pg1")
     pid = pg1.control.describe()["pid"]
     with pg1.connect(dbname="postgres") as connection, pg1.connect() as client:
@@ -193,11 +193,11 @@ def test_a_primary_that_refuses_connections_is_not_dead(cluster: Cluster) -> Non
         finally:
             connection.execute("ALTER DATABASE labkit ALLOW_CONNECTIONS true")
     assert pg1.control.describe()["pid"] == pid
-    wait_until(lambda: None not in cluster.roles().values(), 20, "the replicas to let somebody in again")
+    wait_until(lambda: None not in cluster.roles().values(), 20, "the replicas to accept connections again")
 
 
-def test_a_primary_that_serves_again_is_not_ended(cluster: Cluster) -> None:
-    """It hung while the failover was decided, and works when it is to be fenced."""
+def test_primary_that_recovers_before_fencing_is_not_killed(cluster: Cluster) -> None:
+    """The primary hangs while the candidate is chosen, and responds again by the fence step."""
     pg1 = cluster.node("pg1")
     assert isinstance(pg1.control, Killable)
     pid = pg1.control.describe()["pid"]
@@ -221,7 +221,7 @@ def test_a_primary_that_serves_again_is_not_ended(cluster: Cluster) -> None:
         connection.execute("DROP TABLE served_again")
 
 
-def test_what_is_lost_is_said_before_and_after(make_cluster: MakeCluster) -> None:
+def test_lost_commits_are_printed_before_and_after_promotion(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     insert(pg1)
@@ -236,8 +236,8 @@ def test_what_is_lost_is_said_before_and_after(make_cluster: MakeCluster) -> Non
     assert "with 200 commits" in after
 
 
-def test_nothing_waits_for_a_replica_that_applies_later(own_cluster: Cluster) -> None:
-    """Nor for its WAL receiver, which a hanging primary keeps busy: told to stop, it does so an hour later."""
+def test_failover_and_commits_do_not_wait_for_a_delayed_replica(own_cluster: Cluster) -> None:
+    """Nor for its WAL receiver, which a hung primary keeps busy: a request to stop takes effect an hour later."""
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, deadline_s=20)
     insert(pg1)
@@ -255,14 +255,14 @@ def test_nothing_waits_for_a_replica_that_applies_later(own_cluster: Cluster) ->
     assert rows(pg2) == 7
 
 
-def test_a_replay_that_lacks_a_setting_is_not_resumed(make_cluster: MakeCluster) -> None:
-    """pg_wal_replay_resume() would end the only replica that is left."""
+def test_replay_paused_by_low_max_connections_advises_alter_system_not_resume(make_cluster: MakeCluster) -> None:
+    """pg_wal_replay_resume() would shut down the only remaining replica."""
     pg1, pg2 = make_cluster(replicas=1).nodes
     pg1.configure({"max_connections": "310"})
     restart(pg1)
     insert(pg1)
     with pg2.connect() as connection:
-        wait_until(lambda: sql.is_replay_paused(connection), 20, "the replay to stand still", pg2)
+        wait_until(lambda: sql.is_replay_paused(connection), 20, "replay to pause", pg2)
     end = pg1.lsn().furthest
     wait_until(lambda: pg2.lsn().furthest >= end, 20, "the row to be received", pg2)
     faults.inject(pg1, "kill")
@@ -277,16 +277,16 @@ def test_a_replay_that_lacks_a_setting_is_not_resumed(make_cluster: MakeCluster)
     assert rows(pg2) == 1
 
 
-def test_no_commit_waits_for_a_replay_that_the_new_primary_s_settings_will_stop(own_cluster: Cluster) -> None:
-    """pg3 streams, and looks well until it comes to the record that tells of them. No rejoin counts it either."""
+def test_commits_do_not_wait_for_a_replica_whose_max_connections_is_too_low(own_cluster: Cluster) -> None:
+    """pg3 looks healthy until it replays the new primary's settings. A later rejoin must not count it either."""
     pg1, pg2, _ = own_cluster.nodes
     pg2.configure({"max_connections": "310"})
     restart(pg2)
     own_cluster.synchronous("ANY", 2, "remote_apply", deadline_s=20)
     pg1.control.stop("fast")
-    for command, said in [
+    for command, expected in [
         (("failover",), "ALTER SYSTEM SET max_connections = 310 on pg3"),
         (("rejoin", "pg1"), "replication is ANY 1, remote_apply"),
     ]:
-        assert said in on_own(*command).output
+        assert expected in on_own(*command).output
         assert commits(pg2)

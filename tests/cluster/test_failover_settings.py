@@ -1,4 +1,4 @@
-"""Settings in a failover: those that a dead server ran with, those that come back, and those that a candidate needs."""
+"""Settings in a failover: reading a dead server's, restoring them after a rejoin, and checking a candidate's."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from labkit.ha.failover import faults, offline_state
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
 
-def waits_for(node: Node) -> Replication:
+def sync_setting(node: Node) -> Replication:
     with node.session() as connection:
         return sync_replication.read_setting(connection)
 
 
-def test_the_files_of_a_dead_server_say_what_it_ran_with(make_each: MakeCluster) -> None:
-    """Whichever file has it: labkit's own, that of `--set`, or that of ALTER SYSTEM."""
+def test_sync_setting_is_read_from_the_files_of_a_dead_server(make_each: MakeCluster) -> None:
+    """The setting may be in labkit's own file, in that of `--set`, or in that of ALTER SYSTEM."""
     (pg1,) = make_each(replicas=0, settings={"synchronous_standby_names": "ANY 1 (pg2)"}).nodes
-    assert waits_for(pg1) == Replication("ANY", 1, "off")
+    assert sync_setting(pg1) == Replication("ANY", 1, "off")
     faults.inject(pg1, "kill")
     assert offline_state.read_sync_setting(pg1) == Replication("ANY", 1, "off")
     pg1.control.start()
@@ -38,14 +38,14 @@ def test_the_files_of_a_dead_server_say_what_it_ran_with(make_each: MakeCluster)
     assert offline_state.read_sync_setting(pg1) == Replication("ANY", 1, "remote_write")
 
 
-def test_a_lost_disk_says_nothing_though_the_configuration_beside_it_is_left(make_cluster: MakeCluster) -> None:
+def test_sync_setting_is_unknown_if_the_data_directory_is_lost(make_cluster: MakeCluster) -> None:
     (pg1,) = make_cluster(replicas=0).nodes
     faults.inject(pg1, "kill")
     lose_disk(pg1)
     assert offline_state.read_sync_setting(pg1) is None
 
 
-def test_a_stopped_replica_follows_whom_its_configuration_names(make_cluster: MakeCluster) -> None:
+def test_stopped_replica_is_detached_unless_a_config_file_sets_primary_conninfo(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     pg2.configure({"primary_conninfo": None})
@@ -56,13 +56,13 @@ def test_a_stopped_replica_follows_whom_its_configuration_names(make_cluster: Ma
     assert detached_reason(pg2, []) is None
 
 
-def test_a_level_that_was_reset_on_the_primary_proves_no_quorum(make_cluster: MakeCluster) -> None:
+def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     insert(pg1)
     pg1.configure({"synchronous_commit": None})
-    wait_until(lambda: waits_for(pg1).level == "off", 20, "the reload", pg1)
+    wait_until(lambda: sync_setting(pg1).level == "off", 20, "the reload", pg1)
     faults.stop_receiving(pg2)
     with pg1.session() as connection:
         for n in range(20):
@@ -76,7 +76,7 @@ def test_a_level_that_was_reset_on_the_primary_proves_no_quorum(make_cluster: Ma
 
 
 @pytest.mark.parametrize("level", ["local", "off"])
-def test_sessions_that_ask_for_a_replica_get_one_again_after_a_rejoin(make_cluster: MakeCluster, level: Level) -> None:
+def test_rejoin_restores_synchronous_standbys_at_levels_local_and_off(make_cluster: MakeCluster, level: Level) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, level, deadline_s=20)
@@ -84,10 +84,10 @@ def test_sessions_that_ask_for_a_replica_get_one_again_after_a_rejoin(make_clust
     assert on_own("failover").exit_code == 0
     assert f"replication is ANY 1, {level}" in on_own("rejoin", "pg1").stdout
     wanted = Replication("ANY", 1, level)
-    wait_until(lambda: waits_for(pg1) == waits_for(pg2) == wanted, 20, "both to have it")
+    wait_until(lambda: sync_setting(pg1) == sync_setting(pg2) == wanted, 20, "both to have it")
 
 
-def test_what_only_the_primary_was_set_to_outlives_it(own_cluster: Cluster) -> None:
+def test_sync_setting_made_only_on_the_primary_is_restored_after_rejoin(own_cluster: Cluster) -> None:
     pg1 = own_cluster.node("pg1")
     pg1.configure({"synchronous_standby_names": "ANY 1 (pg2, pg3)"})
     faults.inject(pg1, "kill")
@@ -96,7 +96,7 @@ def test_what_only_the_primary_was_set_to_outlives_it(own_cluster: Cluster) -> N
 
 
 def stop_with_a_delay(cluster: Cluster) -> None:
-    """pg2 misses a commit, at which its replay will wait. It is stopped: while it waits, it does not connect again."""
+    """Make pg2 miss a commit that will delay its replay. Stop pg2 first: it does not reconnect during the delay."""
     pg1, pg2 = cluster.nodes
     insert(pg1)
     cluster.wait_for_catchup(20)
@@ -115,7 +115,7 @@ def start_and_receive(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("then", ["nothing", "lowered again", "disk lost", "WAL unreadable"])
-def test_a_setting_that_replay_has_yet_to_come_to_is_found_before_the_fence(
+def test_max_connections_increase_in_unreplayed_wal_is_detected_before_fencing(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
     cluster = make_cluster(replicas=1)
@@ -135,7 +135,7 @@ def test_a_setting_that_replay_has_yet_to_come_to_is_found_before_the_fence(
         refused = on_own("failover", "--accept-data-loss")
     assert refused.exit_code == 2, refused.output
     assert "ALTER SYSTEM SET max_connections = 310 on pg2" in refused.stderr
-    assert not offline_state.has_standby_signal(pg1), "it can be started as the primary"
+    assert not offline_state.has_standby_signal(pg1), "pg1 can still start as the primary"
     if then != "WAL unreadable":
         with pytest.raises(ClusterError, match="max_connections = 310"):
             pg2.promote(5)
@@ -157,7 +157,7 @@ def without_waldump_of(node: Node) -> Callable[..., str]:
     return failing
 
 
-def test_a_setting_that_never_reached_the_candidate_does_not_stop_it(make_cluster: MakeCluster) -> None:
+def test_max_connections_increase_that_the_candidate_never_received_allows_promotion(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     stop_with_a_delay(cluster)

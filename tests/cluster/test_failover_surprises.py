@@ -1,4 +1,4 @@
-"""A second thing goes wrong beside the primary's end: what is lost is still said, and commits still end."""
+"""A second fault accompanies the loss of the primary: lost commits are still reported, and new commits complete."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def data(node: Node) -> Path:
     return Path(node.control.data)
 
 
-def test_a_node_that_never_rejoined_proves_nothing_when_the_primary_s_disk_is_gone(make_cluster: MakeCluster) -> None:
+def test_stale_node_is_not_promoted_when_the_disk_of_the_primary_is_lost(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
@@ -40,7 +40,7 @@ def test_a_node_that_never_rejoined_proves_nothing_when_the_primary_s_disk_is_go
     assert pg1.role() == "replica"
 
 
-def test_what_the_primary_acknowledged_beside_one_promoted_by_hand_is_counted(own_cluster: Cluster) -> None:
+def test_commits_acknowledged_after_a_manual_promotion_are_counted_as_lost(own_cluster: Cluster) -> None:
     pg1, pg2, _ = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     insert(pg1)
@@ -53,7 +53,7 @@ def test_what_the_primary_acknowledged_beside_one_promoted_by_hand_is_counted(ow
     assert rows(pg2) == 1
 
 
-def test_damage_is_not_taken_for_the_end_of_the_primary_s_wal(make_cluster: MakeCluster) -> None:
+def test_corrupt_wal_is_not_mistaken_for_the_end_of_wal(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     with pg1.session() as connection:
@@ -69,10 +69,10 @@ def test_damage_is_not_taken_for_the_end_of_the_primary_s_wal(make_cluster: Make
             wal.write(byte * 64)
         assert re.search("pg2 .*not known", on_own("failover").stderr)
     assert on_own("failover", "--accept-data-loss").exit_code == 0
-    assert "may throw away" in on_own("replicas", "rebuild", "pg1").stderr
+    assert "may discard" in on_own("replicas", "rebuild", "pg1").stderr
 
 
-def test_commits_of_a_session_that_waited_for_nobody_are_told(make_cluster: MakeCluster) -> None:
+def test_lost_asynchronous_commits_are_reported_despite_a_proven_quorum(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
@@ -84,7 +84,7 @@ def test_commits_of_a_session_that_waited_for_nobody_are_told(make_cluster: Make
     assert re.search("3 commits: none .*unless", on_own("failover").stdout)
 
 
-def test_a_quorum_on_a_replica_that_may_not_be_promoted_says_how_much_is_lost(own_cluster: Cluster) -> None:
+def test_refusal_reports_lost_commits_if_only_an_ineligible_replica_has_them(own_cluster: Cluster) -> None:
     pg1, pg2, _ = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     insert(pg1)
@@ -108,8 +108,8 @@ def test_no_commit_waits_for_a_replica_that_fails_during_the_failover(own_cluste
     assert commits(pg2)
 
 
-def test_a_replica_whose_wal_is_gone_keeps_nobody_from_being_promoted(make_cluster: MakeCluster) -> None:
-    """Nor does the level fall to that of a candidate which missed its change."""
+def test_replica_whose_wal_was_recycled_does_not_block_the_failover(make_cluster: MakeCluster) -> None:
+    """Also, synchronous_commit does not fall to the value on a candidate that missed the change."""
     cluster = make_cluster(settings={"wal_keep_size": "0"})
     pg1, pg2, pg3 = cluster.nodes
     cluster.synchronous("ANY", 1, "remote_apply", deadline_s=20)
@@ -128,7 +128,7 @@ def test_a_replica_whose_wal_is_gone_keeps_nobody_from_being_promoted(make_clust
     assert "replication is ANY 1, remote_apply" in on_own("rejoin", "pg3").stdout
 
 
-def test_a_promise_that_stays_lowered_after_a_rejoin_proves_nothing(own_cluster: Cluster) -> None:
+def test_quorum_that_stays_lowered_after_a_rejoin_is_not_proven(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 2, "on", deadline_s=20)
     pg1.control.stop("fast")
@@ -142,12 +142,12 @@ def test_a_promise_that_stays_lowered_after_a_rejoin_proves_nothing(own_cluster:
     lose_disk(pg2)
     pg3.control.start()
     pg3.wait_ready(30)
-    said = on_own("failover")
-    assert pg3.role() == "replica", said.stdout
-    assert "quorum cannot" in said.stderr
+    refused = on_own("failover")
+    assert pg3.role() == "replica", refused.stdout
+    assert "quorum cannot" in refused.stderr
 
 
-def test_a_refusal_sends_the_others_back_though_one_has_died(own_cluster: Cluster) -> None:
+def test_refused_failover_reconnects_surviving_replicas_to_the_primary(own_cluster: Cluster) -> None:
     pg1, pg2, _ = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     assert isinstance(pg1.control, Killable)

@@ -1,4 +1,4 @@
-"""A student tries more replicas in one lesson, and goes on to the next."""
+"""A student adds replicas in one lesson, then continues with a lesson that needs fewer."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from labkit.ha import leases
 
 
 @pytest.mark.long
-def test_a_cluster_of_runs_is_recreated_with_fewer_replicas_and_one_of_the_user_s_is_not() -> None:
+def test_cluster_is_recreated_with_fewer_replicas_unless_the_user_created_it() -> None:
     try:
         for replicas in (1, 0):
             with leases.lease_cluster(

@@ -1,4 +1,4 @@
-"""What a load gives up ends on the server too, also a commit that waits for a replica which is not there."""
+"""Statements that a load abandons also end on the server, including commits that wait for an absent replica."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ INSERT = "INSERT INTO appended VALUES (1, '');"
 
 
 @contextlib.contextmanager
-def commits_wait(primary: Node) -> Iterator[None]:
+def blocked_commits(primary: Node) -> Iterator[None]:
     primary.configure({"synchronous_standby_names": "nobody", "synchronous_commit": "on"})
     try:
-        wait_until(lambda: hangs(primary), 20, "commits to wait")
+        wait_until(lambda: commit_blocks(primary), 20, "commits to wait")
         yield
     finally:
         primary.configure({"synchronous_standby_names": None, "synchronous_commit": None})
 
 
-def hangs(primary: Node) -> bool:
+def commit_blocks(primary: Node) -> bool:
     with contextlib.closing(primary.connect()) as connection:
         connection.pgconn.send_query(b"SELECT pg_logical_emit_message(true, 'a', 'commit')")
         state = "SELECT wait_event FROM pg_stat_activity WHERE pid = %s AND wait_event IN ('SyncRep', 'ClientRead')"
@@ -88,7 +88,7 @@ def writes(primary: Node, tmp_path: Path) -> LoadSpec:
     ["", f"BEGIN;\n{INSERT}\nEND;", f"\\startpipeline\n{INSERT}\n\\syncpipeline\n{INSERT}\n\\endpipeline"],
     ids=["rows", "script", "pipeline"],
 )
-def test_commits_that_wait_do_not_pile_up_and_none_is_acknowledged(
+def test_blocked_commits_do_not_accumulate_and_are_never_acknowledged(
     primary: Node, writes: LoadSpec, script: str
 ) -> None:
     if script:
@@ -97,26 +97,26 @@ def test_commits_that_wait_do_not_pile_up_and_none_is_acknowledged(
         )
     seen: set[int] = set()
 
-    def given_up_thrice() -> bool:
+    def abandoned_three_times() -> bool:
         seen.update(now := waiting(primary))
         assert len(now) <= 2 * WRITERS
         return len(seen) > 3 * WRITERS
 
-    with commits_wait(primary):
+    with blocked_commits(primary):
         ended = in_background(writes)
         try:
-            wait_until(given_up_thrice, 30, "commits to be given up", interval_s=0.1)
+            wait_until(abandoned_three_times, 30, "commits to be abandoned", interval_s=0.1)
         finally:
             assert writes.stop_file
             writes.stop_file.touch()
             _, ops = ended()
-        wait_until(lambda: not backends(primary), 30, "nothing to be left")
+        wait_until(lambda: not backends(primary), 30, "all backends to exit")
     assert "unknown" in set(ops["outcome"])
     assert "ok" not in set(ops["outcome"])
 
 
-def test_no_more_connections_are_opened_where_a_cancel_request_ends_nothing(primary: Node, writes: LoadSpec) -> None:
-    """As where the disk hangs."""
+def test_connections_are_capped_when_cancel_requests_have_no_effect(primary: Node, writes: LoadSpec) -> None:
+    """Stopped backends imitate a hung disk."""
     stuck: set[int] = set()
 
     def both_stuck() -> bool:
@@ -126,7 +126,7 @@ def test_no_more_connections_are_opened_where_a_cancel_request_ends_nothing(prim
                 stuck.add(pid)
         return len(stuck & set(waiting(primary))) >= 2
 
-    with commits_wait(primary):
+    with blocked_commits(primary):
         try:
             with running_load(replace(writes, targets=targets([primary], 1), timeout_s=0.7)) as load:
                 wait_until(both_stuck, 30, "two backends that do not end")
@@ -136,34 +136,34 @@ def test_no_more_connections_are_opened_where_a_cancel_request_ends_nothing(prim
             for pid in stuck:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGCONT)
-    assert "has not ended" in load.result.problems[records.CANNOT_CONNECT]
+    assert "is still running statements" in load.result.problems[records.CANNOT_CONNECT]
 
 
-def test_sessions_leave_no_commit_waiting_and_a_cancelled_wait_is_no_acknowledgement(
+def test_sessions_leave_no_blocked_commit_and_record_a_cancelled_wait_as_unknown(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     primary, run = cluster.primary(), RunStore(tmp_path).create("read-consistency", {})
     asked = SessionWorkload(2, 0, 2, 1, ("on",), after_write_s=0, wait_s=0, warmup_s=0, timeout_s=60, seed=1)
     registers.create_table(cluster, 4)
-    with ThreadPoolExecutor(1) as here, commits_wait(primary), primary.session() as operator:
+    with ThreadPoolExecutor(1) as here, blocked_commits(primary), primary.session() as operator:
         generators = GeneratorPool(1, here)
         with background_sessions(cluster, run, generators, "primary-only", asked, 0, []) as load:
             first, *_ = wait_until(lambda: waiting(primary), 20, "a commit to wait")
             operator.execute("SELECT pg_cancel_backend(%s)", [first])
             done = f"SELECT sum(version) FROM {registers.TABLE}"
             wait_until(lambda: operator.execute(done).fetchone() == (1,) and first in waiting(primary), 20, "the next")
-        wait_until(lambda: not backends(primary), 30, "nothing to be left")
+        wait_until(lambda: not backends(primary), 30, "all backends to exit")
     registers.drop_table(cluster)
     assert load.result is not None
     assert load.result.sqlstates == {records.COMMIT_WARNING: 1}
     assert set(run.table("sessions").query("op == 'write'")["outcome"]) == {"unknown"}
 
 
-def test_the_table_goes_though_commits_of_a_killed_generator_still_lock_it(cluster: Cluster) -> None:
+def test_scratch_table_is_dropped_despite_locks_of_a_killed_generator(cluster: Cluster) -> None:
     primary = cluster.primary()
     with contextlib.ExitStack() as afterwards, primary.session() as connection:
         with scratch_table(cluster):
-            afterwards.enter_context(commits_wait(primary))
+            afterwards.enter_context(blocked_commits(primary))
             with contextlib.closing(psycopg.connect(primary.conninfo())) as killed:
                 killed.pgconn.send_query(f"INSERT INTO {TABLE} VALUES (1, '')".encode())
                 left = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"

@@ -1,4 +1,4 @@
-"""The load generator records what happened: a stall, a server against itself, a rate that a server cannot serve."""
+"""The load generator measures correctly: a stall, a server compared with itself, and a rate above capacity."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def sleep_in_every_request(monkeypatch: pytest.MonkeyPatch, seconds: float) -> N
 @pytest.mark.parametrize(
     "arrivals", [OpenLoop(200, "constant"), ClosedLoop(4, think_s=4 / 200)], ids=["open", "closed"]
 )
-def test_a_stall_delays_every_due_request_of_an_open_load_and_one_for_each_user_of_a_closed_one(
+def test_stall_delays_every_due_request_in_open_loop_but_one_per_user_in_closed_loop(
     load: LoadSpec, cluster: Cluster, arrivals: OpenLoop | ClosedLoop
 ) -> None:
     with running_load(replace(load, arrivals=arrivals, timeout_s=60)) as running:
@@ -52,7 +52,7 @@ def test_a_stall_delays_every_due_request_of_an_open_load_and_one_for_each_user_
 
 
 @pytest.mark.usefixtures("lab_data", "steady")
-def test_the_experiment_stalls_the_server_and_compares_it_with_itself() -> None:
+def test_measuring_honestly_records_a_stall_and_self_comparisons() -> None:
     p = MeasuringHonestly.build(
         {"cluster": "own-honest", "replicas": 0, "users": 2000, "connections": 8, "vus": 2, "rate": 200}
         | {"comparisons": 2, "pairs": 3, "pair_block_s": 0.1, "warmup_s": 0.05, "block_s": 2, "little_levels": "1"}
@@ -64,7 +64,7 @@ def test_the_experiment_stalls_the_server_and_compares_it_with_itself() -> None:
 
 
 @pytest.mark.usefixtures("lab_data", "steady")
-def test_the_search_ends_between_a_rate_that_holds_and_one_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_throughput_search_ends_between_a_sustained_rate_and_a_failed_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """2 connections and 100 ms per request serve 20 requests per second at most."""
     sleep_in_every_request(monkeypatch, 0.1)
     p = MaxThroughput.build(
@@ -80,7 +80,7 @@ def test_the_search_ends_between_a_rate_that_holds_and_one_that_fails(monkeypatc
 
 
 @pytest.mark.usefixtures("lab_data", "steady")
-def test_a_rate_of_requests_that_take_longer_than_the_warm_up_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_is_sustained_when_requests_take_longer_than_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
     sleep_in_every_request(monkeypatch, 0.7)
     p = MaxThroughput.build(
         {"cluster": "own-search", "replicas": 0, "users": 2000, "connections": 40, "rate_low": 30, "rate_high": 31}

@@ -1,4 +1,4 @@
-"""Load over HTTP against a real server: right answers, wrong ones, refusals, and servers that hang up or hang."""
+"""Load over HTTP against a real server: correct, wrong and error responses, and closed connections."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SERVICE = Path(__file__).parent.parent / "users_service.py"
 
 @pytest.fixture(scope="module")
 def service() -> Iterator[str]:
-    """The address of a service of the users of `DATA`, in a process of its own."""
+    """The URL of a service for the users of `DATA`, which runs in its own process."""
     with socket.create_server(("127.0.0.1", 0), backlog=256) as listening:
         file = listening.fileno()
         words = [sys.executable, SERVICE, str(DATA.users), DATA.locale, str(file)]
@@ -37,26 +37,26 @@ def service() -> Iterator[str]:
             try:
                 url = "http://{}:{}".format(*listening.getsockname())
                 with urlopen(f"{url}/right/user/search?first_name=A&last_name=B", timeout=60):
-                    yield url  # it answers
+                    yield url  # the service is ready
             finally:
                 process.kill()
 
 
 @pytest.fixture
-def asking(service: str, tmp_path: Path) -> LoadSpec:
-    """Ten users who ask the service for half a second, on a connection each."""
+def http_load(service: str, tmp_path: Path) -> LoadSpec:
+    """A half-second load of ten users, each with its own connection."""
     return load_on(f"{service}/right", GetUser(DATA), tmp_path / "run", users=10)
 
 
-def answering(spec: LoadSpec, how: str) -> LoadSpec:
-    """The same load on the service that answers so, see users_service.py."""
+def with_variant(spec: LoadSpec, how: str) -> LoadSpec:
+    """Return the same load against the service variant `how`; see users_service.py."""
     return replace(spec, targets=tuple(replace(t, conninfo=t.conninfo.replace("right", how)) for t in spec.targets))
 
 
 @pytest.mark.parametrize("how", ["right", "chunked", "closing"])
-def test_every_right_answer_is_recorded(asking: LoadSpec, how: str) -> None:
-    """Also where the answer comes in chunks, and where the server ends the connection with each."""
-    result, ops = drive(answering(replace(asking, checked_share=0.5), how))
+def test_every_correct_response_is_recorded(http_load: LoadSpec, how: str) -> None:
+    """Also with chunked responses, and when the server closes the connection after each response."""
+    result, ops = drive(with_variant(replace(http_load, checked_share=0.5), how))
     assert not result.sqlstates, result.problems
     assert result.requests == len(ops) >= 10
     assert set(ops["node"]) == {"service"}
@@ -64,15 +64,15 @@ def test_every_right_answer_is_recorded(asking: LoadSpec, how: str) -> None:
 
 
 @pytest.mark.parametrize("hit_ratio", [0.0, 1.0])
-def test_searches_over_http_hit_and_miss_as_asked(asking: LoadSpec, hit_ratio: float) -> None:
-    result, ops = drive(replace(asking, workload=SearchUsers(DATA, hit_ratio), checked_share=0.5))
+def test_searches_over_http_match_the_hit_ratio(http_load: LoadSpec, hit_ratio: float) -> None:
+    result, ops = drive(replace(http_load, workload=SearchUsers(DATA, hit_ratio), checked_share=0.5))
     assert not result.sqlstates, result.problems
     assert ((ops["rows"] > 0) == bool(hit_ratio)).all()
 
 
-def test_the_times_of_a_checked_request_add_up(asking: LoadSpec) -> None:
-    _, ops = drive(replace(asking, checked_share=0.5))
-    timings = Tables(asking.part.parent.parent).table("timings")
+def test_timing_phases_of_a_checked_request_sum_to_its_latency(http_load: LoadSpec) -> None:
+    _, ops = drive(replace(http_load, checked_share=0.5))
+    timings = Tables(http_load.part.parent.parent).table("timings")
     assert len(timings) == pytest.approx(len(ops) / 2, rel=0.5, abs=5)
     parts = timings[["wait_ns", "way_in_ns", "handler_ns", "pool_ns", "query_ns", "way_out_ns"]]
     assert (parts >= 0).all(axis=None)
@@ -83,30 +83,30 @@ def test_the_times_of_a_checked_request_add_up(asking: LoadSpec) -> None:
 
 
 @pytest.mark.parametrize(("how", "sqlstate"), [("busy", "LK503"), ("absent", "LK404"), ("other", records.WRONG_ANSWER)])
-def test_a_refusal_or_another_answer_is_a_failed_request(asking: LoadSpec, how: str, sqlstate: str) -> None:
-    result, ops = drive(answering(asking, how))
+def test_error_status_or_wrong_response_is_a_failed_request(http_load: LoadSpec, how: str, sqlstate: str) -> None:
+    result, ops = drive(with_variant(http_load, how))
     assert set(ops["sqlstate"]) == {sqlstate}
     assert set(ops["outcome"]) == {"fail"}
     assert result.problems[sqlstate].startswith("service: ")
 
 
-def test_a_look_at_the_json_finds_what_looks_right(asking: LoadSpec) -> None:
-    result, ops = drive(answering(replace(asking, checked_share=0.5), "changed"))
+def test_json_check_detects_a_plausible_but_wrong_response(http_load: LoadSpec) -> None:
+    result, ops = drive(with_variant(replace(http_load, checked_share=0.5), "changed"))
     assert set(result.sqlstates) == {records.WRONG_ANSWER}
     assert (ops["outcome"] == "fail").mean() == pytest.approx(0.5, abs=0.25)
 
 
-def test_an_open_load_over_http_counts_from_the_schedule(asking: LoadSpec) -> None:
-    result, ops = drive(replace(asking, arrivals=OpenLoop(100, "constant")))
+def test_open_loop_over_http_measures_from_the_scheduled_time(http_load: LoadSpec) -> None:
+    result, ops = drive(replace(http_load, arrivals=OpenLoop(100, "constant")))
     assert 1 < len(ops) <= 51
     assert ops["start_ns"].sort_values().diff().dropna().tolist() == pytest.approx([1e7] * (len(ops) - 1), abs=10)
     assert not result.sqlstates
 
 
-def test_what_cannot_be_asked_over_http_is_refused_before_anything_starts(asking: LoadSpec) -> None:
+def test_unsupported_or_unreachable_http_load_fails_before_it_starts(http_load: LoadSpec) -> None:
     with pytest.raises(BadInput, match=r"append-rows .*HTTP"):
-        run_load(replace(asking, workload=AppendRows()))
+        run_load(replace(http_load, workload=AppendRows()))
     with pytest.raises(BadInput, match="one protocol"):
-        run_load(replace(asking, targets=(*asking.targets, Target("pg1", "host=127.0.0.1", 1))))
+        run_load(replace(http_load, targets=(*http_load.targets, Target("pg1", "host=127.0.0.1", 1))))
     with pytest.raises(LoadError, match=r"service: connection 1 of 10 .*refused"):
-        run_load(replace(asking, targets=ServiceEndpoint("http://127.0.0.1:1", 10).targets))
+        run_load(replace(http_load, targets=ServiceEndpoint("http://127.0.0.1:1", 10).targets))

@@ -1,4 +1,4 @@
-"""Load over HTTP on servers that close, die, hang or answer in pieces: failures are records, and the load goes on."""
+"""HTTP servers that close, die, hang or respond in fragments: failures are recorded, and the load continues."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Start = Callable[[Behaviour], Scripted]
 
 
 def echoes(server: Scripted, folder: Path, **changes: Any) -> LoadSpec:
-    """Users who ask for an echo; it is no JSON to look at."""
+    """Build a load of echo requests. The responses are not JSON, so none is checked."""
     return load_on(server.url, Echo(), folder / "run", **({"checked_share": 0} | changes))
 
 
@@ -30,7 +30,7 @@ def echo(connection: socket.socket, path: bytes) -> None:
     connection.sendall(answer(path))
 
 
-def test_an_answer_in_slow_pieces_is_one_answer(scripted: Start, tmp_path: Path) -> None:
+def test_fragmented_response_is_reassembled(scripted: Start, tmp_path: Path) -> None:
     def slowly(connection: socket.socket, path: bytes) -> None:
         whole = b"HTTP/1.1 103 Early Hints\r\n\r\n" + answer(path)
         for begin in range(0, len(whole), 9):
@@ -42,8 +42,8 @@ def test_an_answer_in_slow_pieces_is_one_answer(scripted: Start, tmp_path: Path)
     assert len(ops) >= 5
 
 
-def test_a_connection_closed_between_two_requests_is_no_error(scripted: Start, tmp_path: Path) -> None:
-    """The server hangs up after each answer and does not say so: a user who thinks finds it closed."""
+def test_connection_closed_between_requests_is_not_an_error(scripted: Start, tmp_path: Path) -> None:
+    """The server closes the connection after each response without notice, during the user's think time."""
 
     def once(connection: socket.socket, path: bytes) -> None:
         echo(connection, path)
@@ -56,7 +56,7 @@ def test_a_connection_closed_between_two_requests_is_no_error(scripted: Start, t
     assert server.accepted >= len(load.ops) >= 3
 
 
-def test_a_connection_closed_under_a_request_is_one(scripted: Start, tmp_path: Path) -> None:
+def test_connection_closed_during_a_response_is_an_error(scripted: Start, tmp_path: Path) -> None:
     def seventh_fails(connection: socket.socket, path: bytes) -> None:
         if int(path[1:]) % 7 == 3:
             connection.sendall(answer(path)[:-1])
@@ -71,7 +71,7 @@ def test_a_connection_closed_under_a_request_is_one(scripted: Start, tmp_path: P
     assert "the middle" in result.problems[records.CONNECTION_LOST]
 
 
-def test_a_server_that_hangs_costs_the_deadline(scripted: Start, tmp_path: Path) -> None:
+def test_request_to_a_hung_server_fails_at_the_deadline(scripted: Start, tmp_path: Path) -> None:
     def seventh_hangs(connection: socket.socket, path: bytes) -> None:
         if int(path[1:]) % 7 != 3:
             echo(connection, path)
@@ -83,7 +83,7 @@ def test_a_server_that_hangs_costs_the_deadline(scripted: Start, tmp_path: Path)
     assert 0.2e9 <= late["latency_ns"].min() <= 2e9
 
 
-def test_a_server_that_dies_and_comes_back(scripted: Start, tmp_path: Path) -> None:
+def test_users_reconnect_after_the_server_restarts(scripted: Start, tmp_path: Path) -> None:
     server = scripted(echo)
     with running_load(echoes(server, tmp_path, users=20)) as load:
         wait_until(lambda: server.accepted == 20, 30, "all users to connect")  # one that is accepted late would survive
@@ -99,7 +99,7 @@ def test_a_server_that_dies_and_comes_back(scripted: Start, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("extra", [b"more", answer(b"/more")])
-def test_more_than_an_answer_is_no_answer(scripted: Start, tmp_path: Path, extra: bytes) -> None:
+def test_extra_bytes_after_a_response_are_a_protocol_error(scripted: Start, tmp_path: Path, extra: bytes) -> None:
     server = scripted(lambda connection, path: connection.sendall(answer(path) + extra))
     result, _ = drive(echoes(server, tmp_path))
     assert set(result.sqlstates) == {records.CONNECTION_LOST}

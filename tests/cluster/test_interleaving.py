@@ -32,7 +32,7 @@ def scripted(tmp_path, statement, **more):
     return labkit.run("read-scaling", **SMALL | ONE_ROUND | {"workload": script} | more)
 
 
-def test_turns_find_a_known_difference_and_every_figure_uses_them(tmp_path, steady):
+def test_interleaved_turns_detect_a_known_difference_and_feed_every_figure(tmp_path, steady):
     steady.never_skip_turns()
     steady.set_terms(pause_s=0)
     slower_on_replicas = "SELECT pg_sleep(CASE WHEN pg_is_in_recovery() THEN 0.02 ELSE 0.002 END);"
@@ -47,7 +47,7 @@ def test_turns_find_a_known_difference_and_every_figure_uses_them(tmp_path, stea
     assert [decision.verdict for decision in labkit.expect(run, "requests/s > -10 %").worst_first] == ["broken"]
 
 
-def test_turns_are_the_default_short_blocks_keep_every_metric_and_an_impossible_quota_is_left_out(steady):
+def test_default_run_interleaves_keeps_all_metrics_and_skips_an_impossible_quota(steady):
     steady.never_skip_turns()
     run = labkit.run("read-scaling", **SMALL, duration_s=1.5, quota_cpus=64)
     assert run.record.interleaved[-1].skipped in run.answer.heading
@@ -65,7 +65,7 @@ def test_turns_are_the_default_short_blocks_keep_every_metric_and_an_impossible_
     ("statement", "more", "reason"),
     [("SELECT pg_sleep(0.1);", {"vus": 4}, "too long"), ("SELECT 1;", {"think_s": 0.1}, "think time")],
 )
-def test_rounds_replace_turns_that_cannot_work(tmp_path, statement, more, reason):
+def test_comparison_falls_back_to_rounds_for_slow_requests_or_think_time(tmp_path, statement, more, reason):
     run = scripted(tmp_path, statement, **more)
     assert reason in run.record.interleaved[0].skipped
     assert any(reason in note for note in run.answer.notes)

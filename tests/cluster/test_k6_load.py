@@ -1,4 +1,4 @@
-"""k6 as the load generator, on a real service: its summary becomes a block, and it ends when the lab does."""
+"""k6 as the load generator on a real service: its summary becomes a block, and it exits with labkit."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def generators() -> Iterator[GeneratorPool]:
         yield started
 
 
-def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: GeneratorPool, tmp_path: Path) -> None:
+def test_k6_block_appears_in_the_standard_tables(service: Service, generators: GeneratorPool, tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
     through = ServiceEndpoint(service.url, 10, behind=("pg2", "pg3"))
     with Progress("measuring", 2, "s") as bar:
@@ -60,14 +60,12 @@ def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: G
 
 @pytest.fixture
 def spec(tmp_path: Path) -> LoadSpec:
-    """A load that goes on until it is stopped, on an address where nothing answers."""
+    """A load that runs until it is stopped, against an address where nothing listens."""
     nowhere = Target("service", "http://127.0.0.1:9", 2)
     return a_spec(GetUser(DATA), [nowhere], ClosedLoop(2, think_s=0.1), tmp_path, duration_s=60)
 
 
-def test_what_k6_cannot_be_asked_is_refused_and_so_is_its_absence(
-    spec: LoadSpec, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_open_loop_load_and_missing_k6_are_rejected(spec: LoadSpec, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(BadInput, match="fixed number"):
         k6.run_load(replace(spec, arrivals=OpenLoop(10)))
     monkeypatch.setenv("PATH", "")
@@ -75,7 +73,7 @@ def test_what_k6_cannot_be_asked_is_refused_and_so_is_its_absence(
         k6.run_load(spec)
 
 
-def test_failed_requests_are_counted_and_a_stop_file_ends_it(spec: LoadSpec, tmp_path: Path, monkeypatch) -> None:
+def test_k6_counts_failed_requests_and_stops_on_the_stop_file(spec: LoadSpec, tmp_path: Path, monkeypatch) -> None:
     stop = tmp_path / "stop"
     drive = k6._monitor_k6
 
@@ -93,7 +91,7 @@ def test_failed_requests_are_counted_and_a_stop_file_ends_it(spec: LoadSpec, tmp
     assert "connection refused" in problem
 
 
-def test_k6_ends_with_the_process_that_drives_it(spec: LoadSpec, generators: GeneratorPool) -> None:
+def test_k6_exits_with_its_parent_process(spec: LoadSpec, generators: GeneratorPool) -> None:
     load, (driver,) = generators.submit_job(k6.run_load, spec), generators.pids
     wait_until(lambda: bool(psutil.Process(driver).children()), 20, "k6 to start")
     (test,) = psutil.Process(driver).children()

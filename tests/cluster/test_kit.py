@@ -50,7 +50,7 @@ def figures_are_closed():
     plt.close("all")
 
 
-def test_a_kit_run_is_an_ordinary_run(seeded, tmp_path):
+def test_load_test_run_supports_expect_report_export_and_listing(seeded, tmp_path):
     # At a rate, a stall of the machine leaves none of the six pieces that `labkit.expect` compares without requests.
     load = {"rate": 200, "connections": 4, "duration_s": np.float64(2), "sample_interval_s": 0.25}
     made = labkit.load_test(seeded, "get-user", on=["pg1", seeded.node("pg3")], label="kit", **load)
@@ -91,7 +91,7 @@ def test_all_bad_arguments_are_reported_before_anything_starts(cluster):
     assert labkit.runs() == before
 
 
-def test_a_read_workload_without_data_says_how_to_seed(own_cluster):
+def test_read_workload_without_data_explains_how_to_seed(own_cluster):
     with pytest.raises(BadInput, match=r"labkit\.seed"):
         labkit.load_test(own_cluster, "search-users")
     labkit.seed(own_cluster, users=50, locale="ru_RU", seed=1)
@@ -151,7 +151,7 @@ def test_the_audit_finds_exactly_the_rows_that_a_partition_loses(own_cluster, ma
     assert not found
     new.sql("DELETE FROM labkit_inserts WHERE key IN (1, 3)")
     assert labkit.audit(kept, on=new).lost_keys.tolist() == [1, 3]
-    stranger = make_cluster(name="other", replicas=0, settings={"work_mem": "5MB"})  # with settings it is no copy
+    stranger = make_cluster(name="other", replicas=0, settings={"work_mem": "5MB"})  # settings force a fresh initdb
     with pytest.raises(BadInput, match="does not belong"):
         labkit.audit(kept, on=stranger.primary())
 
@@ -202,7 +202,7 @@ def test_a_kernel_restart_stops_the_load_and_keeps_the_measurement(cluster):
 
 
 @pytest.mark.usefixtures("cluster")
-def test_a_load_that_was_started_and_forgotten_ends_with_the_script():
+def test_unstopped_background_load_completes_when_the_script_exits():
     program = """
 import labkit, multiprocessing
 load = labkit.background_load(labkit.up("shared"), "SELECT 1", vus=2, think_s=0.01).start()
@@ -215,7 +215,7 @@ print(load.run.path)
     assert labkit.open_run(ended.stdout.strip()).status == "complete", ended.stderr
 
 
-def test_attached_servers_take_loads_with_their_protections(attached, capsys):
+def test_attached_servers_accept_loads_but_reject_unsafe_ones(attached, capsys):
     labkit.seed(attached, users=500)
     with labkit.background_load(attached, "insert", rate=100, connections=4) as writes:
         reads = labkit.load_test(attached, "get-user", on="replicas", rate=100, connections=4, **BRIEF)

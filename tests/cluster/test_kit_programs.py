@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
 
 
 @needs("docker")
-def test_the_programs_give_their_results_in_docker(tmp_path):
+def test_documented_kit_programs_give_expected_results_in_docker(tmp_path):
     name = f"homework-{os.getpid()}"
     try:
         kit_programs.run_as_script(kit_programs.cells("docker", name), tmp_path)
@@ -20,7 +20,7 @@ def test_the_programs_give_their_results_in_docker(tmp_path):
         labkit.down(name, provider="docker", purge=True)
 
 
-def test_the_program_with_a_temporary_cluster_gives_its_results(tmp_path):
+def test_documented_program_with_a_temporary_cluster_gives_expected_results(tmp_path):
     """Docker refuses `delay`, so the other test leaves this program out."""
     (program,) = (cell for cell in kit_programs.cells() if "labkit.cluster(" in cell)
     kit_programs.run_as_script(["import labkit", program, kit_programs.MEDIANS], tmp_path)

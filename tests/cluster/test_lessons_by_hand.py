@@ -23,7 +23,7 @@ def after(drill: FailoverDrill, *verbs: str) -> Frame:
 
 
 @pytest.mark.usefixtures("provider")
-def test_the_picture_after_each_step_agrees_with_the_audit() -> None:
+def test_animation_frame_after_each_drill_step_agrees_with_the_audit() -> None:
     small = {"cluster": "looked-at", "writers": 4, "before_s": 0.1, "behind_s": 1, "after_s": 0.1, "rejoin": False}
     with FailoverDrill(labkit.Failover.build({**LESSON.in_person, **small})) as drill:
         lost = after(drill, "write", "lose_primary")
@@ -43,7 +43,7 @@ def test_the_picture_after_each_step_agrees_with_the_audit() -> None:
     assert steps_ms < drill.run.blocks[0].rto_ms - 1000, "the time between the steps is left out"
 
 
-def test_a_student_crashes_a_promotion_finds_the_reason_and_repairs_it() -> None:
+def test_promotion_crash_scene_crashes_shows_the_log_and_recovers() -> None:
     scene = CrashScene()
     with scene.running():
         scene.current_view().press("rm standby.signal")

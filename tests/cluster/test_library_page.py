@@ -1,4 +1,4 @@
-"""The examples of docs/library.md, as one program from standard input; the first drives a real failover."""
+"""The examples of docs/library.md, run as one program from standard input. The first runs a real failover."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from labkit._internal import paths
 
 
 @pytest.mark.usefixtures("provider")
-def test_the_examples_run_and_the_logger_says_each_step(tmp_path: Path) -> None:
+def test_library_examples_run_and_log_each_step(tmp_path: Path) -> None:
     page = (paths.home() / "docs" / "library.md").read_text(encoding="utf-8")
     examples = re.findall(r"(?ms)^```python\n(.*?)^```", page)
     program = "\n".join(sorted(examples, key=lambda example: "logging" not in example))

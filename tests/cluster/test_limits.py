@@ -1,4 +1,4 @@
-"""Loads on servers that limit their user, or do not answer: the limit stays, and the run says what happened where."""
+"""Loads on servers with limits or slow responses: limits are honoured, and the run reports which node failed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def alter(cluster: Cluster) -> Iterator[Alter]:
 
 
 def attached(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, script: str, **more: object) -> Run:
-    """A second of a script on the primary, and as much on a replica."""
+    """Run a script for one second on an attached primary, and for one second on a replica."""
     (tmp_path / "servers.yaml").write_text("".join(f'{n.name}: "{n.conninfo("app")}"\n' for n in cluster.nodes[:2]))
     (tmp_path / "a.sql").write_text(script)
     monkeypatch.setenv("LABKIT_ATTACH", str(tmp_path / "servers.yaml"))
@@ -52,7 +52,7 @@ def attached(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, 
     return labkit.read_scaling(labkit.ReadScaling.build(short | asked | more))
 
 
-def test_the_lowest_limit_of_connections_is_found_before_the_load(cluster: Cluster, alter: Alter) -> None:
+def test_lowest_connection_limit_is_detected_before_the_load(cluster: Cluster, alter: Alter) -> None:
     primary = cluster.primary()
     assert server_limits.free_connections(primary)[1] == "max_connections"
     alter("ALTER DATABASE labkit CONNECTION LIMIT 40")
@@ -64,23 +64,23 @@ def test_the_lowest_limit_of_connections_is_found_before_the_load(cluster: Clust
 
 
 @pytest.mark.usefixtures("steady")
-def test_a_stricter_statement_timeout_stays_and_an_arm_that_fails_by_it_gets_no_verdict(
+def test_stricter_statement_timeout_is_kept_and_makes_the_result_inconclusive(
     cluster: Cluster, alter: Alter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     alter("ALTER ROLE labkit_app SET statement_timeout = '3s'")
-    # Before the load it is tried as client 0, which is slow enough not to get every request of the load.
+    # The script is tried as client 0 before the load. That client is slow enough not to get every request.
     script = "SELECT pg_sleep(CASE WHEN NOT pg_is_in_recovery() THEN 0 WHEN :client_id > 0 THEN 60 ELSE 0.2 END);"
     run = attached(cluster, monkeypatch, tmp_path, script, rate=8)
     assert re.search(r"statement_timeout.*3 s.*pg1, pg2", capsys.readouterr().out)
     (problem,) = run.answer.problems
     assert "; on pg2: " in problem
     assert "statement timeout" in problem
-    assert run.answer.says == "Cannot tell."
+    assert run.answer.says == "Inconclusive."
     assert run.answer.adds.endswith("replicas failed.")
     assert bottleneck(run).set_index("arm").loc["replicas-round-robin", "limit"] == "unknown"
 
 
-def test_blocks_in_which_no_answer_came_are_said_to_be_too_short(
+def test_blocks_without_any_response_are_reported_as_too_short(
     cluster: Cluster, alter: Alter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     assert alter
@@ -89,7 +89,7 @@ def test_blocks_in_which_no_answer_came_are_said_to_be_too_short(
     assert frames.per_second(run)["requests_per_s"].sum() == 0
 
 
-def test_connections_that_the_server_ends_as_idle_cost_no_sample(cluster: Cluster, alter: Alter) -> None:
+def test_sampler_reconnects_after_idle_session_timeout(cluster: Cluster, alter: Alter) -> None:
     alter("ALTER ROLE labkit_app SET idle_session_timeout = '3s'")
     primary = cluster.primary()
     assert server_limits.timeout_warnings([primary], 30)[0].startswith("idle_session_timeout is 3 s on pg1")

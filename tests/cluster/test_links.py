@@ -1,4 +1,4 @@
-"""Relays between nodes: what passes, what is held back, and that nothing of a stream is lost by it."""
+"""Relays between nodes: forwarding, partitions, delays and dropped connections. A partition loses no bytes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from labkit.errors import BadInput, ClusterError
 
 SOON_S = 20.0
 SILENT_S = 0.2
-# What standard input says goes to the address, and back.
+# Copies standard input to the address, and the responses to standard output.
 CALLER = """
 import os, select, socket, sys
 with socket.create_connection((sys.argv[1], int(sys.argv[2]))) as there:
@@ -51,7 +51,7 @@ Call = Callable[[str, tuple[str, int]], "Caller"]
 
 
 class Echo:
-    """What stands behind a relay: it sends back what it gets, and ends when its caller has ended."""
+    """An echo server behind a relay. It closes a connection when the client does."""
 
     def __init__(self) -> None:
         self.listener = socket.create_server((HOST, find_free_ports(1, 0, [])[0]))
@@ -71,7 +71,7 @@ class Echo:
 
 
 class Caller:
-    """A program that works in a node's folder, and is connected to an address."""
+    """A client process that runs in a node's folder and is connected to an address."""
 
     def __init__(self, folder: Path, address: tuple[str, int]) -> None:
         command = [sys.executable, "-S", "-E", "-c", CALLER, address[0], str(address[1])]
@@ -79,12 +79,12 @@ class Caller:
             command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0
         )
 
-    def say(self, text: bytes) -> None:
+    def send(self, text: bytes) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(text)
 
-    def hear(self, patience_s: float = SOON_S) -> bytes | None:
-        """What comes next; empty at the end of the connection, None if nothing does."""
+    def receive(self, patience_s: float = SOON_S) -> bytes | None:
+        """Return the next bytes: empty at the end of the connection, None on timeout."""
         assert self.process.stdout is not None
         there = select.select([self.process.stdout], [], [], patience_s)[0]
         return os.read(self.process.stdout.fileno(), 65536) if there else None
@@ -141,7 +141,7 @@ def call(folder: Path) -> Iterator[Call]:
         yield made
 
 
-def test_bytes_pass_both_ways_and_each_side_may_end_first(relays: Relays) -> None:
+def test_relay_forwards_both_ways_and_supports_half_close(relays: Relays) -> None:
     sent = os.urandom(20_000_000)
     with socket.create_connection(relays.peer_address("pg1")) as connection:
 
@@ -158,19 +158,19 @@ def test_bytes_pass_both_ways_and_each_side_may_end_first(relays: Relays) -> Non
     assert received == sent
 
 
-def test_relays_that_run_are_found_again_and_mended(
+def test_running_relays_are_reused_and_their_partitions_healed(
     running: Relays, folder: Path, servers: dict[str, Echo], call: Call
 ) -> None:
-    """A lab that is killed leaves what it had cut, and a cluster would never be whole."""
+    """A killed labkit leaves its partitions in place, so the cluster would never become healthy."""
     before = running.agent.process()
     running.partition("pg1")
     assert control.start_relays(folder, *places(servers)).agent.process() == before
     caller = call("pg2", running.peer_address("pg1"))
-    caller.say(b"hello")
-    assert caller.hear() == b"hello"
+    caller.send(b"hello")
+    assert caller.receive() == b"hello"
 
 
-def test_a_server_that_is_down_takes_nobody(tmp_path: Path) -> None:
+def test_relay_resets_connections_to_a_server_that_is_down(tmp_path: Path) -> None:
     relays = control.start_relays(tmp_path, {"pg9": find_free_ports(1, 0, [])[0]})
     try:
         with socket.create_connection(relays.peer_address("pg9")) as connection, pytest.raises(ConnectionResetError):
@@ -179,8 +179,8 @@ def test_a_server_that_is_down_takes_nobody(tmp_path: Path) -> None:
         relays.agent.kill()
 
 
-def test_a_node_is_cut_off_in_both_directions_and_mended_without_loss(relays: Relays, call: Call) -> None:
-    """Others, the store and its members included, go on; what was sent meanwhile arrives afterwards, in order."""
+def test_partition_blocks_both_directions_and_heals_without_loss(relays: Relays, call: Call) -> None:
+    """Other nodes still reach each other and the DCS. Bytes sent during the partition arrive afterwards, in order."""
     to_it = call("pg2", relays.peer_address("pg1"))
     from_it = call("pg1", relays.peer_address("pg2"))
     to_store = call("pg1", relays.dcs_address("pg1"))
@@ -188,39 +188,39 @@ def test_a_node_is_cut_off_in_both_directions_and_mended_without_loss(relays: Re
     to_rest = call("pg2", relays.rest_address("pg1"))
     within = call("pg1", relays.peer_address("pg1"))
     elsewhere = call("pg2", relays.peer_address("pg3"))
-    cut, whole = [to_it, from_it, to_store, from_store, to_rest], [within, elsewhere]
-    for each in (*cut, *whole):
-        each.say(b"before")
-        assert each.hear() == b"before"
+    cut, intact = [to_it, from_it, to_store, from_store, to_rest], [within, elsewhere]
+    for each in (*cut, *intact):
+        each.send(b"before")
+        assert each.receive() == b"before"
     control.find_relays(relays.folder).partition("pg1")  # as another process would
     cut.append(call("pg3", relays.peer_address("pg1")))  # a new one hangs as well
-    whole.append(call("pg3", relays.dcs_address("pg3")))
-    for each in (*cut, *whole):
-        each.say(b"meanwhile")
-    assert [each.hear() for each in whole] == [b"meanwhile"] * len(whole)
-    assert [each.hear(SILENT_S / len(cut)) for each in cut] == [None] * len(cut)
+    intact.append(call("pg3", relays.dcs_address("pg3")))
+    for each in (*cut, *intact):
+        each.send(b"meanwhile")
+    assert [each.receive() for each in intact] == [b"meanwhile"] * len(intact)
+    assert [each.receive(SILENT_S / len(cut)) for each in cut] == [None] * len(cut)
     assert all(each.process.poll() is None for each in cut)
     relays.heal()
-    assert [each.hear() for each in cut] == [b"meanwhile"] * len(cut)
+    assert [each.receive() for each in cut] == [b"meanwhile"] * len(cut)
 
 
-def test_a_long_stream_goes_on_where_it_was_cut(relays: Relays, call: Call) -> None:
+def test_long_stream_resumes_intact_after_a_partition(relays: Relays, call: Call) -> None:
     caller = call("pg2", relays.peer_address("pg1"))
     sent = os.urandom(30_000_000)
-    threading.Thread(target=caller.say, args=[sent], daemon=True).start()
-    received = bytearray(caller.hear() or b"")
+    threading.Thread(target=caller.send, args=[sent], daemon=True).start()
+    received = bytearray(caller.receive() or b"")
     relays.partition("pg1")
-    while data := caller.hear(SILENT_S):  # what had arrived at its side
+    while data := caller.receive(SILENT_S):  # drain the bytes that arrived before the partition
         received += data
     assert len(received) < len(sent)
     relays.heal()
-    while len(received) < len(sent) and (data := caller.hear()):
+    while len(received) < len(sent) and (data := caller.receive()):
         received += data
     assert received == sent
 
 
-def test_to_tcp_a_cut_looks_like_one() -> None:
-    """Nothing is acknowledged, so that a connection's own timeout passes; heard again, nothing is lost."""
+def test_blackhole_causes_a_tcp_timeout_and_loses_no_data_when_disabled() -> None:
+    """No segment is acknowledged, so the connection's own timeout expires."""
     with socket.create_server((HOST, 0)) as listener:
         pairs = [(socket.create_connection(listener.getsockname()), listener.accept()[0]) for _ in range(2)]
     (impatient, to_impatient), (patient, to_patient) = pairs
@@ -232,9 +232,9 @@ def test_to_tcp_a_cut_looks_like_one() -> None:
     for each in (impatient, patient):
         each.settimeout(SOON_S)
         each.sendall(b"sent")
-    with pytest.raises(TimeoutError) as given_up:
+    with pytest.raises(TimeoutError) as timed_out:
         impatient.recv(1)
-    assert given_up.value.errno == errno.ETIMEDOUT, "the system's timeout, not Python's"
+    assert timed_out.value.errno == errno.ETIMEDOUT, "the system's timeout, not Python's"
     blackhole.disable(to_patient)
     to_patient.settimeout(SOON_S)
     assert to_patient.recv(10) == b"sent"
@@ -243,12 +243,12 @@ def test_to_tcp_a_cut_looks_like_one() -> None:
 
 
 def test_a_slow_link_adds_its_delay_in_each_direction(relays: Relays, call: Call) -> None:
-    slow, other = call("pg2", relays.peer_address("pg1")), call("pg2", relays.peer("pg3"))
+    slow, other = call("pg2", relays.peer_address("pg1")), call("pg2", relays.peer_address("pg3"))
 
     def round_trip_ms(caller: Caller) -> float:
         began = time.perf_counter()
-        caller.say(b"?")
-        assert caller.hear() == b"?"
+        caller.send(b"?")
+        assert caller.receive() == b"?"
         return (time.perf_counter() - began) * 1000
 
     for each in (slow, other):
@@ -261,17 +261,17 @@ def test_a_slow_link_adds_its_delay_in_each_direction(relays: Relays, call: Call
     assert round_trip_ms(slow) < 10_000
 
 
-def test_a_lossy_link_breaks_its_share_of_connections(
+def test_lossy_link_drops_the_given_share_of_connections(
     relays: Relays, call: Call, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, other = call("pg2", relays.peer_address("pg1")), call("pg2", relays.peer("pg3"))
+    old, other = call("pg2", relays.peer_address("pg1")), call("pg2", relays.peer_address("pg3"))
     for each in (old, other):
-        each.say(b"before")
-        assert each.hear() == b"before"
+        each.send(b"before")
+        assert each.receive() == b"before"
     relays.drop_connections("pg1", 1.0)
-    assert old.hear() == b""
-    other.say(b"whole")
-    assert other.hear() == b"whole"
+    assert old.receive() == b""
+    other.send(b"whole")
+    assert other.receive() == b"whole"
     relays.drop_connections("pg1", 0.5)
     monkeypatch.chdir(relays.folder / "pg3")  # this process is a caller from there now
     passed = [echoed(relays.peer_address("pg1")) for _ in range(40)]
@@ -285,7 +285,7 @@ def echoed(address: tuple[str, int]) -> bool:
     return False
 
 
-def test_what_is_asked_for_wrongly_is_refused(relays: Relays, tmp_path: Path) -> None:
+def test_invalid_share_delay_or_node_is_rejected(relays: Relays, tmp_path: Path) -> None:
     with pytest.raises(BadInput, match="share: 2 "):
         relays.drop_connections("pg1", 2)
     with pytest.raises(BadInput, match="delay_ms: -1 "):
@@ -295,7 +295,7 @@ def test_what_is_asked_for_wrongly_is_refused(relays: Relays, tmp_path: Path) ->
     assert control.find_relays(tmp_path) is None
 
 
-def test_nothing_is_left_of_connections_that_have_ended(relays: Relays) -> None:
+def test_relay_releases_file_descriptors_of_closed_connections(relays: Relays) -> None:
     process = relays.agent.process()
     assert process is not None
     wait_until(lambda: len(process.net_connections("tcp4")) == 5, SOON_S, "earlier connections to be closed")
@@ -307,7 +307,7 @@ def test_nothing_is_left_of_connections_that_have_ended(relays: Relays) -> None:
     wait_until(lambda: process.num_fds() <= files, SOON_S, "the relay to close its ends")
 
 
-def test_without_more_addresses_relays_have_ports_of_their_own(
+def test_relays_use_separate_ports_without_extra_loopback_addresses(
     tmp_path: Path, servers: dict[str, Echo], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control, "_has_extra_loopback_addresses", lambda: False)
@@ -323,12 +323,12 @@ def test_without_more_addresses_relays_have_ports_of_their_own(
         made.agent.kill()
 
 
-def test_both_ways_to_find_a_caller_agree(folder: Path, servers: dict[str, Echo], call: Call) -> None:
-    """What other systems are asked through psutil, Linux tells from its table of connections."""
+def test_psutil_and_proc_find_the_same_connection_owner(folder: Path, servers: dict[str, Echo], call: Call) -> None:
+    """Linux reads its connection table; other systems use psutil."""
     address = HOST, servers["pg2"].port
     caller = call("pg3", address)
-    caller.say(b"x")
-    assert caller.hear() == b"x"
+    caller.send(b"x")
+    assert caller.receive() == b"x"
     (found,) = psutil.Process(caller.process.pid).net_connections("tcp4")
     ends = {((found.laddr.ip, found.laddr.port), address)}
     expected = dict.fromkeys(ends, "pg3")

@@ -1,4 +1,4 @@
-"""The load generator against real servers: nothing is lost, nothing hangs, trouble becomes records."""
+"""The load generator against real servers: no record is lost, nothing hangs, and failures are recorded."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ from labkit.results.parquet import Tables
 from labkit.results.schema import LoadFigures
 
 INT4_OID = 23
-ENDING = ("57P01", "57P02", "57P03")
-"""What a server says that shuts down, was killed, or starts."""
+SHUTDOWN_SQLSTATES = ("57P01", "57P02", "57P03")
+"""The SQLSTATEs of a server that is shutting down, was killed, or is starting."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ def most_connections(ops: pd.DataFrame) -> int:
     return most_at_once(ops["start_ns"] + ops["wait_ns"], ops["start_ns"] + ops["latency_ns"])
 
 
-def test_times_are_in_order_and_users_wait_their_turn(load: LoadSpec) -> None:
+def test_timestamps_are_consistent_and_users_queue_for_connections(load: LoadSpec) -> None:
     result, ops = drive(load)
     assert (ops[["start_ns", "wait_ns", "latency_ns"]] >= 0).all(axis=None)
     assert (ops["wait_ns"] <= ops["latency_ns"]).all()
@@ -83,7 +83,7 @@ def test_times_are_in_order_and_users_wait_their_turn(load: LoadSpec) -> None:
     assert result.pool_busy_fraction > 0
 
 
-def test_replicas_take_turns(load: LoadSpec, seeded: Cluster) -> None:
+def test_requests_are_spread_evenly_over_replicas(load: LoadSpec, seeded: Cluster) -> None:
     replicas = nodes_for_arm(REPLICAS, seeded)
     _, ops = drive_until(replace(load, targets=targets(replicas)), 200)
     share = ops["node"].value_counts(normalize=True)
@@ -92,13 +92,13 @@ def test_replicas_take_turns(load: LoadSpec, seeded: Cluster) -> None:
 
 
 @pytest.mark.parametrize("hit_ratio", [0.0, 0.5, 1.0])
-def test_searches_hit_and_miss_as_asked(load: LoadSpec, hit_ratio: float) -> None:
+def test_searches_match_the_hit_ratio(load: LoadSpec, hit_ratio: float) -> None:
     result, ops = drive_until(replace(load, workload=SearchUsers(DATA, hit_ratio)), 500)
     assert not result.sqlstates
     assert (ops["rows"] > 0).mean() == pytest.approx(hit_ratio, abs=0.1)
 
 
-def test_a_wrong_answer_is_a_failed_request(load: LoadSpec) -> None:
+def test_wrong_response_is_a_failed_request(load: LoadSpec) -> None:
     twice = dataset.DatasetSpec(2 * DATA.users, DATA.locale)  # half of these users were never seeded
     result, ops = drive_until(replace(load, workload=GetUser(twice)), 500)
     wrong = ops["sqlstate"] == records.WRONG_ANSWER
@@ -107,7 +107,7 @@ def test_a_wrong_answer_is_a_failed_request(load: LoadSpec) -> None:
     assert records.WRONG_ANSWER in result.problems
 
 
-def test_an_error_of_the_server_is_a_record_and_the_run_goes_on(load: LoadSpec) -> None:
+def test_server_error_is_recorded_and_the_load_continues(load: LoadSpec) -> None:
     result, ops = drive_until(replace(load, workload=Ask("SELECT 1 / ($1::int4 % 2)")), 200)
     refused = ops["sqlstate"] == "22012"
     assert refused.mean() == pytest.approx(0.5, abs=0.02)
@@ -115,7 +115,7 @@ def test_an_error_of_the_server_is_a_record_and_the_run_goes_on(load: LoadSpec) 
     assert "division by zero" in result.problems["22012"]
 
 
-def test_a_request_has_a_deadline_and_others_go_on(load: LoadSpec) -> None:
+def test_slow_request_hits_its_deadline_while_others_continue(load: LoadSpec) -> None:
     slow_seventh = Ask("SELECT pg_sleep(CASE WHEN $1::int4 % 7 = 3 THEN 300 ELSE 0.001 END)")
     with running_load(replace(load, workload=slow_seventh, arrivals=ClosedLoop(4), timeout_s=0.3)) as running:
         running.wait_for(4, ok=False)
@@ -126,20 +126,20 @@ def test_a_request_has_a_deadline_and_others_go_on(load: LoadSpec) -> None:
     assert running.result.requests == len(running.ops)
 
 
-def test_a_write_whose_answer_never_came_is_unknown(load: LoadSpec) -> None:
+def test_write_without_a_response_has_outcome_unknown(load: LoadSpec) -> None:
     forever = Ask("SELECT pg_sleep(30 + $1::int4 * 0)", writes=True)
     _, ops = drive(replace(load, workload=forever, timeout_s=0.3, arrivals=ClosedLoop(4)))
     assert set(ops["outcome"]) == {"unknown"}
 
 
-def test_an_open_load_counts_from_when_a_request_was_due(load: LoadSpec) -> None:
+def test_open_loop_measures_from_the_scheduled_time(load: LoadSpec) -> None:
     result, ops = drive(replace(load, arrivals=OpenLoop(500, "constant"), warmup_s=0, duration_s=0.5))
     assert len(ops) == pytest.approx(250, abs=2)
     due = np.sort(ops["start_ns"].to_numpy()) - result.from_ns
     assert np.allclose(np.diff(due), 2e6, atol=10)  # ns
 
 
-def test_what_may_not_be_in_flight_is_dropped_and_counted(load: LoadSpec) -> None:
+def test_requests_over_max_in_flight_are_dropped_and_counted(load: LoadSpec) -> None:
     slow = Ask("SELECT pg_sleep(0.1 + 0 * $1::int4)")
     with running_load(replace(load, workload=slow, arrivals=OpenLoop(200, "constant", max_in_flight=3))) as running:
         running.wait_for(20, ok=False)
@@ -151,7 +151,7 @@ def test_what_may_not_be_in_flight_is_dropped_and_counted(load: LoadSpec) -> Non
     assert most_connections(ops[~dropped]) == 3
 
 
-def test_users_come_and_go_by_stages(load: LoadSpec) -> None:
+def test_number_of_users_follows_the_stages(load: LoadSpec) -> None:
     arrivals = ClosedLoop(10, stages=((10, 0.2), (1, 0.0)))
     with running_load(
         replace(load, arrivals=arrivals, workload=Ask("SELECT pg_sleep(0.01 + 0 * $1::int4)"))
@@ -162,27 +162,25 @@ def test_users_come_and_go_by_stages(load: LoadSpec) -> None:
     assert (most_users(running.ops[first]), most_users(running.ops[~first])) == (10, 1)
 
 
-def test_thinking_users_ask_less(load: LoadSpec) -> None:
+def test_users_wait_the_think_time_between_requests(load: LoadSpec) -> None:
     result, ops = drive_until(replace(load, arrivals=ClosedLoop(10, think_s=0.1)), 30)
     starts, ends = np.sort(ops["start_ns"]), np.sort(ops["start_ns"] + ops["latency_ns"])
     assert (starts[10:] - ends[:-10] == 0.1e9).all(), "each response is followed by a request after think_s"
     assert result.requests == len(ops)
 
 
-def test_a_node_that_is_not_there_is_named_before_anything_starts(load: LoadSpec) -> None:
+def test_unreachable_node_is_named_before_the_load_starts(load: LoadSpec) -> None:
     with pytest.raises(LoadError, match=r"pg9.*connection 1 of 4"):
         run_load(replace(load, targets=(Target("pg9", "host=127.0.0.1 port=1 dbname=labkit", 4),)))
 
 
-def test_too_many_connections_say_how_many_would_do(load: LoadSpec, seeded: Cluster) -> None:
+def test_too_many_connections_error_suggests_a_max_connections_value(load: LoadSpec, seeded: Cluster) -> None:
     allowed = int(seeded.primary().settings(["max_connections"])["max_connections"])
     with pytest.raises(LoadError, match=rf"max_connections.* {allowed + 50 + 20}\b"):
         run_load(replace(load, targets=with_connections(load, allowed + 50)))
 
 
-def test_an_order_to_stop_ends_the_load_and_keeps_what_was_measured(
-    load: LoadSpec, seeded: Cluster, tmp_path: Path
-) -> None:
+def test_stop_file_ends_the_load_and_keeps_its_records(load: LoadSpec, seeded: Cluster, tmp_path: Path) -> None:
     stop = layout.new_stop_path(tmp_path)
     spec = replace(load, duration_s=60, warmup_s=0, stop_file=stop)
     ended = in_background(spec)
@@ -211,7 +209,7 @@ def test_an_interrupt_reaches_the_generators_and_their_records_are_kept(load: Lo
     assert len(Tables(load.part.parent.parent).table("ops")) == caught.value.results[0].requests
 
 
-def test_a_paused_node_costs_its_users_the_deadline_only(cluster: Cluster, load: LoadSpec) -> None:
+def test_requests_to_a_paused_node_time_out_and_the_load_recovers(cluster: Cluster, load: LoadSpec) -> None:
     with running_load(replace(load, arrivals=ClosedLoop(20, think_s=0.02), timeout_s=0.5)) as running:
         running.wait_for(20)
         with paused(cluster.primary()):
@@ -220,7 +218,7 @@ def test_a_paused_node_costs_its_users_the_deadline_only(cluster: Cluster, load:
     assert running.result.sqlstates[records.DEADLINE] >= 20
 
 
-def test_a_load_in_two_processes_is_one_load(load: LoadSpec) -> None:
+def test_two_processes_share_the_rate_and_lose_no_record(load: LoadSpec) -> None:
     """The rate is shared out, the shards run at the same time, and no record is lost."""
     with GeneratorPool(processes=2) as generators:
         shards = generators.load(replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1))
@@ -231,7 +229,7 @@ def test_a_load_in_two_processes_is_one_load(load: LoadSpec) -> None:
     assert max(shard.from_ns for shard in shards) < min(shard.to_ns for shard in shards)
 
 
-def test_shards_that_did_not_run_together_are_no_load() -> None:
+def test_merging_shards_requires_that_they_ran_concurrently() -> None:
     def result(begins_s: float) -> LoadFigures:
         at_ns = int(begins_s * 1e9)
         return a_load(from_ns=at_ns, warm_until_ns=at_ns, to_ns=at_ns + 5 * 10**9)
@@ -242,14 +240,14 @@ def test_shards_that_did_not_run_together_are_no_load() -> None:
         merge_shard_results([result(0), result(2)])
 
 
-def test_the_pure_python_libpq_wrapper_is_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pure_python_libpq_wrapper_triggers_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("psycopg.pq.__impl__", "python")
     with pytest.warns(UserWarning, match=r"psycopg\[binary\]"), GeneratorPool():
         pass
 
 
 @pytest.mark.long
-def test_a_thousand_users_outlive_a_node_that_is_killed_paused_and_restarted(cluster: Cluster, load: LoadSpec) -> None:
+def test_thousand_users_survive_a_node_that_is_killed_paused_and_restarted(cluster: Cluster, load: LoadSpec) -> None:
     """On two replicas: no hang, no record lost, no socket left open."""
     slow = Ask("SELECT pg_sleep(0.01 + 0 * $1::int4)")  # by itself the load would take all of the machine
     other, victim = replicas = nodes_for_arm(REPLICAS, cluster)
@@ -281,13 +279,13 @@ def test_a_thousand_users_outlive_a_node_that_is_killed_paused_and_restarted(clu
     failed = ops[ops["outcome"] != "ok"]
     assert set(failed["node"]) == {victim.name}
     assert at[failed.index].between(killed_ns, back_ns).all()
-    expected = {records.CONNECTION_LOST, records.CANNOT_CONNECT, *ENDING}
+    expected = {records.CONNECTION_LOST, records.CANNOT_CONNECT, *SHUTDOWN_SQLSTATES}
     assert set(failed["sqlstate"]) <= expected, result.problems
     assert most_users(ops[at > back_ns]) == 1000
 
 
-def test_a_shard_that_cannot_begin_keeps_no_other_waiting(load: LoadSpec) -> None:
-    """The reason is that shard's, it comes at once, and the generators are of use afterwards."""
+def test_shard_that_cannot_start_does_not_block_the_others(load: LoadSpec) -> None:
+    """The failing shard's error is raised at once, and the generators remain usable."""
     target = load.targets[0]
     nowhere = replace(load, targets=(replace(target, conninfo=make_conninfo(target.conninfo, port=1)),))
     with GeneratorPool(processes=2) as generators:

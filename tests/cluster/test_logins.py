@@ -1,4 +1,4 @@
-"""Sessions that share a login: fewer of them, and no answer that a new login would not give."""
+"""Sessions that reuse a connection: fewer logins, and the same results as on a new connection."""
 
 import contextlib
 import os
@@ -12,35 +12,35 @@ from labkit.clusters import connection_reuse, sql
 from labkit.errors import ClusterError
 
 
-def used(node) -> psycopg.Connection:
+def session_connection(node) -> psycopg.Connection:
     with node.session() as connection:
         connection.execute("SELECT")
         return connection
 
 
-def test_a_login_serves_the_next_session_and_ends_with_the_last(cluster) -> None:
+def test_connection_is_reused_until_the_outermost_scope_ends(cluster) -> None:
     one, other = cluster.nodes[:2]
-    assert used(one).closed
+    assert session_connection(one).closed
     with connection_reuse.reuse_connections():
-        first = used(one)
+        first = session_connection(one)
         with connection_reuse.reuse_connections():
-            assert used(one) is first
-        assert used(other) is not first
+            assert session_connection(one) is first
+        assert session_connection(other) is not first
         with one.session() as outer:
-            inner = used(one)
+            inner = session_connection(one)
         assert outer is first
         assert inner is not first
         with pytest.raises(ClusterError, match="division by zero"), one.session() as failed:
             failed.execute("SELECT 1 / 0")
-        last = used(one)
+        last = session_connection(one)
         assert last is not failed
     assert all(connection.closed for connection in (first, inner, failed, last))
 
 
-def test_a_new_login_is_made_after_a_reload_or_a_restart_and_none_hides_a_death(own_cluster) -> None:
+def test_connection_is_not_reused_after_a_reload_restart_or_kill(own_cluster) -> None:
     node = own_cluster.replicas()[0]
     with connection_reuse.reuse_connections():
-        before = used(node)
+        before = session_connection(node)
         with node.session() as outer:
             node.configure({"work_mem": "7MB"})
         assert outer is before
@@ -50,12 +50,12 @@ def test_a_new_login_is_made_after_a_reload_or_a_restart_and_none_hides_a_death(
                 sql.read_settings_fast(after, ["work_mem"]) == sql.settings(after, ["work_mem"]) == {"work_mem": "7MB"}
             )
         restart(node)
-        assert used(node) is not after
+        assert session_connection(node) is not after
         node.kill()
         assert own_cluster.roles()[node.name] is None
 
 
-def test_a_process_with_many_open_files_can_share_logins(cluster) -> None:
+def test_connection_reuse_works_with_over_1024_open_files(cluster) -> None:
     with contextlib.ExitStack() as undone:
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         undone.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)

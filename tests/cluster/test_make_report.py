@@ -54,7 +54,7 @@ def count_workloads(run):
     return run.table().workload.nunique()
 
 
-def test_the_primary_is_busy_in_its_arm_and_nearly_idle_in_the_other(made):
+def test_primary_is_busy_in_its_own_arm_and_nearly_idle_in_the_replica_arm(made):
     run, _ = made
     usage = labkit.resources(run).query("metric == 'cpu_percent'")
     for workload in [GET_USER] if run.record.provider == "docker" else [GET_USER, SEARCH_USERS]:
@@ -81,7 +81,7 @@ def test_every_metric_has_a_series_per_node_and_arm(made):
     assert run.per_second().groupby(["workload", "arm"]).size().min() >= 8
 
 
-def test_the_heading_has_every_result_and_progress_has_none(made):
+def test_results_appear_in_the_heading_and_not_in_progress_output(made):
     run, done = made
     shared, *_ = rows = [row for row in run.answer.rows if row.measure == "requests/s"]
     assert "CPU fell" in run.answer.heading
@@ -114,10 +114,10 @@ def test_the_page_shows_every_metric_without_a_click(made):
             assert figure.count("<svg") == 2
     assert "pg1 (primary)" in visible
     assert "queries differ" not in page
-    assert max(len(html_embedding._text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
+    assert max(len(html_embedding._plain_text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
 
 
-def test_the_variables_of_make_set_the_size_and_one_continuous_block_per_arm():
+def test_make_variables_set_the_size_and_one_continuous_block_per_arm():
     words = arguments_of("report", "USERS=5000", "VUS=70", "DURATION=300")
     given = dict(word.split("=") for word in words if "=" in word)
     p = labkit.ReadScaling.load(paths.home() / words[words.index("-f") + 1], given)

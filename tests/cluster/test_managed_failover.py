@@ -1,4 +1,4 @@
-"""A managed cluster whose primary is cut off while clients still reach it: what its writers see, and the audit says."""
+"""A managed cluster whose primary is partitioned but reachable by clients: what writers and the audit observe."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from labkit.results.schema import ManagedBlock
 
 
 @needs("repmgr")
-def test_a_primary_that_is_cut_off_goes_on_beside_the_new_one(
+def test_partitioned_primary_without_fencing_causes_split_brain(
     provider: EmbeddedProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a fence both acknowledge rows, and those of the old primary are lost."""
+    """Both primaries acknowledge rows, and those of the old primary are lost."""
     asked = {"manager": "repmgr", "faults": "primary-cut-off", "modes": "async", "cluster": "divided"}
     times = {"before_s": 0.5, "return_s": 2, "lifetime_s": 1, "writers": 6, "think_s": 0.1, "replicas": 1}
     watch_until_written(monkeypatch, lambda: provider.find("divided"), primaries=2)
@@ -47,7 +47,7 @@ def test_a_primary_that_is_cut_off_goes_on_beside_the_new_one(
 
 
 @needs("repmgr")
-def test_with_its_fence_repmgr_stops_a_primary_that_is_cut_off(provider: EmbeddedProvider) -> None:
+def test_repmgr_with_fencing_stops_a_partitioned_primary(provider: EmbeddedProvider) -> None:
     try:
         cluster = RepmgrManager().up(ManagedSpec("fenced", replicas=1, preset="fastest-fenced", links=True))
         old = cluster.primary()
@@ -67,7 +67,7 @@ def test_with_its_fence_repmgr_stops_a_primary_that_is_cut_off(provider: Embedde
         ("default_transaction_read_only", "on", "query = 'ROLLBACK'"),
     ],
 )
-def test_a_primary_takes_writes_once_a_commit_is_acknowledged(
+def test_role_monitor_counts_a_primary_as_writable_only_after_a_commit(
     make_cluster: Callable[..., Cluster], setting: str, value: str, sign: str
 ) -> None:
     cluster, rows = make_cluster(replicas=0), AppendRows()

@@ -1,4 +1,4 @@
-"""Somebody else's failover: the servers are known by connection strings only, and failed over by hand here."""
+"""Failover by an external manager: labkit has only connection strings, and the tests promote manually."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ WATCHED = {
 
 
 @pytest.fixture
-def theirs(own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """A cluster of another owner; labkit knows one connection string with all its hosts."""
+def external(own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """An attached cluster, known to labkit by one multi-host connection string."""
     words = psycopg.conninfo.conninfo_to_dict(own_cluster.primary().conninfo())
     hosts = ",".join(f"{node.host}:{node.port}" for node in own_cluster.nodes)
     dsn = f"postgresql://{words['user']}:{words['password']}@{hosts}/{words['dbname']}?target_session_attrs=read-write"
@@ -46,16 +46,16 @@ def theirs(own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 @pytest.fixture
 def operator() -> Iterator[Callable[[Callable[[], object]], None]]:
-    """`operator(act)`: somebody who acts as soon as labkit says *now*."""
+    """`operator(act)` calls `act` in a thread as soon as labkit records the fault."""
     known, threads = set(RunStore(paths.runs()).ids()), []
 
-    def said_now() -> bool:
+    def is_fault_recorded() -> bool:
         new = set(RunStore(paths.runs()).ids("managed-failover")) - known
         return any(RunStore(paths.runs()).open(name).events_of(trial_events.Fault) for name in new)
 
     def begin(act: Callable[[], object]) -> None:
         def wait_and_act() -> None:
-            wait_until(said_now, 60, "labkit to say now", interval_s=0.1)
+            wait_until(is_fault_recorded, 60, "labkit to request the fault", interval_s=0.1)
             act()
 
         threads.append(threading.Thread(target=wait_and_act))
@@ -74,7 +74,7 @@ def watch(**parameters: object) -> tuple[Run, ManagedBlock]:
 
 
 def tables(cluster: Cluster) -> list[str]:
-    """The nodes that have labkit's table."""
+    """Return the nodes that have labkit's table."""
     found = []
     for node in cluster.nodes:
         if node.control.running():
@@ -83,11 +83,14 @@ def tables(cluster: Cluster) -> list[str]:
     return found
 
 
-def test_a_failover_by_hand_is_watched_and_judged(
-    theirs: Cluster, operator: Callable[..., None], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_manual_failover_is_observed_and_audited(
+    external: Cluster,
+    operator: Callable[..., None],
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The old primary is gone for good: what can be read is judged."""
-    old, new, other = theirs.nodes
+    """The old primary never returns, so the audit uses the nodes that can be read."""
+    old, new, other = external.nodes
     assert isinstance(old.control, Killable)
 
     def fail_over() -> None:
@@ -96,10 +99,10 @@ def test_a_failover_by_hand_is_watched_and_judged(
         other.repoint(new)
 
     operator(fail_over)
-    watch_until_written(monkeypatch, lambda: theirs, primaries=1)
+    watch_until_written(monkeypatch, lambda: external, primaries=1)
     run, block = watch(watch_s=WATCH_S)
-    said = capsys.readouterr().out
-    assert old.name in said.partition("now:")[2].splitlines()[0]
+    output = capsys.readouterr().out
+    assert old.name in output.partition("now:")[2].splitlines()[0]
     assert (block.old, block.new) == (old.name, new.name)
     assert block.rto_ms is not None
     assert block.rto_ms > 50
@@ -107,20 +110,20 @@ def test_a_failover_by_hand_is_watched_and_judged(
     assert block.verdict == ("false" if block.counts.lost else "true")
     assert block.split_brain is None
     assert {claim.node for claim in block.claims} == {old.name, new.name}
-    wait_until(lambda: not tables(theirs), 30, "the table to be dropped")
+    wait_until(lambda: not tables(external), 30, "the table to be dropped")
     assert "own manager" in findings.headline(run)["arm"].iloc[0]
     (replayed,) = labkit.replay(run).reels
     before = next(frame for frame in replayed.frames if frame.time_s == replayed.start_s)
     assert [each.price for each in before.servers if each.name == new.name] == [PotentialLoss(block.counts.lost)]
 
 
-def test_rows_that_two_primaries_acknowledged_are_told_by_key(
-    theirs: Cluster, operator: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+def test_split_brain_rows_are_attributed_to_the_primary_that_acknowledged_them(
+    external: Cluster, operator: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody promotes a replica, and nobody stops the old primary."""
-    old, new, _ = theirs.nodes
+    """A replica is promoted while the old primary keeps running."""
+    old, new, _ = external.nodes
     operator(new.promote)
-    watch_until_written(monkeypatch, lambda: theirs, primaries=2)
+    watch_until_written(monkeypatch, lambda: external, primaries=2)
     run, block = watch(watch_s=WATCH_S)
     assert block.new == new.name, "the one that was promoted last"
     assert block.split_brain is not None
@@ -133,12 +136,12 @@ def test_rows_that_two_primaries_acknowledged_are_told_by_key(
     last = labkit.replay(run).reels[0].frames[-1]
     assert {each.name: each.alone for each in last.servers}[old.name] == block.counts.lost
     assert set(run.table("survivors", block=0, view="old")["node"]) == {old.name}
-    wait_until(lambda: not tables(theirs), 30, "the table to be dropped")
+    wait_until(lambda: not tables(external), 30, "the table to be dropped")
 
 
-def test_a_table_of_somebody_else_is_left_alone(theirs: Cluster) -> None:
+def test_existing_table_that_labkit_did_not_create_is_left_alone(external: Cluster) -> None:
     before = RunStore(paths.runs()).ids()
-    with theirs.primary().session() as connection:
+    with external.primary().session() as connection:
         connection.execute(f"CREATE TABLE {TABLE} AS SELECT 42 AS answer")
         with pytest.raises(BadInput, match=f"{TABLE}.*did not make"):
             watch()
@@ -146,9 +149,9 @@ def test_a_table_of_somebody_else_is_left_alone(theirs: Cluster) -> None:
     assert RunStore(paths.runs()).ids() == before, "a refusal leaves no run"
 
 
-def test_a_second_job_is_refused_also_after_a_failover(theirs: Cluster) -> None:
-    old, new, _ = theirs.nodes
-    with table_ownership.reserve_table(theirs.nodes, TABLE):
+def test_second_job_is_refused_even_after_a_failover(external: Cluster) -> None:
+    old, new, _ = external.nodes
+    with table_ownership.reserve_table(external.nodes, TABLE):
         with pytest.raises(Declined, match=f"another job.*{TABLE}"):
             watch()
         old.control.stop("immediate")
@@ -159,15 +162,15 @@ def test_a_second_job_is_refused_also_after_a_failover(theirs: Cluster) -> None:
         pass
 
 
-def test_one_address_cannot_tell_two_primaries_apart(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_string_with_a_single_host_is_rejected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_ATTACH", f"postgresql://{cluster.primary().host}:{cluster.primary().port}/labkit")
     with pytest.raises(LabkitError, match="names one server"):
         watch()
 
 
-def test_up_gives_their_servers_and_changes_nothing(theirs: Cluster) -> None:
+def test_up_returns_the_attached_servers_and_refuses_a_switchover(external: Cluster) -> None:
     seen = labkit.up(manager="external")
     assert [member.role for member in seen.members()] == ["primary", "replica", "replica"]
-    assert seen.primary().port == theirs.primary().port
+    assert seen.primary().port == external.primary().port
     with pytest.raises(ClusterError, match="belongs to others"):
         seen.switchover()

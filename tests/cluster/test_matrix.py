@@ -29,7 +29,7 @@ SMALL = {
 }
 
 
-def test_cut_off_after_the_first_trial_it_is_resumed_behind_it(
+def test_interrupted_matrix_resumes_after_the_last_finished_trial(
     provider: EmbeddedProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Asynchronous commits are lost when no replica receives them; under ANY 1 no commit is acknowledged then."""
@@ -44,21 +44,21 @@ def test_cut_off_after_the_first_trial_it_is_resumed_behind_it(
         patch.setattr(failover, "run_trial", one_only)
         with pytest.raises(KeyboardInterrupt):
             failover.durability_matrix(DurabilityMatrix.build(SMALL))
-    cut_off = RunStore(paths.runs()).latest("durability-matrix")
-    assert (cut_off.status, len(cut_off.blocks)) == ("failed", 1)
+    interrupted = RunStore(paths.runs()).latest("durability-matrix")
+    assert (interrupted.status, len(interrupted.blocks)) == ("failed", 1)
     assert "matrix-test" not in provider.names()
-    half_written = cut_off.path / "ops" / "block-00001.partial"
+    half_written = interrupted.path / "ops" / "block-00001.partial"
     half_written.write_bytes(b"half")
 
-    run = failover.durability_matrix(DurabilityMatrix.build({"resume": str(cut_off.path)}))
+    run = failover.durability_matrix(DurabilityMatrix.build({"resume": str(interrupted.path)}))
 
-    assert (run.status, run.id, half_written.exists()) == ("complete", cut_off.id, False)
-    assert run.blocks[0] == cut_off.blocks[0], "a finished trial is not driven again"
+    assert (run.status, run.id, half_written.exists()) == ("complete", interrupted.id, False)
+    assert run.blocks[0] == interrupted.blocks[0], "a finished trial is not run again"
     assert len({block.seed for block in run.blocks}) == 2
     for used in [block.host_cpu for block in run.blocks] if procfs.AVAILABLE else []:
         assert used is not None
         assert used.servers is not None
-        assert used.servers["pg1"] > 0, "what the killed primary had used before is known"
+        assert used.servers["pg1"] > 0, "the CPU time of the killed primary is recorded"
         assert used.generator > 0
     cells = durability.cells(run).set_index("mode")
     assert cells.loc["async", "lost_max"] > 0
@@ -69,7 +69,7 @@ def test_cut_off_after_the_first_trial_it_is_resumed_behind_it(
         failover.durability_matrix(DurabilityMatrix.build({"resume": run.id}))
 
 
-def test_a_matrix_under_way_is_neither_resumed_nor_joined_by_another_on_its_cluster(
+def test_running_matrix_blocks_resume_a_second_run_and_down(
     provider: EmbeddedProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert provider.names() == ["shared"] or provider.names() == []
@@ -78,9 +78,9 @@ def test_a_matrix_under_way_is_neither_resumed_nor_joined_by_another_on_its_clus
 
     def another(trial, *rest):  # type: ignore[no-untyped-def]
         del trial, rest
-        under_way = RunStore(paths.runs()).latest("durability-matrix")
-        assert under_way.state == "running"
-        for asked in ({"resume": str(under_way.path)}, SMALL):
+        in_progress = RunStore(paths.runs()).latest("durability-matrix")
+        assert in_progress.state == "running"
+        for asked in ({"resume": str(in_progress.path)}, SMALL):
             with pytest.raises(LabkitError) as error:
                 failover.durability_matrix(DurabilityMatrix.build(asked))
             refused.append(str(error.value))

@@ -1,4 +1,4 @@
-"""What docs/teaching.md tells the administrator of a class: limits are kept, work is graded and collected safely."""
+"""The class setup of docs/teaching.md: resource limits are honoured, and work is graded and collected safely."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ exec setpriv --reuid "$student" --regid "$(id -g "$student")" --clear-groups "$@
     ],
     ids=["cgroup v2", "cgroup v1"],
 )  # fmt: skip
-def test_a_run_that_needs_more_than_a_slice_gives_is_refused(member_of, files, tmp_path, monkeypatch):
+def test_run_that_exceeds_cgroup_limits_is_refused(member_of, files, tmp_path, monkeypatch):
     for name, text in (files | {"member_of": member_of}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
@@ -54,7 +54,7 @@ def test_a_run_that_needs_more_than_a_slice_gives_is_refused(member_of, files, t
     assert not list((tmp_path / "data").rglob("run.json"))
 
 
-def test_a_student_keeps_to_the_limits_that_a_hub_names(student):
+def test_run_that_exceeds_jupyterhub_limits_is_refused(student):
     asked = ("-p", "vus=100000", "-p", "processes=256", "-p", "connections=256", "-p", "arms=primary-only")
     done = student.labkit("run", "read-scaling", *asked, CPU_LIMIT="0.5", MEM_LIMIT=str(2**30))
     assert done.returncode == 2
@@ -62,7 +62,7 @@ def test_a_student_keeps_to_the_limits_that_a_hub_names(student):
     assert "1,024 MiB" in done.stderr
 
 
-def test_the_answer_of_a_run_under_a_quota_says_so(tmp_path):
+def test_run_under_a_cpu_quota_carries_a_warning(tmp_path):
     run = open_run(shutil.copytree(max((paths.sample_runs() / "failover").iterdir()), tmp_path / "run"))
     run.update(host=run.record.host.changed(cores_given=0.5))
     assert any("given 0.5 of 2 cores" in doubt.phrase for doubt in open_run(run.path).answer.doubts)
@@ -94,7 +94,7 @@ def test_a_student_cannot_hand_in_the_runs_of_a_neighbour(student, neighbour, tm
     assert sum(path.stat().st_blocks for path in copied) < 1000
 
 
-def test_a_student_is_graded_from_a_folder_that_is_closed_to_them(student, tmp_path):
+def test_grading_works_from_a_directory_that_the_student_cannot_read(student, tmp_path):
     data = student.home / "graded"
     shutil.copytree(paths.sample_runs() / "failover", data / "runs" / "failover")
     tmp_path.chmod(0o700)
@@ -104,7 +104,7 @@ def test_a_student_is_graded_from_a_folder_that_is_closed_to_them(student, tmp_p
     assert json.loads(done.stdout)["solved"] is False, done.stderr
 
 
-def test_whoever_grades_gets_json_whatever_the_file_of_answers_holds(tmp_path, monkeypatch):
+def test_grading_prints_json_even_if_the_answers_file_is_corrupt(tmp_path, monkeypatch):
     def again(exercise="find-the-queue"):
         done = invoke("check", exercise, "--again", "--json")
         return done.exit_code, json.loads(done.stdout)["solved"]
@@ -119,11 +119,11 @@ def test_whoever_grades_gets_json_whatever_the_file_of_answers_holds(tmp_path, m
     os.mkfifo(file)
     assert again() == (2, None)
     assert "regular file" in invoke(*answer).stderr
-    monkeypatch.setattr(exercises, "_last", lambda *_: 1 / 0)
+    monkeypatch.setattr(exercises, "_last_submission", lambda *_: 1 / 0)
     assert again() == (2, None)
 
 
-def test_a_folder_that_a_link_leads_to_keeps_its_mode(tmp_path, monkeypatch):
+def test_make_private_keeps_the_mode_of_a_symlinked_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
     for name in ("data", "shared"):
         (tmp_path / name).mkdir()

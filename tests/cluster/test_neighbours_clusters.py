@@ -1,4 +1,4 @@
-"""Clusters on a machine with neighbours: none can hold a lock, a taken port costs no data, and no memory is left."""
+"""Clusters on a shared machine: other users cannot hold locks, a taken port loses no data, and no memory leaks."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_neighbour_cannot_hold_a_lock(student: User, neighbour: User) -> None:
 
 
 @pytest.mark.usefixtures("provider")
-def test_a_taken_port_is_left_and_nobody_holds_the_locks_of_root(neighbour: User) -> None:
+def test_cluster_moves_off_taken_ports_and_neighbours_cannot_hold_its_locks(neighbour: User) -> None:
     before = labkit.up("own", 1)
     insert(before.primary(), 2)
     assert not any(holds(neighbour, lock) for lock in paths.clusters().glob(".own.*lock"))
@@ -56,7 +56,7 @@ def test_a_taken_port_is_left_and_nobody_holds_the_locks_of_root(neighbour: User
 LISTEN = "import socket, sys; held = socket.create_server(('127.0.0.1', int(sys.argv[1]))); print(); input()"
 
 
-def test_a_student_s_killed_server_leaves_its_port_to_a_neighbour_and_no_memory(student: User, neighbour: User) -> None:
+def test_killed_server_restarts_on_a_new_port_and_leaves_no_shared_memory(student: User, neighbour: User) -> None:
     def up() -> int:
         return json.loads(student.labkit("up", "--replicas", "0", "--json").stdout)[0]["nodes"][0]["port"]
 
@@ -83,7 +83,7 @@ def test_a_student_s_killed_server_leaves_its_port_to_a_neighbour_and_no_memory(
     assert [file for file in files if Path(file).exists()] == []
 
 
-def test_no_shared_memory_is_left_of_a_killed_server(make_cluster: MakeCluster) -> None:
+def test_purge_removes_the_shared_memory_of_a_killed_server(make_cluster: MakeCluster) -> None:
     primary = make_cluster(replicas=0).primary()
     pid = primary.control.describe()["pid"]
     assert isinstance(pid, int)
@@ -101,7 +101,7 @@ def test_no_shared_memory_is_left_of_a_killed_server(make_cluster: MakeCluster) 
     assert str(pid) not in [line.split()[4] for line in segments]
 
 
-def test_a_user_id_without_a_name_has_servers_or_is_told_why_not(student: User) -> None:
+def test_uid_without_a_passwd_entry_starts_servers_or_gets_an_explanation(student: User) -> None:
     nameless = dataclasses.replace(student, uid=54321, gid=54321, home=student.home / "nameless")
     nameless.home.mkdir()
     os.chown(nameless.home, nameless.uid, nameless.gid)

@@ -1,4 +1,4 @@
-"""What a student's notebooks hold and send, in a real JupyterLab, is not for the neighbour."""
+"""In a real JupyterLab, other users can neither read a student's notebooks nor connect to the kernel."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ START_S = 90
 CONNECT = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"
 
 
-def ask(port: int, path: str, content: bytes | None = None) -> Any:
-    """None while nothing answers."""
+def call_api(port: int, path: str, content: bytes | None = None) -> Any:
+    """Call the JupyterLab API. Return None while the server is not listening."""
     request = Request(f"http://127.0.0.1:{port}/api/{path}", content, {"Authorization": "token t"})
     try:
         with urlopen(request, timeout=START_S) as answer:
@@ -45,9 +45,11 @@ def kernel(student: User) -> Iterator[Path]:
     options, log = student.options(TMPDIR=str(deep), JUPYTER_RUNTIME_DIR=str(deep)), student.home / "log"
     with log.open("w") as output, subprocess.Popen(words, stdout=output, stderr=output, **options) as process:
         try:
-            wait_until(lambda: process.poll() is not None or ask(port, "status"), START_S, "JupyterLab", interval_s=0.2)
+            wait_until(
+                lambda: process.poll() is not None or call_api(port, "status"), START_S, "JupyterLab", interval_s=0.2
+            )
             assert process.poll() is None, log.read_text()
-            file = deep / f"kernel-{ask(port, 'kernels', b'{}')['id']}.json"
+            file = deep / f"kernel-{call_api(port, 'kernels', b'{}')['id']}.json"
             sockets = Path(json.loads(file.read_text())["ip"]).parent
             yield file
         finally:
@@ -70,11 +72,11 @@ def test_a_kernel_works_and_the_neighbour_cannot_connect_to_it(kernel: Path, stu
     assert "PermissionError" in neighbour.python(CONNECT, output).stderr
     assert Path(output).parent.stat().st_mode & 0o777 == 0o700
     assert list(student.home.glob(".ipython/profile_*"))
-    assert not list(student.home.glob(".ipython/*/history*")), "the cells' code is in no file"
+    assert not list(student.home.glob(".ipython/*/history*")), "IPython writes no history file"
 
 
 @pytest.mark.usefixtures("kernel")
 @pytest.mark.parametrize("name", ["my_notebooks", "my_notebooks/00_start_here.ipynb", "data"])
-def test_the_neighbour_cannot_read_the_copies(name: str, student: User, neighbour: User) -> None:
+def test_neighbour_cannot_read_the_notebooks_or_data_of_a_student(name: str, student: User, neighbour: User) -> None:
     for user, code in ((student, 0), (neighbour, 1)):
         assert user.run("test", "-r", student.home / "work" / name).returncode == code

@@ -46,7 +46,7 @@ BEFORE_16 = Path("/usr/lib/postgresql/15/bin")
 
 
 @pytest.mark.parametrize("libpq", ["the usual one", "without require_auth"])
-def test_whoever_takes_a_dead_server_s_port_gets_no_password(
+def test_listener_on_the_port_of_a_dead_server_receives_no_password(
     libpq: str, neighbour: User, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_old = libpq == "without require_auth"
@@ -58,9 +58,11 @@ def test_whoever_takes_a_dead_server_s_port_gets_no_password(
     cluster = make(replicas=1)
     dead, replica = cluster.nodes
     # As earlier releases have left it: the port, and nothing else.
-    told = f"host=127.0.0.1 port={dead.port} user=labkit_replication passfile={replica.passfile} application_name=pg2"
-    replica.configure({"primary_conninfo": f"{told} sslmode=disable gssencmode=disable"})
-    wait_until(lambda: told in replica.settings(["primary_conninfo"])["primary_conninfo"], 30, "the setting")
+    conninfo = (
+        f"host=127.0.0.1 port={dead.port} user=labkit_replication passfile={replica.passfile} application_name=pg2"
+    )
+    replica.configure({"primary_conninfo": f"{conninfo} sslmode=disable gssencmode=disable"})
+    wait_until(lambda: conninfo in replica.settings(["primary_conninfo"])["primary_conninfo"], 30, "the setting")
     checks.start_all(cluster, 30)
     cluster.wait_streaming(30)
     faults.inject(dead, "kill")
@@ -73,7 +75,7 @@ def test_whoever_takes_a_dead_server_s_port_gets_no_password(
             invoke("status", "--name", cluster.name)
             invoke("failover", "--name", cluster.name)
             assert "not running" in invoke("psql", "pg1", "--name", cluster.name).stderr
-            with monkeypatch.context() as patched:  # as if it died a moment after it was looked at
+            with monkeypatch.context() as patched:  # as if the server died just after the check
                 patched.setattr(type(dead.control), "running", lambda _: True)
                 invoke("psql", "pg1", "--name", cluster.name, "-Xc", "SELECT 1")
             answer = f"host=127.0.0.1 port={dead.port} sslmode=disable gssencmode=disable"
@@ -94,7 +96,7 @@ def test_whoever_takes_a_dead_server_s_port_gets_no_password(
                     f"host={host} port={port} sslmode=disable",
                     password=passwords[2],
                 )
-            wait_until(lambda: replica.control.log_tail(10_000).count("could not connect") > tried + 1, 30, "its tries")
+            wait_until(lambda: replica.control.log_tail(10_000).count("could not connect") > tried + 1, 30, "retries")
             with pytest.raises(ClusterError):
                 dead.connect(password="a test of the listener", require_auth="password")
         finally:
@@ -104,11 +106,11 @@ def test_whoever_takes_a_dead_server_s_port_gets_no_password(
     assert not [password for password in passwords if password in heard]
 
 
-def test_up_says_to_restart_a_server_that_an_earlier_release_has_started(
+def test_up_advises_restarting_a_server_started_by_an_earlier_release(
     own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if int(own_cluster.version.split(".")[0]) < 16:
-        pytest.skip("its replicas are told the socket instead")
+        pytest.skip("before PostgreSQL 16, replicas connect through the Unix socket")
     replica = own_cluster.replicas()[0]
     replica.control.stop()
     with monkeypatch.context() as patch:

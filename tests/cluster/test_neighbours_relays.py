@@ -22,7 +22,7 @@ with socket.create_server(("127.0.0.1", int(sys.argv[1]))) as listener:
 """
 
 
-def test_a_relay_leads_to_no_other_user(neighbour: User, tmp_path: Path) -> None:
+def test_relay_does_not_forward_to_a_listener_of_another_user(neighbour: User, tmp_path: Path) -> None:
     (port,) = find_free_ports(1, 0, [])
     with contextlib.ExitStack() as opened:
         relays = control.start_relays(tmp_path, {"pg1": port})

@@ -20,7 +20,7 @@ for words in sys.argv[1:]:
 """
 
 
-def test_they_overwrite_nothing_reach_no_terminal_and_come_to_an_end(student: User, neighbour: User) -> None:
+def test_crafted_runs_cannot_overwrite_files_emit_escapes_or_hang(student: User, neighbour: User) -> None:
     sample = min((paths.sample_runs() / "cpu-budget").iterdir())
     linked, named, endless = (neighbour.home / name for name in ("linked", "named", "endless"))
     for copy in (linked, named, endless):
@@ -36,13 +36,13 @@ def test_they_overwrite_nothing_reach_no_terminal_and_come_to_an_end(student: Us
     commands = [f"export {linked} --format blocks", f"report {named}", f"audit {endless}", "run failover -f /dev/zero"]
     commands += [f"run failover -f {neighbour.home}/aliases.yaml", "import k6 /dev/zero"]
     reasons = ("is a link", "control character", "inside the run", "larger than 1 MiB", "aliases", "larger than 16 MiB")
-    said = student.python(OPEN_ALL, *commands).stdout.splitlines()
-    for line, why in zip(said, reasons, strict=True):
+    output = student.python(OPEN_ALL, *commands).stdout.splitlines()
+    for line, why in zip(output, reasons, strict=True):
         assert (line[:8], why in line, "\x1b" in line) == ("2 Error:", True, False), line
     assert (student.home / "thesis").read_text() == "mine\n"
 
 
-def test_their_names_are_no_formulas_in_a_spreadsheet(student: User, neighbour: User) -> None:
+def test_csv_export_escapes_names_that_look_like_formulas(student: User, neighbour: User) -> None:
     sample, theirs = min((paths.sample_runs() / "cpu-budget").iterdir()), neighbour.home / "formula"
     shutil.copytree(sample, theirs, ignore=shutil.ignore_patterns("derived"))
     run = open_run(theirs)

@@ -1,4 +1,4 @@
-"""Node and Cluster on real servers: everything is asked of the server, nothing is stored."""
+"""Node and Cluster on real servers: all state is queried from the server, and none is cached."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_environment_variables_of_libpq_do_not_redirect_connections(
     assert cluster.primary().role() == "primary"
 
 
-def test_lsns_tell_how_far_each_server_has_come(cluster: Cluster) -> None:
+def test_lsn_reports_write_receive_and_replay_positions(cluster: Cluster) -> None:
     before = cluster.primary().lsn()
     with cluster.primary().connect() as connection:
         connection.execute("SELECT pg_logical_emit_message(true, 'test', repeat('x', 100000))")
@@ -69,7 +69,7 @@ def test_catching_up_includes_commits_that_are_not_yet_flushed(make_cluster: Mak
             assert reader.execute("SELECT max(id) FROM counted").fetchone() == (number,)
 
 
-def test_lag_grows_while_replay_is_paused_until_it_goes_on_or_the_replica_is_promoted(
+def test_lag_grows_while_replay_is_paused_until_resume_or_promotion(
     make_cluster: MakeCluster,
 ) -> None:
     made = make_cluster(replicas=1)
@@ -114,7 +114,7 @@ def test_settings_are_changed_and_reset_by_name(make_cluster: MakeCluster) -> No
         node.configure({"work_mem": "much"})
 
 
-def test_failover_by_hand(own_cluster: Cluster) -> None:
+def test_manual_promote_and_repoint_keep_rows_and_detect_two_primaries(own_cluster: Cluster) -> None:
     own_cluster.wait_for_catchup(20)
     with own_cluster.primary().connect() as connection:
         connection.execute("CREATE TABLE survives AS SELECT 1 AS id")
@@ -145,7 +145,7 @@ def test_failover_by_hand(own_cluster: Cluster) -> None:
         own_cluster.primary()
 
 
-def test_a_server_that_is_down_is_an_error_with_its_name(make_cluster: MakeCluster) -> None:
+def test_error_for_a_stopped_server_names_the_node(make_cluster: MakeCluster) -> None:
     node = make_cluster(replicas=0).primary()
     node.control.stop()
     with pytest.raises(ClusterError, match=rf"pg1: .*port {node.port}"):
@@ -155,19 +155,19 @@ def test_a_server_that_is_down_is_an_error_with_its_name(make_cluster: MakeClust
     assert "database system is shut down" in ended.value.log_tail
 
 
-def test_a_connection_that_breaks_is_an_error_with_the_node_s_name(cluster: Cluster) -> None:
+def test_error_for_a_broken_connection_names_the_node(cluster: Cluster) -> None:
     with pytest.raises(ClusterError, match="pg2: terminating connection"):  # noqa: SIM117
         with cluster.node("pg2").session() as connection:
             connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
 
 
-def test_passwords_have_the_iterations_that_java_s_driver_demands(initdb_cluster: MakeCluster) -> None:
+def test_scram_passwords_use_the_4096_iterations_that_jdbc_requires(initdb_cluster: MakeCluster) -> None:
     with initdb_cluster(replicas=0).primary().session() as connection:
         kept = connection.execute("SELECT split_part(rolpassword, ':', 1) FROM pg_authid WHERE rolcanlogin").fetchall()
     assert set(kept) == {("SCRAM-SHA-256$4096",)}
 
 
-def test_asyncpg_takes_every_keyword_of_libpq(cluster: Cluster) -> None:
+def test_asyncpg_connection_accepts_libpq_keywords(cluster: Cluster) -> None:
     given = {"hostaddr": "127.0.0.1", "host": "localhost", "load_balance_hosts": "random", "sslsni": 0}
     given |= {"sslcertmode": "allow", "requirepeer": "x", "sslcompression": 0, "options": "-c work_mem=77kB"}
 
@@ -181,7 +181,7 @@ def test_asyncpg_takes_every_keyword_of_libpq(cluster: Cluster) -> None:
     assert asyncio.run(ask()) == "77kB"
 
 
-def test_lists_of_libraries_and_schemas_stay_lists(cluster: Cluster) -> None:
+def test_list_valued_settings_survive_alter_system(cluster: Cluster) -> None:
     node = cluster.node("pg3")
     lists = {"session_preload_libraries": "plpgsql, dict_snowball", "search_path": '"$user", public, "a, b"'}
     with node.session() as kept:
@@ -195,7 +195,7 @@ def test_lists_of_libraries_and_schemas_stay_lists(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("new", ["pg1", "pg2"])
-def test_the_only_primary_is_not_stopped_to_rejoin(cluster: Cluster, new: str) -> None:
+def test_rejoin_refuses_to_stop_the_only_primary(cluster: Cluster, new: str) -> None:
     with pytest.raises(ClusterError, match="cannot become"):
         rejoining.rejoin(cluster, cluster.node("pg1"), cluster.node(new))
     assert cluster.primary().name == "pg1"

@@ -1,4 +1,4 @@
-"""labkit replicas, logs and psql. What they call is the same on every provider: test_contract.py."""
+"""`labkit replicas`, `logs` and `psql`. test_contract.py checks the underlying calls on every provider."""
 
 from __future__ import annotations
 
@@ -48,19 +48,19 @@ def test_a_rebuilt_replica_streams_again_from_a_fresh_slot(labkit: Command, each
     assert "primary itself" in refused.stderr
 
 
-def test_clean_deletes_nothing_unless_told_to(labkit: Command, each_cluster: Cluster) -> None:
+def test_replicas_clean_deletes_nothing_without_purge(labkit: Command, each_cluster: Cluster) -> None:
     refused = labkit("replicas", "clean")
     assert refused.exit_code == 2
     assert re.search("pg2, pg3.*--purge", refused.stderr)
     each_cluster.wait_streaming(5)
 
 
-def test_logs_show_the_server_s_own_words(labkit: Command) -> None:
+def test_logs_prints_the_server_log_and_rejects_an_unknown_node(labkit: Command) -> None:
     assert "database system is ready to accept" in labkit("logs", "pg1", "-n", "10000").stdout
     assert "there are pg1, pg2, pg3" in labkit("logs", "pg9").stderr
 
 
-def test_what_a_stranger_wrote_into_a_log_reaches_no_terminal(labkit: Command, each_cluster: Cluster) -> None:
+def test_terminal_escapes_in_a_server_log_are_escaped(labkit: Command, each_cluster: Cluster) -> None:
     node = each_cluster.node("pg1")
     with pytest.raises(ClusterError):
         node.connect("app", dbname="\x1b]0;title\x07")
@@ -68,7 +68,7 @@ def test_what_a_stranger_wrote_into_a_log_reaches_no_terminal(labkit: Command, e
         assert (r"\x1b]0;title\x07" in text, "\x1b" in text) == (True, False)
 
 
-def test_psql_asks_the_node_and_passes_its_exit_code_on(each_cluster: Cluster) -> None:
+def test_psql_queries_the_node_and_propagates_its_exit_code(each_cluster: Cluster) -> None:
     psql = ("psql", "--name", each_cluster.name, "pg2", "-XAtc")
     asked = shell(*psql, "SELECT pg_is_in_recovery(), current_setting('cluster_name')")
     assert asked.stdout == "t|pg2\n", asked.stderr

@@ -24,7 +24,7 @@ def test_sql_returns_a_frame_of_plain_values(cluster):
     assert refused.value.node == "pg2"
 
 
-def test_partition_failover_rejoin_and_switchover(own_cluster):
+def test_rows_survive_partition_failover_rejoin_and_switchover(own_cluster):
     cluster = own_cluster
     old, behind, fresh = cluster.nodes
     insert(old)
@@ -43,7 +43,7 @@ def test_partition_failover_rejoin_and_switchover(own_cluster):
     assert [rows(node) for node in cluster.nodes] == [2, 2, 2]
 
 
-def test_synchronous_takes_the_mode_as_experiments_write_it(own_cluster):
+def test_synchronous_accepts_the_mode_strings_of_experiments(own_cluster):
     assert set(own_cluster.synchronous("ANY 1").values()) == {"quorum"}
     assert set(own_cluster.synchronous("async").values()) == {"async"}
 
@@ -70,12 +70,12 @@ def test_a_delay_lasts_through_a_restart_but_not_through_down_and_up(own_cluster
 
 
 @pytest.mark.parametrize("delay_ms", [-1, float("nan"), "5", None, True])
-def test_a_delay_is_a_number(cluster, delay_ms):
+def test_delay_rejects_negative_and_non_numeric_values(cluster, delay_ms):
     with pytest.raises(BadInput, match="delay_ms"):
         cluster.delay("pg2", delay_ms)
 
 
-def test_attached_servers_are_not_operated_on(attached):
+def test_attached_servers_refuse_cluster_operations(attached):
     node = attached.replicas()[0]
     for operation in (
         lambda: attached.delay(node, 1),

@@ -1,4 +1,4 @@
-"""Somebody else's servers, broken and mended by their commands, and written to through their pooler."""
+"""Attached servers that are failed and repaired by the user's commands, and written to through the user's pooler."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def attach(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_ATTACH", " ".join(map(uri, cluster.nodes)))
 
 
-def drive(**parameters: object) -> Run:
+def run_trials(**parameters: object) -> Run:
     return labkit.run("managed-failover", **(FEW | parameters))  # type: ignore[arg-type]
 
 
 @contextlib.contextmanager
 def pooler(first: Node) -> Iterator[tuple[str, Callable[[Node], None]]]:
-    """PgBouncer, pooling transactions: its URI, and what sends it to another server. Clients stay connected."""
+    """Run PgBouncer in transaction mode. Yield its URI and a function that repoints it; clients stay connected."""
     words, user = psycopg.conninfo.conninfo_to_dict(first.conninfo()), account.choose_server_account()
     (port,) = local_ports.find_free_ports(1, 0, ["pooler"])
     with tempfile.TemporaryDirectory() as folder:
@@ -84,7 +84,7 @@ def pooler(first: Node) -> Iterator[tuple[str, Callable[[Node], None]]]:
 
 
 @needs("pgbouncer")
-def test_trials_follow_each_other_and_each_row_is_told_to_its_server(
+def test_consecutive_trials_through_a_pooler_attribute_each_row_to_its_server(
     own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster, orders = own_cluster, tmp_path / "orders"
@@ -94,7 +94,7 @@ def test_trials_follow_each_other_and_each_row_is_told_to_its_server(
     orders.touch()
 
     def manager(point: Callable[[Node], None]) -> None:
-        """Does what the commands have written down."""
+        """Act as the failover manager: execute the orders that the commands append to the file."""
         for number in range(4):
             lines = wait_until(lambda: orders.read_text().split("\n")[number:-1], 60, "an order")  # noqa: B023
             verb, *named = lines[0].split()
@@ -107,7 +107,7 @@ def test_trials_follow_each_other_and_each_row_is_told_to_its_server(
 
     with pooler(cluster.primary()) as (through, point), ThreadPoolExecutor(1) as beside:
         managing = beside.submit(manager, point)
-        run = drive(
+        run = run_trials(
             trials=2,
             lifetime_s=600,
             through=through,
@@ -134,60 +134,62 @@ def test_trials_follow_each_other_and_each_row_is_told_to_its_server(
 
 
 @pytest.mark.parametrize(
-    ("command", "error", "said"),
+    ("command", "error", "message"),
     [
         ("echo hunter2; exit 3", ClusterError, "fault_command .*status 3"),
-        ("true", ClusterError, "fault_command did nothing"),
+        ("true", ClusterError, "fault_command had no visible effect"),
         ("kill -INT $PPID; sleep 60", KeyboardInterrupt, None),
     ],
 )
-def test_a_trial_that_breaks_off_is_repaired(
+def test_repair_command_runs_after_an_aborted_trial(
     cluster: Cluster,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
     command: str,
     error: type[BaseException],
-    said: str | None,
+    message: str | None,
 ) -> None:
     attach(cluster, monkeypatch)
-    monkeypatch.setenv("MENDED", str(tmp_path / "mended"))
-    repair, primary = 'echo "$LABKIT_TRIAL $LABKIT_OLD_PRIMARY_PORT" >>"$MENDED"', cluster.primary()
-    # Too short for a stall of a busy machine to count as the fault's.
+    monkeypatch.setenv("REPAIRED", str(tmp_path / "repaired"))
+    repair, primary = 'echo "$LABKIT_TRIAL $LABKIT_OLD_PRIMARY_PORT" >>"$REPAIRED"', cluster.primary()
+    # Too short for a stall of a busy machine to be mistaken for the fault.
     brief = {"command_s": 1.5, "think_s": 1} if command == "true" else {}
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
     try:
-        with pytest.raises(error, match=said):
-            drive(fault_command=command, repair_command=repair, trials=3, **brief)
+        with pytest.raises(error, match=message):
+            run_trials(fault_command=command, repair_command=repair, trials=3, **brief)
     finally:
         signal.signal(signal.SIGINT, before)
-    assert (tmp_path / "mended").read_text() == f"0 {primary.port}\n"
+    assert (tmp_path / "repaired").read_text() == f"0 {primary.port}\n"
     store = RunStore(paths.runs())
     assert "hunter2" not in str(store.open(store.ids("managed-failover")[-1]).record.problem)
     with primary.session() as connection:
         assert table_ownership.is_marked(connection, TABLE) is None
 
 
-def test_a_stall_that_ends_before_its_command_is_a_fault(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stall_that_ends_before_fault_command_exits_counts_as_a_fault(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     attach(cluster, monkeypatch)
     monkeypatch.setenv("PRIMARY", uri(cluster.primary()))
     lock = f"import os, psycopg; psycopg.connect(os.environ['PRIMARY']).execute('LOCK {TABLE}; SELECT pg_sleep(1.5)')"
-    run = drive(fault_command=shlex.join([sys.executable, "-c", lock]) + "; sleep 0.3", command_s=30, timeout_s=30)
+    run = run_trials(fault_command=shlex.join([sys.executable, "-c", lock]) + "; sleep 0.3", command_s=30, timeout_s=30)
     (block,) = run.blocks_of(ManagedBlock)
     assert (block.rto_ms or 0) > 1000
     assert run.answer.doubts[0].tag == "no failover"
 
 
-def test_an_address_that_leads_elsewhere_is_refused_before_any_command(
+def test_through_address_of_another_server_is_refused_before_any_command(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     attach(cluster, monkeypatch)
     monkeypatch.chdir(tmp_path)
     with pytest.raises(BadInput, match=r"through: .*another server"):
-        drive(fault_command="touch ran", through=uri(cluster.replicas()[0]))
+        run_trials(fault_command="touch ran", through=uri(cluster.replicas()[0]))
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_commit_whose_wait_was_cancelled_is_not_acknowledged_where_warnings_are_off(
+def test_cancelled_commit_wait_is_detected_even_if_warnings_are_suppressed(
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:
     cluster, workload = make_cluster(replicas=0), AppendRows()

@@ -1,4 +1,4 @@
-"""Scripts in experiments: on clusters of labkit's with tables of their own, and on servers of others, carefully."""
+"""Custom scripts in experiments: on labkit's clusters with their own tables, and read-only on attached servers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ QUICK |= {"think_s": 0.03, "interventions_s": 0, "repeat_disturbed": 0}
 
 pytestmark = pytest.mark.usefixtures("steady")
 
-CAREFUL = """\
+CHECKS_SESSION_SETTINGS = """\
 -- values town from SELECT name FROM towns WHERE current_setting('client_connection_check_interval') = '500ms'
 SELECT name, now() FROM towns WHERE name = :town
 AND current_setting('default_transaction_read_only') = 'on' AND current_setting('statement_timeout') = '7s'
@@ -32,14 +32,14 @@ AND current_setting('application_name') = 'labkit';
 
 
 def dry_run(asked: Mapping[str, object]) -> str:
-    """What the command says that it would send."""
+    """Return the output of `labkit run read-scaling --dry-run`."""
     pairs = (f"{name}={value}" for name, value in asked.items())
     return invoke("run", "read-scaling", "--dry-run", *with_parameters(*pairs)).output
 
 
 @pytest.fixture
-def others(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """A primary and a replica of others, and a user who may read one table and see the lag."""
+def attached_cluster(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """An attached primary and replica, with a user who may access one table and see the lag."""
     made = make_cluster(replicas=1)
     with made.primary().session() as connection:
         connection.execute("CREATE TABLE towns AS SELECT * FROM (VALUES ('Riga'), ('Tartu')) AS t (name)")
@@ -59,15 +59,18 @@ def others(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> Cluste
     return made
 
 
-def test_servers_of_others_are_only_read_by_a_user_with_few_rights(
-    others: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_scripts_on_attached_servers_run_read_only_as_an_unprivileged_user(
+    attached_cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (script := tmp_path / "towns.sql").write_text(CAREFUL, encoding="utf-8")
+    (script := tmp_path / "towns.sql").write_text(CHECKS_SESSION_SETTINGS, encoding="utf-8")
     there = {"provider": "attach", "replicas": 1, "timeout_s": 7, "workload": str(script)} | QUICK
     shown = dry_run(there)
     assert "towns.sql only reads" in shown
     assert "SET default_transaction_read_only = on" in shown
-    assert f"replicas-round-robin: 8 to pg2 ({others.node('pg2').host}:{others.node('pg2').port})" in shown
+    assert (
+        f"replicas-round-robin: 8 to pg2 ({attached_cluster.node('pg2').host}:{attached_cluster.node('pg2').port})"
+        in shown
+    )
 
     run = labkit.read_scaling(labkit.ReadScaling.build(there))
     assert "as much as" in capsys.readouterr().out
@@ -75,7 +78,7 @@ def test_servers_of_others_are_only_read_by_a_user_with_few_rights(
         ("towns.sql", "primary-only"),
         ("towns.sql", "replicas-round-robin"),
     }
-    assert (run.path / "logs" / "towns.sql.log").read_text(encoding="utf-8") == CAREFUL
+    assert (run.path / "logs" / "towns.sql.log").read_text(encoding="utf-8") == CHECKS_SESSION_SETTINGS
     assert "towns.sql" in str(labkit.tables.headline(run))
 
     harmless = "SELECT set_config('default_transaction_read_only', 'off', false);\nDO $$ BEGIN END $$;"
@@ -109,25 +112,25 @@ def test_servers_of_others_are_only_read_by_a_user_with_few_rights(
     with pytest.raises(BadInput, match=r"`setup`.*only reads"):
         labkit.read_scaling(labkit.ReadScaling.build(alone))
     assert "towns.sql writes" in dry_run(alone | {"setup": "none"})  # though the user may not make tables
-    with pytest.raises(BadInput, match=r"200 to pg1.*primary-only.*labkit takes"):
+    with pytest.raises(BadInput, match=r"200 to pg1.*primary-only.*labkit uses"):
         labkit.read_scaling(labkit.ReadScaling.build(there | {"connections": 200}))
 
 
-def test_what_writes_goes_to_the_primary_and_what_reads_where_the_arm_says(
+def test_write_scripts_go_to_the_primary_and_read_scripts_follow_the_arm(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("labkit.experiments.explain_statements.EXPLAIN_BUDGET_S", 0.01)
     made = make_cluster(replicas=1)
     asked = {"cluster": "own", "replicas": 1, "workload": "simple-update", "setup": "1"} | QUICK
     shown = dry_run(asked)
-    assert "setup 1 makes tables" in shown
+    assert "setup 1 creates tables" in shown
     with pytest.raises(BadInput) as refused:
         labkit.read_scaling(labkit.ReadScaling.build(asked))
     assert refused.value.problems[0] == "workload: simple-update:6: cannot execute UPDATE in a read-only transaction"
     assert "replicas-round-robin" in str(refused.value.remedies)
 
     shown = dry_run(asked | {"workload": "select-only", "setup": "none"})
-    assert "SET statement_timeout = 30000" in shown  # else what is late would run on beside what is measured next
+    assert "SET statement_timeout = 30000" in shown  # or late queries would overlap the next block
     assert "read_only" not in shown
 
     run = labkit.read_scaling(
@@ -150,16 +153,18 @@ def test_what_writes_goes_to_the_primary_and_what_reads_where_the_arm_says(
     assert noted == (run.table("scripts")["script"] == "simple-update").sum()
 
 
-def test_routes_are_compared_with_queries_of_ones_own(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """In peace, and while a replica is killed."""
+def test_routing_experiment_accepts_custom_read_scripts(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """Both in steady state and while a replica is killed."""
     make_cluster(replicas=2)
     (script := tmp_path / "now.sql").write_text("SELECT now();", encoding="utf-8")
     asked = {"cluster": "own", "routes": "round-robin,libpq", "conditions": "alike", "trials": 1, "setup": "1"}
     asked |= {"troubles": "killed", "before_s": 0.5, "trouble_s": 0.5, "after_s": 1, "rate": 20}
     asked |= {"rounds": 1, "block_s": 0.3, "vus": 8, "connections": 4, "repeat_disturbed": 0}
     run = labkit.routing(labkit.Routing.build(asked | {"workload": f"select-only@3,{script}"}))
-    in_peace = {(block.workload, block.arm, *block.sqlstates) for block in run.blocks_of(LoadBlock) if block.counts}
-    assert in_peace == {("select-only@3,now.sql@1, replicas alike", route) for route in ("round-robin", "libpq")}
+    steady_blocks = {
+        (block.workload, block.arm, *block.sqlstates) for block in run.blocks_of(LoadBlock) if block.counts
+    }
+    assert steady_blocks == {("select-only@3,now.sql@1, replicas alike", route) for route in ("round-robin", "libpq")}
     assert [ax.get_title() for ax in figures.peace(run).axes] == ["select-only@3,now.sql@1"]
     tried = failure_summary(run).set_index("route")
     assert tried.loc["libpq", "trials"] == 1

@@ -1,4 +1,4 @@
-"""labkit's own steps as a manager: a cluster that heals itself, what it does to one that is cut off, and its limits."""
+"""The built-in failover as a manager: automatic recovery, partitioned nodes, and its limits."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
 NAME = "healing"
 SPEC = ManagedSpec(NAME, links=True)
 FAILED_OVER_S = 30.0
-WHOLE_S = 90.0
+HEALTHY_S = 90.0
 
 
 @pytest.fixture(scope="module")
@@ -39,8 +39,8 @@ def running(lab_data: Path) -> Iterator[ManagedCluster]:
 
 @pytest.fixture
 def cluster(running: ManagedCluster) -> ManagedCluster:
-    """Whole, as each test leaves it."""
-    running.wait_healthy(WHOLE_S)
+    """The healthy cluster. Each test must leave it healthy."""
+    running.wait_healthy(HEALTHY_S)
     return running
 
 
@@ -58,8 +58,8 @@ def wait_for_checks(cluster: ManagedCluster, count: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["node-killed", "host-silent"])
-def test_a_primary_that_is_lost_is_replaced_and_comes_back(cluster: ManagedCluster, name: str) -> None:
-    """Everything that was acknowledged is there, and the log says when what was done."""
+def test_lost_primary_is_replaced_and_rejoins_as_a_replica(cluster: ManagedCluster, name: str) -> None:
+    """Every acknowledged row survives, and the log records each phase."""
     cluster.synchronous("ANY", 1)
     fault, began_s = ManagedFault.parse(name), time.time()
     old = cluster.fault_target(fault)
@@ -73,38 +73,38 @@ def test_a_primary_that_is_lost_is_replaced_and_comes_back(cluster: ManagedClust
     with cluster.node(new).session() as connection:
         assert connection.execute("SELECT count(*) FROM healed").fetchone() == (50,)
     cluster.heal(fault, old)
-    cluster.wait_healthy(WHOLE_S)
+    cluster.wait_healthy(HEALTHY_S)
     assert role_or_none(old) == "replica"
     assert cluster.leader() == new
-    assert [(said.phase, said.node) for said in cluster.read_failover_log(began_s)] == [
+    assert [(entry.phase, entry.node) for entry in cluster.read_failover_log(began_s)] == [
         ("detected", old.name),
         ("elected", new),
         ("promoted", new),
     ]
-    assert {row["sync_state"] for row in cluster.replication()} == {"quorum"}, "as many count as before"
+    assert {row["sync_state"] for row in cluster.replication()} == {"quorum"}, "all replicas are in the quorum again"
     cluster.synchronous("off")
 
 
-def test_where_rows_could_be_lost_the_old_primary_is_started_again(cluster: ManagedCluster) -> None:
+def test_old_primary_is_restarted_if_a_failover_could_lose_rows(cluster: ManagedCluster) -> None:
     cluster.synchronous("ANY", 1)
-    cluster.wait_healthy(WHOLE_S)
+    cluster.wait_healthy(HEALTHY_S)
     primary, (replica, other), began_s = cluster.primary(), cluster.replicas(), time.time()
     assert isinstance(cluster, BuiltinCluster)
-    cluster.watcher.pause()  # it would bring the other one back
+    cluster.watcher.pause()  # the watcher would reconnect the other replica
     stop_receiving(other)
     write_wal(primary, 1)  # the replica that is killed may be the only one that has it
     for node in (replica, primary):
         assert isinstance(node.control, EmbeddedServer)
         node.control.kill()
     cluster.watcher.resume()
-    cluster.wait_healthy(WHOLE_S)
+    cluster.wait_healthy(HEALTHY_S)
     assert cluster.primary().name == primary.name
-    assert {said.phase for said in cluster.read_failover_log(began_s)} == {"detected"}
+    assert {entry.phase for entry in cluster.read_failover_log(began_s)} == {"detected"}
     cluster.synchronous("off")
 
 
-def test_a_replica_that_applies_later_holds_nobody_up(cluster: ManagedCluster) -> None:
-    """It cannot follow a new primary for an hour: nothing waits for it, and the watcher does not begin again."""
+def test_delayed_replica_does_not_block_the_failover(cluster: ManagedCluster) -> None:
+    """The replica cannot follow the new primary for an hour. Nothing waits for it, and the watcher does not retry."""
     cluster.synchronous("ANY", 1)
     old, (other, late), began_s = cluster.primary(), cluster.replicas(), time.time()
     late.configure({"recovery_min_apply_delay": "1h"})
@@ -116,13 +116,13 @@ def test_a_replica_that_applies_later_holds_nobody_up(cluster: ManagedCluster) -
     with other.session() as connection:
         connection.execute("CREATE TABLE after ()")
     late.configure({"recovery_min_apply_delay": None})
-    cluster.wait_healthy(WHOLE_S)
-    assert [said.phase for said in cluster.read_failover_log(began_s)] == ["detected", "elected", "promoted"]
+    cluster.wait_healthy(HEALTHY_S)
+    assert [entry.phase for entry in cluster.read_failover_log(began_s)] == ["detected", "elected", "promoted"]
     cluster.synchronous("off")
 
 
 def test_a_primary_that_fails_soon_after_its_promotion_is_replaced_as_well(cluster: ManagedCluster) -> None:
-    """While the one before it is being brought back, from the primary that then fails."""
+    """The second primary fails while the first is still rejoining from it."""
     first = cluster.primary()
     assert isinstance(first.control, EmbeddedServer)
     first.control.kill()
@@ -132,12 +132,12 @@ def test_a_primary_that_fails_soon_after_its_promotion_is_replaced_as_well(clust
     wait_until(lambda: watched in cluster.stores[0].log_tail(3), FAILED_OVER_S, "the new primary to be watched")
     second.control.kill()
     third = new_primary(cluster, second.name)
-    assert third not in (first.name, second.name), "what the first has was never counted on"
-    cluster.wait_healthy(WHOLE_S)
+    assert third not in (first.name, second.name), "the first primary never counted for the quorum"
+    cluster.wait_healthy(HEALTHY_S)
     assert cluster.leader() == third
 
 
-def test_a_primary_that_is_cut_off_is_ended_before_another_is_promoted(cluster: ManagedCluster) -> None:
+def test_partitioned_primary_is_fenced_before_another_is_promoted(cluster: ManagedCluster) -> None:
     fault = ManagedFault.parse("primary-cut-off")
     old = cluster.fault_target(fault)
     cluster.inject(fault, old)
@@ -150,11 +150,11 @@ def test_a_primary_that_is_cut_off_is_ended_before_another_is_promoted(cluster: 
         assert role_or_none(old) is None
     finally:
         cluster.heal(fault, old)
-    cluster.wait_healthy(WHOLE_S)
+    cluster.wait_healthy(HEALTHY_S)
     assert role_or_none(old) == "replica"
 
 
-def test_nobody_is_promoted_because_a_replica_is_cut_off(cluster: ManagedCluster) -> None:
+def test_partitioned_replica_triggers_no_failover(cluster: ManagedCluster) -> None:
     fault, began_s = ManagedFault.parse("replica-cut-off"), time.time()
     primary, replica = cluster.primary(), cluster.fault_target(fault)
     cluster.inject(fault, replica)
@@ -164,14 +164,14 @@ def test_nobody_is_promoted_because_a_replica_is_cut_off(cluster: ManagedCluster
     with replica.session() as connection:
         assert connection.execute("SELECT to_regclass('meanwhile')").fetchone() == (None,), "nothing arrives"
     cluster.heal(fault, replica)
-    cluster.wait_healthy(WHOLE_S)
+    cluster.wait_healthy(HEALTHY_S)
     cluster.wait_for_catchup()
     assert cluster.primary().name == primary.name
     assert cluster.read_failover_log(began_s) == []
 
 
-def test_without_its_watcher_nobody_promotes(cluster: ManagedCluster) -> None:
-    """Started again, it finds the primary down and no reason to replace it."""
+def test_no_failover_happens_while_the_watcher_is_down(cluster: ManagedCluster) -> None:
+    """After its restart, the watcher finds the primary down and has no reason to replace it."""
     gone, killed = ManagedFault.parse("store-gone"), ManagedFault.parse("postgres-killed")
     primary = cluster.fault_target(gone)
     cluster.inject(gone, primary)
@@ -180,7 +180,7 @@ def test_without_its_watcher_nobody_promotes(cluster: ManagedCluster) -> None:
     cluster.inject(killed, primary)
     assert "primary" not in cluster.roles().values()
     cluster.heal(gone, primary)
-    cluster.wait_healthy(WHOLE_S)
+    cluster.wait_healthy(HEALTHY_S)
     assert cluster.primary().name == primary.name
 
 
@@ -188,7 +188,7 @@ class TestContract(ManagedContract):
     """What every manager guarantees."""
 
 
-def test_it_is_found_again_and_takes_other_timings(cluster: ManagedCluster) -> None:
+def test_up_finds_the_running_cluster_and_accepts_new_timings(cluster: ManagedCluster) -> None:
     primary = cluster.primary().name
     assert isinstance(find_managed_cluster(NAME), BuiltinCluster)
     with pytest.raises(ClusterError, match=r"2 replicas.* 1;.*relays"):
@@ -200,8 +200,10 @@ def test_it_is_found_again_and_takes_other_timings(cluster: ManagedCluster) -> N
     assert control.find_relays(folder_of(NAME)) is not None
 
 
-def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With programs in place of the agents that other managers have."""
+def test_agent_faults_pause_or_kill_the_agent_but_not_its_server(
+    cluster: ManagedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A `sleep` process stands in for the agent that other managers have."""
     node = cluster.primary()
     with pytest.raises(BadInput, match="one watcher"):
         cluster.inject(ManagedFault.parse("agent-killed"), node)
@@ -222,11 +224,11 @@ def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch:
         wait_until(lambda state=state: status() == state, 20, f"the agent to be {state}")  # type: ignore[misc]
         cluster.heal(fault, node)
         wait_until(lambda: status() == "sleeping", 20, "the agent to go on")
-    assert role_or_none(node) == "primary", "its server went on"
+    assert role_or_none(node) == "primary", "the server kept running"
     agent.kill()
 
 
-def test_a_node_whose_port_is_taken_gets_another(cluster: ManagedCluster) -> None:
+def test_node_whose_port_is_taken_moves_to_a_free_port(cluster: ManagedCluster) -> None:
     """The last test: `cluster` has the old port afterwards."""
     before, primary = rows(cluster), cluster.primary()
     up_down.down(NAME)

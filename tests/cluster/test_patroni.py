@@ -1,4 +1,4 @@
-"""Patroni runs a cluster of ours: it takes it over, fails over, and is asked and told. One cluster for all of them."""
+"""Patroni on a labkit cluster: takeover, failover, status and configuration. The tests share one cluster."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def plain(lab_data: Path) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def managed(plain: Cluster) -> PatroniCluster:
-    """The same, which Patroni took over. Each test leaves all nodes running."""
+    """The same cluster after Patroni's takeover. Each test leaves all nodes running."""
     found = up_down.up(plain.name, manager="patroni", preset=SPEC.preset)
     assert isinstance(found, PatroniCluster)
     return found
@@ -83,24 +83,24 @@ def cluster(managed: PatroniCluster) -> PatroniCluster:
     return managed
 
 
-CUT_OFF = """
+KILLED_UP = """
 import os, signal, sys
-from labkit.ha.managers.patroni import etcd, deployment as parts
+from labkit.ha.managers.patroni import deployment, etcd
 from labkit.ha.managers.patroni.manager import PatroniManager
 from labkit.ha.managers.managed_cluster import ManagedSpec
 (name,) = sys.argv[1:]
-for whose, step in (etcd.Etcd, "put"), (parts.Parts, "start"):
+for owner, step in (etcd.Etcd, "put"), (deployment.PatroniDeployment, "start"):
     if not (child := os.fork()):
-        setattr(whose, step, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+        setattr(owner, step, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
         PatroniManager().up(ManagedSpec(name, preset="fastest"))
         os._exit(0)
     print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
 
-def test_up_goes_on_where_another_was_killed(plain: Cluster) -> None:
-    """Just before etcd is told, and after, when no Patroni runs yet. It is `managed` that goes on."""
-    words = [sys.executable, "-c", CUT_OFF, plain.name]
+def test_killed_takeover_is_recorded_as_unfinished_and_can_be_retried(plain: Cluster) -> None:
+    """Kill `up` just before it writes to etcd, then before Patroni starts. The `managed` fixture finishes the job."""
+    words = [sys.executable, "-c", KILLED_UP, plain.name]
     ended = subprocess.run(words, stdout=subprocess.PIPE, text=True, timeout=240, check=True).stdout.split()
     assert ended == [str(-signal.SIGKILL)] * 2
     known = manager_record.read(plain.name)
@@ -108,7 +108,7 @@ def test_up_goes_on_where_another_was_killed(plain: Cluster) -> None:
     assert not known.ready
 
 
-def test_it_takes_a_cluster_over_as_it_is(managed: PatroniCluster) -> None:
+def test_takeover_keeps_rows_roles_and_settings(managed: PatroniCluster) -> None:
     assert rows(managed) == ROWS
     assert managed.leader() == managed.primary().name == "pg1"
     assert [member.state for member in managed.members()] == ["running", "streaming", "streaming"]
@@ -133,12 +133,12 @@ for scheme in ("http", "https"):
 """
 
 
-def test_a_neighbour_raises_no_alarm_in_etcd(managed: PatroniCluster, neighbour) -> None:
+def test_neighbour_cannot_raise_an_etcd_alarm(managed: PatroniCluster, neighbour) -> None:
     port = manager_record.read(managed.name).ports["etcd1.client"]
     assert neighbour.python(ALARM, str(port)).stdout.split() == ["refused", "refused"]
 
 
-def test_other_users_of_the_machine_cannot_change_it(managed: PatroniCluster) -> None:
+def test_etcd_and_the_rest_api_reject_unauthenticated_changes(managed: PatroniCluster) -> None:
     known = manager_record.read(SPEC.name)
     assert known is not None
     anybody = ssl.create_default_context()
@@ -153,17 +153,17 @@ def test_other_users_of_the_machine_cannot_change_it(managed: PatroniCluster) ->
     assert server_of(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
 
 
-def test_silent_callers_hide_no_node_from_balancers_and_members(cluster: PatroniCluster) -> None:
+def test_idle_connections_do_not_block_the_rest_api(cluster: PatroniCluster) -> None:
     port = cluster.rest[cluster.primary().name]
     with contextlib.ExitStack() as stack:
         silent = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 30)) for _ in range(100)]
         for path in ("/primary", "/patroni"):
             assert http.request_json(port, path, timeout_s=20)["role"] == "primary"
         silent[-1].sendall(b"GET /primary HTTP/1.0\r\n\r\n")
-        assert silent[-1].recv(100).startswith(b"HTTP/1.0 200"), "the answers did not wait until these were dropped"
+        assert silent[-1].recv(100).startswith(b"HTTP/1.0 200"), "the responses came before these were dropped"
 
 
-def test_others_attach_its_servers_by_the_address_of_one_api(cluster: PatroniCluster) -> None:
+def test_servers_can_be_attached_by_one_rest_api_url(cluster: PatroniCluster) -> None:
     (first, *_) = cluster.rest.values()
     found = connection_strings({"LABKIT_ATTACH": f"http://reader@127.0.0.1:{first}"})
     assert {name: int(conninfo_to_dict(dsn)["port"]) for name, dsn in found.items()} == {
@@ -171,7 +171,7 @@ def test_others_attach_its_servers_by_the_address_of_one_api(cluster: PatroniClu
     }
 
 
-def test_up_finds_it_running(managed: PatroniCluster) -> None:
+def test_up_reuses_running_agents_and_rejects_a_different_topology(managed: PatroniCluster) -> None:
     before = {name: agent.process() for name, agent in managed.agents.items()}
     again = PatroniManager().up(SPEC)
     assert {name: agent.process() for name, agent in again.agents.items()} == before
@@ -185,8 +185,8 @@ def test_up_finds_it_running(managed: PatroniCluster) -> None:
 
 
 @needs("haproxy")
-def test_it_switches_to_whom_one_asks_for(managed: PatroniCluster, tmp_path: Path) -> None:
-    """And HAProxy, which asks it who is primary, leads writes there."""
+def test_switchover_promotes_the_requested_node_and_haproxy_follows(managed: PatroniCluster, tmp_path: Path) -> None:
+    """HAProxy polls Patroni for the primary, and routes writes there."""
     with pytest.raises(ClusterError, match="no node pg9"):
         managed.switchover("pg9")
     with pytest.raises(ClusterError, match=r"Patroni refuses.*the same"):
@@ -202,7 +202,7 @@ def test_it_switches_to_whom_one_asks_for(managed: PatroniCluster, tmp_path: Pat
         )
 
 
-def test_commits_wait_as_one_says(managed: PatroniCluster) -> None:
+def test_synchronous_sets_the_mode_and_rejects_an_impossible_quorum(managed: PatroniCluster) -> None:
     replicas = [node.name for node in managed.replicas()]
     assert managed.synchronous("FIRST", 1, "remote_apply") in (
         dict(zip(replicas, states, strict=True)) for states in (("sync", "async"), ("async", "sync"))
@@ -213,7 +213,7 @@ def test_commits_wait_as_one_says(managed: PatroniCluster) -> None:
 
 
 def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(managed: PatroniCluster) -> None:
-    """The rule that candidates.py tells, where it matters: the one that is behind is the first by name."""
+    """Check the rule in candidates.py where it matters: the lagging replica sorts first by name."""
     old, (behind, ahead) = managed.primary(), managed.replicas()
     receiver = next(
         process
@@ -233,19 +233,21 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
     finally:
         receiver.send_signal(signal.SIGCONT)
     managed.wait_healthy()  # the old one came back by itself
-    said = managed.read_failover_log(since_s)
-    first = {phase: next(each for each in said if each.phase == phase) for phase in ("detected", "elected", "promoted")}
+    entries = managed.read_failover_log(since_s)
+    first = {
+        phase: next(each for each in entries if each.phase == phase) for phase in ("detected", "elected", "promoted")
+    }
     assert since_s < first["detected"].at_s < first["elected"].at_s < first["promoted"].at_s
     assert (first["detected"].node, first["promoted"].node) == (old.name, ahead.name)
 
 
-def test_nobody_is_promoted_while_the_only_copy_may_be_elsewhere(managed: PatroniCluster) -> None:
+def test_no_replica_is_promoted_while_a_quorum_member_is_down(managed: PatroniCluster) -> None:
     managed.synchronous("ANY", 1, "on")
     old, (left, gone) = managed.primary(), managed.replicas()
     survivors = [SurveyedReplica(left.name, received=1), SurveyedReplica(gone.name, answers=False)]
     assert decide(survivors, Replication("ANY", 1, "on")).choices["Patroni"] is None
     since_s = time.time()
-    # At once: a primary that has time to notice that the replica is gone counts on the other one alone.
+    # Kill both at once: a primary that notices the replica's death would rely on the other replica alone.
     with ThreadPoolExecutor(2) as both:
         killed = [
             both.submit(managed.inject, ManagedFault.parse(fault), node)
@@ -255,19 +257,19 @@ def test_nobody_is_promoted_while_the_only_copy_may_be_elsewhere(managed: Patron
             each.result()
 
     def back() -> bool:
-        return [said.node for said in managed.read_failover_log(since_s) if said.phase == "promoted"] != []
+        return [entry.node for entry in managed.read_failover_log(since_s) if entry.phase == "promoted"] != []
 
     with asking_for_passwords(managed.rest[gone.name]) as heard:
         wait_until(back, 40, "Patroni to start the old primary again", old, interval_s=0.1)
     logins = {base64.b64decode(word) for word in re.findall(rb"Basic (\S+)", b" ".join(heard))}
-    assert logins == {b"anonymous:none"}, "who takes the port of a dead Patroni gets no password"
-    assert {said.node for said in managed.read_failover_log(since_s) if said.phase != "detected"} == {old.name}
+    assert logins == {b"anonymous:none"}, "a listener on a dead Patroni's port gets no password"
+    assert {entry.node for entry in managed.read_failover_log(since_s) if entry.phase != "detected"} == {old.name}
     managed.heal(ManagedFault.parse("node-killed"), gone)
     managed.wait_healthy()
 
 
-def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniCluster) -> None:
-    """Its lease must end first: 19 to 20 seconds."""
+def test_acknowledged_rows_survive_a_killed_node(managed: PatroniCluster) -> None:
+    """The leader lease must expire first, which takes 19 to 20 seconds."""
     managed.synchronous("ANY", 1, "on")
     before, old, fault = rows(managed), managed.primary(), ManagedFault.parse("node-killed")
     write(managed)
@@ -283,8 +285,8 @@ def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniClu
     managed.wait_healthy()
 
 
-def test_up_brings_back_what_was_killed_altogether(managed: PatroniCluster) -> None:
-    """As a machine that lost its power, and with it the lab. Another cluster of its name in etcd is refused."""
+def test_up_recovers_after_all_processes_are_killed(managed: PatroniCluster) -> None:
+    """Imitate a power loss that also kills labkit. Another cluster of the same name in etcd is refused."""
     before, leader = rows(managed), managed.leader()
     servers = server_of(managed.nodes[0]).state.folder.parent
     background_agents.kill_all(servers)
@@ -294,7 +296,7 @@ def test_up_brings_back_what_was_killed_altogether(managed: PatroniCluster) -> N
     with taken_port(managed.rest["pg2"]) as port, pytest.raises(ClusterError, match=f"port {port} is taken"):
         PatroniManager().up(SPEC)
     assert not [agent for agent in background_agents.find_agents(servers) if agent.running()]
-    # Now, as no Patroni runs: one that sees another identifier ends, some time later.
+    # Do this while no Patroni runs: one that sees another system identifier exits some time later.
     known, found = manager_record.read(SPEC.name), EmbeddedProvider().find(SPEC.name)
     assert known is not None
     assert found is not None
@@ -313,7 +315,7 @@ class TestContract(ManagedContract):
     """What every manager guarantees."""
 
 
-def test_after_a_killed_lab_a_purge_leaves_nothing(prepared: ClusterTemplate) -> None:
+def test_purge_after_a_killed_up_leaves_nothing(prepared: ClusterTemplate) -> None:
     """`labkit up` is killed as soon as the first program beside the servers runs."""
     name = "patroni-killed"
     prepared.copy(paths.clusters(), name, replicas=1)
@@ -332,17 +334,19 @@ def test_after_a_killed_lab_a_purge_leaves_nothing(prepared: ClusterTemplate) ->
     assert left_of(servers) == []
 
 
-def test_a_cluster_that_it_cannot_run_is_given_back(prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_takeover_restores_the_unmanaged_cluster(
+    prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch
+) -> None:
     name, embedded = "patroni-not", EmbeddedProvider()
     prepared.copy(paths.clusters(), name, replicas=1)
 
     def never(_managed: PatroniCluster, _deadline_s: float) -> None:
-        raise WaitTimeout("not whole")
+        raise WaitTimeout("not healthy")
 
     monkeypatch.setattr(PatroniCluster, "wait_healthy", never)
     try:
         embedded.up(ClusterSpec(name, 1)).synchronous("ANY", 1, "remote_apply")
-        with pytest.raises(WaitTimeout, match="not whole"):
+        with pytest.raises(WaitTimeout, match="not healthy"):
             PatroniManager().up(ManagedSpec(name, 1))
         assert PatroniManager().find(name) is None
         again = embedded.up(ClusterSpec(name, 1))
@@ -355,10 +359,10 @@ def test_a_cluster_that_it_cannot_run_is_given_back(prepared: ClusterTemplate, m
 
 
 @pytest.mark.parametrize("last", ["pg1", "pg2"])
-def test_the_server_that_took_writes_last_is_given_back_as_primary(
+def test_interrupted_takeover_restores_the_last_writable_server_as_primary(
     prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch, last: str
 ) -> None:
-    """Interrupted while all are standbys, as Patroni starts them: at first, or after it has promoted another."""
+    """Interrupt while all nodes are standbys, as Patroni starts them: initially, or after a promotion."""
     name, embedded = f"patroni-{last}", EmbeddedProvider()
     prepared.copy(paths.clusters(), name, replicas=1)
 

@@ -1,4 +1,4 @@
-"""Clusters that pg_auto_failover runs: taken over, killed in parts and whole, asked and told. One for all tests."""
+"""pg_auto_failover on a labkit cluster: takeover, faults, status and configuration. The tests share one cluster."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ NAME = "watched"
 SPEC = ManagedSpec(NAME, preset=FASTEST_PRESET)
 MANAGER = PgAutoFailoverManager()
 FAILOVER_S = 60.0
-"""At these timings ten seconds on an idle machine."""
+"""A failover takes ten seconds with these timings on an idle machine."""
 
 
 @pytest.fixture(scope="module")
@@ -51,26 +51,26 @@ def plain(lab_data: Path) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def taken_over(plain: Cluster) -> PgAutoFailoverCluster:
-    """The same, which pg_auto_failover took over."""
+    """The same cluster after pg_auto_failover's takeover."""
     assert plain.name == NAME
     return MANAGER.up(SPEC)
 
 
 @pytest.fixture
 def cluster(taken_over: PgAutoFailoverCluster) -> PgAutoFailoverCluster:
-    """The same, whole."""
+    """The same cluster, once it is healthy."""
     taken_over.wait_healthy()
     return taken_over
 
 
-def test_a_cluster_that_it_cannot_run_is_given_back(plain: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_takeover_restores_the_unmanaged_cluster(plain: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def never(cluster: PgAutoFailoverCluster, _deadline_s: float) -> None:
         with cluster.node("pg1").session() as connection:
             sql.drop_slot(connection, "pg2")  # as the last steps of taking over do
-        raise WaitTimeout("not whole")
+        raise WaitTimeout("not healthy")
 
     monkeypatch.setattr(PgAutoFailoverCluster, "wait_healthy", never)
-    with pytest.raises(WaitTimeout, match="not whole"):
+    with pytest.raises(WaitTimeout, match="not healthy"):
         MANAGER.up(SPEC)
     assert MANAGER.find(plain.name) is None
     again = EmbeddedProvider().up(ClusterSpec(plain.name))
@@ -80,7 +80,7 @@ def test_a_cluster_that_it_cannot_run_is_given_back(plain: Cluster, monkeypatch:
         assert sql.physical_slots(connection) == ["pg2", "pg3"]
 
 
-def test_it_has_the_rows_and_the_replicas_that_there_were(cluster: PgAutoFailoverCluster) -> None:
+def test_takeover_keeps_rows_and_replicas(cluster: PgAutoFailoverCluster) -> None:
     assert seen(cluster.primary()) == {"before"}
     assert [(member.node, member.role, member.state) for member in cluster.members()] == [
         ("pg1", "primary", "primary"),
@@ -91,7 +91,7 @@ def test_it_has_the_rows_and_the_replicas_that_there_were(cluster: PgAutoFailove
     assert cluster.leader() == cluster.primary().name == "pg1"
 
 
-def test_its_passwords_are_the_servers_user_s_alone(cluster: PgAutoFailoverCluster) -> None:
+def test_password_files_are_readable_only_by_the_server_user(cluster: PgAutoFailoverCluster) -> None:
     recorded, secrets = state.read(paths.clusters(), cluster.name), state.read_passwords(paths.clusters(), cluster.name)
     assert recorded is not None
     beside_the_data = [file for file in recorded.servers.rglob("*") if file.is_file() and "data" not in file.parts]
@@ -100,7 +100,7 @@ def test_its_passwords_are_the_servers_user_s_alone(cluster: PgAutoFailoverClust
     assert all(file.stat().st_mode & 0o077 == 0 for file in holding)
 
 
-def test_it_is_found_again_and_up_changes_nothing(cluster: PgAutoFailoverCluster) -> None:
+def test_up_finds_the_running_cluster_and_restarts_nothing(cluster: PgAutoFailoverCluster) -> None:
     pids = {node.name: node.control.describe()["pid"] for node in cluster.nodes}
     again = MANAGER.up(SPEC)
     assert {node.name: node.control.describe()["pid"] for node in again.nodes} == pids
@@ -116,7 +116,7 @@ class TestContract(ManagedContract):
 
 
 def hold_back(cluster: PgAutoFailoverCluster, nodes: Sequence[Node], records: int, last: str) -> int:
-    """Have these replicas receive nothing more, and so many records written that they lack, then a row; up to where."""
+    """Disconnect `nodes`, write `records` WAL records and the row `last`, and return the primary's flush LSN."""
     for node in nodes:
         node.configure({"primary_conninfo": ""})
         with node.session() as connection:
@@ -138,7 +138,7 @@ def hold_back(cluster: PgAutoFailoverCluster, nodes: Sequence[Node], records: in
 def kill_primary(
     cluster: PgAutoFailoverCluster, primary_lsn: int, priorities: Mapping[str, int]
 ) -> tuple[str | None, Node]:
-    """Whom the rule of candidates.py says that pg_auto_failover promotes, and the old primary, whose node is killed."""
+    """Kill the primary's node. Return the replica that candidates.py predicts will be promoted, and the old primary."""
     old, survivors = cluster.primary(), []
     for node in cluster.replicas():
         with node.session() as connection:
@@ -150,17 +150,17 @@ def kill_primary(
     return decide(survivors, Replication("off"), primary_lsn).choices["pg_auto_failover"], old
 
 
-def test_a_killed_node_is_replaced_by_whoever_has_the_most(cluster: PgAutoFailoverCluster) -> None:
-    """No row is lost that waited for a replica. Its replay is paused, which the manager does not look at."""
+def test_killed_primary_is_replaced_by_the_replica_with_the_most_wal(cluster: PgAutoFailoverCluster) -> None:
+    """No synchronously committed row is lost. The replica's replay is paused, which the manager ignores."""
     behind, ahead = cluster.replicas()
     with ahead.session() as connection:
         connection.execute("SELECT pg_wal_replay_pause()")
     primary_lsn, began_s = hold_back(cluster, [behind], 300, "replayed late"), time.time()
-    says, old = kill_primary(cluster, primary_lsn, {})
+    predicted, old = kill_primary(cluster, primary_lsn, {})
     new = another_than(cluster, old.name)
-    assert new.name == says == ahead.name
+    assert new.name == predicted == ahead.name
     assert not old.control.running(), "nothing is left that could start it"
-    assert [(said.phase, said.node) for said in cluster.read_failover_log(began_s)] == [
+    assert [(entry.phase, entry.node) for entry in cluster.read_failover_log(began_s)] == [
         ("detected", old.name),
         ("elected", new.name),
         ("promoted", new.name),
@@ -168,13 +168,13 @@ def test_a_killed_node_is_replaced_by_whoever_has_the_most(cluster: PgAutoFailov
     put(new, "after the node was killed")
     assert {"replayed late", "after the node was killed"} <= seen(new)
     lock = cluster.server(old.name).state.folder / f".s.PGSQL.{old.port}.lock"
-    lock.write_text(f"{cluster.server(new.name).pid()}\n")  # a process that exists, as one that nobody has collected
+    lock.write_text(f"{cluster.server(new.name).pid()}\n")  # an existing PID, like that of an unreaped zombie
     cluster.start_agent(old.name)
     cluster.wait_healthy()
-    assert cluster.primary().name == new.name, "the old one is a replica"
+    assert cluster.primary().name == new.name, "the old primary is now a replica"
 
 
-def test_commits_wait_for_whom_the_monitor_says(cluster: PgAutoFailoverCluster) -> None:
+def test_synchronous_rejects_unsupported_modes_and_can_be_turned_off(cluster: PgAutoFailoverCluster) -> None:
     for mode, k, problem in (("FIRST", 1, "has no FIRST k"), ("ANY", 2, "with 3 replicas or more")):
         with pytest.raises(BadInput, match=problem):
             cluster.synchronous(mode, k)  # type: ignore[arg-type]
@@ -182,9 +182,9 @@ def test_commits_wait_for_whom_the_monitor_says(cluster: PgAutoFailoverCluster) 
     assert cluster.primary().settings(["synchronous_standby_names"]) == {"synchronous_standby_names": ""}
 
 
-def test_nobody_is_promoted_who_is_far_behind(cluster: PgAutoFailoverCluster) -> None:
-    says, old = kill_primary(cluster, hold_back(cluster, cluster.replicas(), 20_000, "nowhere else"), {})
-    assert says is None
+def test_replica_that_lags_too_far_is_not_promoted(cluster: PgAutoFailoverCluster) -> None:
+    predicted, old = kill_primary(cluster, hold_back(cluster, cluster.replicas(), 20_000, "nowhere else"), {})
+    assert predicted is None
     refusal = "which is more than pgautofailover."
     wait_until(
         lambda: refusal in cluster.monitor.agent.log_tail(50), FAILOVER_S, "the monitor to refuse", interval_s=0.1
@@ -195,11 +195,11 @@ def test_nobody_is_promoted_who_is_far_behind(cluster: PgAutoFailoverCluster) ->
     assert "nowhere else" in seen(cluster.primary())
 
 
-def test_one_of_priority_0_gives_its_rows_to_another(cluster: PgAutoFailoverCluster) -> None:
+def test_priority_0_replica_passes_its_wal_to_the_promoted_node(cluster: PgAutoFailoverCluster) -> None:
     behind, ahead = cluster.replicas()
     cluster.set_candidate_priorities({ahead.name: 0})
-    says, old = kill_primary(cluster, hold_back(cluster, [behind], 300, "fetched"), {ahead.name: 0})
-    assert another_than(cluster, old.name).name == says == behind.name
+    predicted, old = kill_primary(cluster, hold_back(cluster, [behind], 300, "fetched"), {ahead.name: 0})
+    assert another_than(cluster, old.name).name == predicted == behind.name
     assert "fetched" in seen(behind)
 
 
@@ -210,7 +210,7 @@ def test_a_taken_port_is_named_before_anything_starts(taken_over: PgAutoFailover
     assert not any(agent.running() for agent in [*taken_over.agents.values(), *taken_over.stores])
 
 
-def test_a_cluster_of_another_version_is_refused(own_cluster: Cluster) -> None:
+def test_cluster_whose_postgres_lacks_the_extension_is_refused(own_cluster: Cluster) -> None:
     if binaries.has_extension(Path(own_cluster.binaries), EXTENSION):
         pytest.skip("every PostgreSQL that labkit would take here has the extension")
     with pytest.raises(ClusterError, match=r"pgautofailover .* 15"):

@@ -18,13 +18,13 @@ pytestmark = [needs("chromium"), pytest.mark.long, pytest.mark.usefixtures("lab_
 
 
 def number(words: str) -> int:
-    """The count of orders in a sentence; 0 if it says "nothing" or "no"."""
-    found = re.search(r"([\d,]+)(?: confirmed)? order|: ([\d,]+)$", words)
+    """Return the number of orders in a sentence; 0 if it says "nothing" or "no"."""
+    found = re.search(r"([\d,]+)(?: acknowledged)? order|: ([\d,]+)$", words)
     return int((found[1] or found[2]).replace(",", "")) if found else 0
 
 
 def towards(visitor: Visitor, quest: str) -> Iterator[tuple[str, str]]:
-    """Click the urged button until a quest is done. Each is yielded first: a verb and its argument."""
+    """Click the suggested button until a quest is done. Yield each button's verb and argument before the click."""
     done, ready = f"[data-quest={quest}].done", "[data-urged]:not([aria-disabled])"
     click = "[one.dataset.quest, one.dataset.verb, one.dataset.argument]"
     for _ in range(20):
@@ -40,7 +40,7 @@ def towards(visitor: Visitor, quest: str) -> Iterator[tuple[str, str]]:
     pytest.fail(f"{quest} is not done: {visitor.text('.header')}")
 
 
-def test_three_quests_are_played_to_their_end_and_the_audit_agrees(browser: Browser) -> None:
+def test_three_quests_complete_in_the_browser_and_match_the_audit(browser: Browser) -> None:
     with served("--quest", "lose", "--quest", "wait", "--quest", "split") as playground:
         browser.open(str(playground.url), 1360)
         browser.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": "reduce"}])
@@ -50,7 +50,7 @@ def test_three_quests_are_played_to_their_end_and_the_audit_agrees(browser: Brow
         price = dots = -1
         for name, server in towards(visitor, "lose"):
             if name == "promote":
-                visitor.sees(".writers .number[data-tone=bad]")  # the last confirmations have arrived
+                visitor.sees(".writers .number[data-tone=bad]")  # the last acknowledgements have arrived
                 price, dots = number(visitor.text(f"{verb(name, server)} .note")), visitor.dots(server)
         gone = number(visitor.sees(".listing b", "gone"))
         assert gone > 0
@@ -72,7 +72,7 @@ def test_three_quests_are_played_to_their_end_and_the_audit_agrees(browser: Brow
         assert len(visitor.each(".card[data-role=rival]", "0")) == 2
         assert visitor.text(".count") == "Quests: 3 of 3"
 
-        # Paused, all figures are of one moment.
+        # While paused, all figures refer to the same moment.
         visitor.click(".play")
         visitor.sees(".clock", "ago")
         alone = dict(visitor.each("[data-role=rival]", "[one.dataset.server, one.querySelector('.holds').textContent]"))

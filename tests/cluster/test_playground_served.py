@@ -1,4 +1,4 @@
-"""`labkit playground` lets in only its own page, survives bad connections, and leaves nothing however it ends."""
+"""`labkit playground` admits only its own page, survives bad connections, and cleans up however it exits."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ def assert_leaves_nothing(ended: Served, family: list[psutil.Process]) -> None:
     wait_until(lambda: all(map(is_gone, family)) and not ended.files(), 60, "its processes and files to be gone")
 
 
-def test_it_begins_as_it_was_asked_to(playground):
+def test_playground_starts_with_the_given_options(playground):
     frame = playground.until(lambda frame: frame["servers"], "a frame")
     assert {switch["name"]: switch["value"] for switch in frame["switches"]}["distance"] == "room"
     assert [quest["name"] for quest in frame["quests"]] == ["wait"]
 
 
-def test_it_listens_on_loopback_only(playground):
+def test_playground_listens_on_loopback_only(playground):
     sockets = psutil.Process(playground.process.pid).net_connections("tcp")
     assert {each.laddr.ip for each in sockets if each.status == psutil.CONN_LISTEN} == {"127.0.0.1"}
 
@@ -67,15 +67,17 @@ def test_every_request_needs_the_token_and_the_right_host(playground):
 
 
 @pytest.mark.usefixtures("playground")
-def test_a_neighbour_who_has_seen_the_browsers_address_is_refused(opened, neighbour):
+def test_neighbour_who_knows_the_browser_url_is_refused(opened, neighbour):
     wait_until(opened.exists, 30, "the browser to be opened")
     ticket = httpx.URL(opened.read_text().strip())
     asks = "import http.client as h, sys; c = h.HTTPConnection(sys.argv[1]); c.request('GET', sys.argv[2])"
-    told = neighbour.python(f"{asks}; print(c.getresponse().status)", ticket.netloc.decode(), ticket.raw_path.decode())
-    assert told.stdout.strip() == "403", told.stderr
+    response = neighbour.python(
+        f"{asks}; print(c.getresponse().status)", ticket.netloc.decode(), ticket.raw_path.decode()
+    )
+    assert response.stdout.strip() == "403", response.stderr
 
 
-def test_no_command_line_has_the_token_and_the_browsers_address_works_once(playground, opened):
+def test_token_is_on_no_command_line_and_the_browser_url_works_once(playground, opened):
     wait_until(opened.exists, 30, "the browser to be opened")
     ticket, token = opened.read_text().strip(), playground.url.params["token"]
     assert token not in ticket
@@ -84,7 +86,7 @@ def test_no_command_line_has_the_token_and_the_browsers_address_works_once(playg
     assert status(ticket) == 403
 
 
-def test_only_the_fixed_verbs_are_taken(playground):
+def test_malformed_requests_and_unknown_actions_are_rejected(playground):
     for body in (b"", b"[]", b"\xff", b"[" * 1000, b" " * 5000 + b"{}"):
         assert status(playground.at("/act"), "POST", content=body) == 400
     assert status(playground.at("/act")) == 405
@@ -95,7 +97,7 @@ def test_only_the_fixed_verbs_are_taken(playground):
     assert [server["state"] for server in frame["servers"]] == ["up"] * 3
 
 
-def test_a_reloaded_page_gets_the_past_and_a_reconnected_one_goes_on(playground):
+def test_reloaded_page_gets_the_history_and_a_reconnected_page_resumes(playground):
     last = playground.until(lambda frame: frame["time_s"] > 2, "some frames")
     with contextlib.closing(playground.frames()) as reloaded:
         assert next(reloaded)["time_s"] < last["time_s"]
@@ -103,7 +105,7 @@ def test_a_reloaded_page_gets_the_past_and_a_reconnected_one_goes_on(playground)
         assert next(reconnected)["time_s"] > last["time_s"]
 
 
-def test_connections_that_hang_are_dropped_and_keep_nobody_out(playground):
+def test_stalled_connections_are_dropped_without_blocking_others(playground):
     address = (playground.url.host, playground.url.port)
     with contextlib.ExitStack() as held:
         deaf = held.enter_context(socket.socket())
@@ -122,24 +124,24 @@ def test_connections_that_hang_are_dropped_and_keep_nobody_out(playground):
             connections = psutil.Process(playground.process.pid).net_connections("tcp")
             return not ports & {each.raddr.port for each in connections if each.laddr.port == address[1] and each.raddr}
 
-        playground.until(are_dropped, "them to be dropped, while another page gets its frames")
+        playground.until(are_dropped, "the connections to be dropped, while another page gets its frames")
 
 
 @pytest.mark.long
-def test_a_quests_link_leads_to_its_lesson(playground):
+def test_quest_link_serves_the_rendered_lesson(playground):
     (quest,) = playground.until(lambda frame: frame["quests"], "the quests")["quests"]
 
-    def drawn() -> str:
+    def rendered() -> str:
         answer = httpx.get(playground.at(f"/lessons/{quest['link']}"), trust_env=False, timeout=30)
         assert quest["link"] in answer.text
         return "" if "refresh" in answer.headers else answer.text
 
-    assert "Recorded with labkit" in wait_until(drawn, 200, "the lesson to be drawn", interval_s=0.5)
+    assert "Recorded with labkit" in wait_until(rendered, 200, "the lesson to be rendered", interval_s=0.5)
 
 
 @pytest.mark.long
-def test_a_second_one_ends_by_itself_and_leaves_nothing(playground):
-    """Its tab is closed. The Patroni test ends with SIGKILL, and test_playground_clicked.py with SIGHUP."""
+def test_second_playground_exits_and_cleans_up_after_its_tab_closes(playground):
+    """Other ways to exit are covered elsewhere: SIGKILL in the Patroni test, SIGHUP in the browser test."""
     with served(left_s=3) as second:
         assert status(second.url.copy_with(params=playground.url.params)) == 403
         with contextlib.closing(second.frames()) as tab:
@@ -154,7 +156,7 @@ def test_a_second_one_ends_by_itself_and_leaves_nothing(playground):
 
 
 @pytest.mark.long
-def test_it_says_what_it_waits_for_and_can_be_ended_meanwhile():
+def test_playground_shows_startup_progress_and_can_be_terminated_during_startup():
     with served() as starting, contextlib.closing(starting.frames()) as frames:
         waiting = next(frames)
         assert story(waiting)
@@ -165,7 +167,7 @@ def test_it_says_what_it_waits_for_and_can_be_ended_meanwhile():
         assert_leaves_nothing(starting, family)
 
 
-def test_ctrl_c_ends_it_and_tells_the_page(playground):
+def test_ctrl_c_stops_the_playground_and_notifies_the_page(playground):
     family = playground.family()
     with httpx.stream("GET", playground.at("/events"), trust_env=False, timeout=60) as events:
         playground.process.send_signal(signal.SIGINT)
@@ -177,17 +179,17 @@ def test_ctrl_c_ends_it_and_tells_the_page(playground):
 
 @pytest.mark.long
 @pytest.mark.needs("patroni")
-def test_patroni_promotes_when_the_lease_has_run_out():
+def test_patroni_promotes_after_the_lease_expires():
     with served("--manager", "patroni", "--confirm", "any") as managed:
-        # Across a continent, orders that take this long have waited for a copy.
+        # Across a continent, orders that take this long have waited for a replica.
         managed.until(lambda f: f["lease"] and (f["writers"]["latency_ms"] or 0) > 150, "synchronous orders", 200)
         assert "Patroni" in managed.act("promote", "pg2")
         assert not managed.act("unplug", "pg1")
         low = managed.until(lambda frame: frame["lease"] and frame["lease"]["left_s"] < 8, "the lease to run low")
         assert low["lease"]["holder"] == "pg1"
         assert [server["role"] for server in low["servers"]] == ["primary", "replica", "replica"]
-        after = managed.until(lambda frame: "confirmed order" in story(frame), "the audit", 100)
-        assert "No confirmed order" in story(after)
+        after = managed.until(lambda frame: "acknowledged order" in story(frame), "the audit", 100)
+        assert "No acknowledged order" in story(after)
         family = managed.family()
         managed.process.kill()
         assert_leaves_nothing(managed, family)

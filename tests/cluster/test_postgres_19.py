@@ -46,7 +46,7 @@ BRIEF |= {"observers": False, "bound_ms": 60_000}
 
 @pytest.fixture(scope="module")
 def nineteen(lab_data: Path) -> Iterator[Cluster]:
-    """A primary and one replica; each test leaves it so, whichever node has which role."""
+    """A primary and one replica. Each test leaves one of each, though the roles may swap."""
     del lab_data
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LABKIT_PG_BIN", str(postgres_19()))
@@ -60,20 +60,20 @@ def lacks(program: str) -> bool:
     return not (postgres_19() / program).exists()
 
 
-def one(node: Node, query: str) -> Any:
+def query_value(node: Node, query: str) -> Any:
     with node.session() as connection:
         ((value,),) = connection.execute(query)
     return value
 
 
-def test_it_runs_and_the_doctor_says_what_it_lacks(nineteen: Cluster) -> None:
+def test_cluster_runs_and_doctor_reports_missing_programs(nineteen: Cluster) -> None:
     assert nineteen.version.startswith("19.")
-    assert [one(node, "SHOW data_checksums") for node in nineteen.nodes] == ["on", "on"]
-    said = doctor._binaries()
-    assert (said.status == "warn") == ("lacks pg_basebackup" in repr(said)) == lacks("pg_basebackup")
+    assert [query_value(node, "SHOW data_checksums") for node in nineteen.nodes] == ["on", "on"]
+    check = doctor._check_binaries()
+    assert (check.status == "warn") == ("lacks pg_basebackup" in repr(check)) == lacks("pg_basebackup")
 
 
-def test_who_waits_misses_no_write_on_a_replica_that_is_behind(nineteen: Cluster) -> None:
+def test_waiting_policies_read_their_own_writes_on_a_lagging_replica(nineteen: Cluster) -> None:
     asked = {"policies": "primary-only,sticky-replica,wait-for-lsn,remote-apply", "apply_reads": "own-replica"}
     asked |= {"levels": "local", "delay_s": "0.05", "wait_s": "30"}
     run = read_consistency(ReadConsistency.build(BRIEF | asked))
@@ -83,10 +83,10 @@ def test_who_waits_misses_no_write_on_a_replica_that_is_behind(nineteen: Cluster
     for block in run.blocks_of(ConsistencyBlock)[2:]:
         assert not block.on_primary
         assert (block.write_read_p50_ms or 0) >= 45, "either the commit or the read waits for the replay"
-    assert one(nineteen.replicas()[0], "SHOW recovery_min_apply_delay") == "0"
+    assert query_value(nineteen.replicas()[0], "SHOW recovery_min_apply_delay") == "0"
 
 
-def test_a_wait_ends_when_its_time_is_up_and_when_the_replica_hangs(nineteen: Cluster, tmp_path: Path) -> None:
+def test_wait_for_lsn_ends_on_timeout_and_when_the_replica_hangs(nineteen: Cluster, tmp_path: Path) -> None:
     primary, (replica,) = nineteen.primary(), nineteen.replicas()
     (route := tmp_path / "route").write_text(primary.name)
     targets = [Target(node.name, node.own_conninfo("app"), 1) for node in (primary, replica)]
@@ -110,7 +110,7 @@ def test_a_wait_ends_when_its_time_is_up_and_when_the_replica_hangs(nineteen: Cl
     asyncio.run(story())
 
 
-def test_a_token_is_reached_though_its_commit_has_filled_a_page_and_nothing_follows(nineteen: Cluster) -> None:
+def test_wait_for_lsn_succeeds_when_a_commit_ends_at_a_page_boundary(nineteen: Cluster) -> None:
     with nineteen.primary().session() as primary, nineteen.replicas()[0].session() as replica:
         primary.execute("SET synchronous_commit = local")
 
@@ -126,7 +126,7 @@ def test_a_token_is_reached_though_its_commit_has_filled_a_page_and_nothing_foll
             ) % wal.PAGE_BYTES == wal.HEADER_BYTES:
                 break
         else:
-            pytest.fail("no commit ended where a page does")
+            pytest.fail("no commit ended at a page boundary")
         wait = f"WAIT FOR LSN '{lsn_text(wal.last_record_end(token))}' WITH (TIMEOUT '10s')"
         assert replica.execute(wait).fetchone() == ("success",)
         assert wal.last_record_end(token) == token - wal.HEADER_BYTES
@@ -137,10 +137,10 @@ def test_a_token_is_reached_though_its_commit_has_filled_a_page_and_nothing_foll
         assert wal.last_record_end(2**24 + wal.LONG_HEADER_BYTES) == 2**24
 
 
-def test_attached_by_a_user_who_is_warned_at_every_login(
+def test_password_expiry_warning_is_not_mistaken_for_a_commit_warning(
     nineteen: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Since 19 a password that expires soon is warned of. That is not the warning of a commit that nobody confirmed."""
+    """PostgreSQL 19 warns at login if the password expires soon. This does not indicate an unreplicated commit."""
     with nineteen.primary().session() as connection:
         ((soon,),) = connection.execute("SELECT (now() + '2 days')::text")
         connection.execute(f"ALTER ROLE CURRENT_USER VALID UNTIL '{soon}'")
@@ -155,7 +155,7 @@ def test_attached_by_a_user_who_is_warned_at_every_login(
     assert not findings.anomalies(run)["count"].any()
 
 
-def test_a_replica_that_is_copied_while_rows_are_written_has_them_all(nineteen: Cluster) -> None:
+def test_replica_rebuilt_during_writes_has_every_row(nineteen: Cluster) -> None:
     primary, (replica,) = nineteen.primary(), nineteen.replicas()
     copied = threading.Event()
 
@@ -178,10 +178,10 @@ def test_a_replica_that_is_copied_while_rows_are_written_has_them_all(nineteen: 
         writer.join()
     nineteen.wait_for_catchup(30)
     query = "SELECT (count(*), sum(value ORDER BY value))::text FROM busy"
-    assert one(replica, query) == one(primary, query) != "(0,)"
+    assert query_value(replica, query) == query_value(primary, query) != "(0,)"
 
 
-def test_no_data_is_deleted_for_a_copy_that_a_tablespace_rules_out(nineteen: Cluster) -> None:
+def test_base_backup_with_a_tablespace_is_refused_before_data_is_deleted(nineteen: Cluster) -> None:
     primary, (replica,) = nineteen.primary(), nineteen.replicas()
     server = server_of(primary)
     make_folder(folder := server.state.folder / "space", server.account)
@@ -228,7 +228,7 @@ def test_a_restarted_replica_is_not_rebuilt_for_wal_that_it_has_yet_to_replay(ni
     nineteen.wait_for_catchup(30)
 
 
-def test_a_failover_keeps_what_was_confirmed_and_the_old_primary_comes_back(nineteen: Cluster) -> None:
+def test_failover_keeps_replicated_rows_and_the_old_primary_rejoins(nineteen: Cluster) -> None:
     old, (new,) = nineteen.primary(), nineteen.replicas()
     write_load.create_table(nineteen, AppendRows())
     with old.session() as connection:
@@ -254,7 +254,7 @@ def test_a_failover_keeps_what_was_confirmed_and_the_old_primary_comes_back(nine
     ).keys.tolist() == [2]
     assert rejoining.rejoin(nineteen, old, new) == ("a copy" if lacks("pg_rewind") else "pg_rewind")
     nineteen.wait_for_catchup(30)
-    assert (old.role(), one(old, "SELECT array_agg(key) FROM appended")) == ("replica", [1])
+    assert (old.role(), query_value(old, "SELECT array_agg(key) FROM appended")) == ("replica", [1])
     shared = set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
     assert shared
     assert [file for file in shared if Path(file).exists()] == [], "of the server that was killed"
