@@ -1,8 +1,8 @@
-"""Run `labkit failover` or `rejoin` on cluster `own` in a process of its own and end it inside a step; for tests.
+"""Run `labkit failover` or `rejoin` on cluster `own` in a child process, and interrupt it inside a step.
 
-For each line `PLACE<tab>SIGNAL` on stdin it forks such a process, and prints how that ended: its exit code, or the
-signal's number below zero. The signal comes in the middle of the step, not at its ends: the call that PLACES names
-is made or left out, and then the process signals itself.
+For each line `PLACE<tab>SIGNAL` on stdin, fork such a process and print its exit code, or the negated signal number.
+The signal arrives in the middle of the step: the call that PLACES names is made or skipped, and then the process
+signals itself.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.ha.failover import FailoverSteps, candidates, faults, rejoining, survivors
 
 PLACES: dict[str, tuple[Any, str, bool]] = {
-    # what stands for the step in the tests: whose attribute, its name, whether it is still called
-    "survey": (survivors, "look_at", True),
+    # place: (owner of the patched function, its name, whether the original runs before the signal)
+    "survey": (survivors, "survey_node", True),
     "survey, one receiver stopped": (faults, "stop_receiving", True),
     "decide": (candidates, "decide", False),
-    "preflight": (promotion, "_standby_signal", True),
+    "preflight": (promotion, "_standby_signal_problems", True),
     "fence, not marked": (EmbeddedServer, "put", False),
     "fence, marked": (EmbeddedServer, "put", True),
     "promote, not asked": (sql, "begin_promotion", False),
-    "promote, asked": (sql, "begin_promotion", True),  # from then on it is promoted: this works but once
+    "promote, asked": (sql, "begin_promotion", True),  # the promotion is irreversible: usable once
     "repair": (sql, "reload", False),
     "route": (FailoverSteps, "run", True),
     "repoint, slot made": (sql, "create_slot", True),
-    "repoint, one told": (Node, "follow", True),
+    "repoint, one configured": (Node, "follow", True),
     "repoint, one streams": (Node, "wait_following", True),
 }
-RETURNING: dict[str, tuple[Any, str, bool]] = {
-    # the same for a rejoin: each leaves something else half done
+REJOIN_PLACES: dict[str, tuple[Any, str, bool]] = {
+    # the same for a rejoin: each place leaves a different partial state
     "stopped cleanly": (rejoining, "_stop_cleanly", True),
     "rewound": (rejoining, "_rewind", True),
     "data deleted": (EmbeddedServer, "clear", True),
-    "copied": (rejoining, "_copy", True),
+    "copied": (rejoining, "_replace_with_base_backup", True),
     "streams": (Node, "wait_following", True),
-    "one node told what commits wait for": (Node, "configure", True),
+    "sync replication set on one node": (Node, "configure", True),
 }
 
 
-def cut_off(place: str, number: signal.Signals) -> None:
-    owner, name, called = (PLACES | RETURNING)[place]
+def run_and_interrupt(place: str, number: signal.Signals) -> None:
+    owner, name, called = (PLACES | REJOIN_PLACES)[place]
     original: Callable[..., Any] = getattr(owner, name)
 
     def end() -> None:
@@ -62,7 +62,9 @@ def cut_off(place: str, number: signal.Signals) -> None:
         return original(steps, on_promoted=lambda _: end())  # type: ignore[no-any-return]
 
     setattr(owner, name, routed if place == "route" else replaced)
-    main(["rejoin", "pg1", "--name", "own"] if place in RETURNING else ["failover", "--name", "own", "--old", "pg1"])
+    main(
+        ["rejoin", "pg1", "--name", "own"] if place in REJOIN_PLACES else ["failover", "--name", "own", "--old", "pg1"]
+    )
 
 
 def serve() -> None:
@@ -73,7 +75,7 @@ def serve() -> None:
             code = 1
             try:
                 os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-                cut_off(place, signal.Signals[name])
+                run_and_interrupt(place, signal.Signals[name])
             except SystemExit as ended:
                 code = int(ended.code or 0)
             finally:

@@ -1,4 +1,4 @@
-"""Where the lab is root: servers run as another user, also where that user cannot enter the data folder."""
+"""When labkit runs as root, servers run as another user, even if that user cannot enter the data folder."""
 
 from __future__ import annotations
 
@@ -21,13 +21,12 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import account, binaries, processes, procfs
 from labkit.errors import ClusterError, ProviderUnavailable
 
-root = pytest.mark.skipif(os.geteuid() != 0, reason="only where the lab is root do servers run as another user")
+root = pytest.mark.skipif(os.geteuid() != 0, reason="servers run as another user only if labkit is root")
 
 
 @pytest.fixture
 def private_checkout(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A data folder below a folder that only its owner may enter, as a checkout below /root is; and an empty place
-    for what has to go elsewhere."""
+    """Put the data folder below a private folder, like a checkout in /root, and provide an empty fallback folder."""
     top = Path(tempfile.mkdtemp(prefix="labkit-test-")).resolve()
     top.chmod(0o711)
     private = top / "home"
@@ -42,7 +41,7 @@ def private_checkout(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @root
-def test_servers_below_a_private_folder_live_elsewhere(private_checkout: Path) -> None:
+def test_servers_use_the_fallback_folder_when_the_data_folder_is_private(private_checkout: Path) -> None:
     provider = EmbeddedProvider()
     made = provider.up(ClusterSpec("lab", 1))
     assert made.roles() == {"pg1": "primary", "pg2": "replica"}
@@ -100,9 +99,7 @@ def test_binaries_below_a_private_folder_are_copied_once(
 
 @root
 @pytest.mark.usefixtures("private_checkout")
-def test_other_binaries_that_cannot_be_reached_are_an_error(
-    private_checkout: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreachable_labkit_pg_bin_is_an_error(private_checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = binaries.find()
     hidden = private_checkout / "bin"
     hidden.mkdir()
@@ -114,7 +111,7 @@ def test_other_binaries_that_cannot_be_reached_are_an_error(
 
 
 @root
-def test_the_user_is_chosen_by_name_and_never_root(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_labkit_pg_user_selects_an_existing_user_other_than_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_PG_USER", "nobody")
     assert account.choose_server_account().name == "nobody"
     monkeypatch.setenv("LABKIT_PG_USER", "root")
@@ -126,7 +123,7 @@ def test_the_user_is_chosen_by_name_and_never_root(monkeypatch: pytest.MonkeyPat
 
 
 @root
-def test_servers_run_as_the_user_that_was_asked_for(private_checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_servers_run_as_labkit_pg_user(private_checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert private_checkout.exists()
     monkeypatch.setenv("LABKIT_PG_USER", "nobody")
     made = EmbeddedProvider().up(ClusterSpec("lab", 1))
@@ -136,34 +133,38 @@ def test_servers_run_as_the_user_that_was_asked_for(private_checkout: Path, monk
 
 @root
 @pytest.mark.skipif(not procfs.AVAILABLE, reason="only Linux has setpriv")
-def test_a_program_has_the_same_rights_with_setpriv_and_without(monkeypatch: pytest.MonkeyPatch) -> None:
-    def rights() -> list[str]:
-        said = processes.run(
+def test_program_has_the_same_privileges_with_and_without_setpriv(monkeypatch: pytest.MonkeyPatch) -> None:
+    def privileges() -> list[str]:
+        status = processes.run(
             ["/bin/cat", "/proc/self/status"], account.choose_server_account(), Path("/")
         ).stdout.splitlines()
-        return [line for line in said if line.startswith(("Uid", "Gid", "Groups", "Cap", "NoNewPrivs", "SigIgn"))]
+        return [line for line in status if line.startswith(("Uid", "Gid", "Groups", "Cap", "NoNewPrivs", "SigIgn"))]
 
-    found = rights()
+    found = privileges()
     monkeypatch.setattr(account, "_setpriv", lambda *_: ())
-    assert found == rights() != []
+    assert found == privileges() != []
 
 
 @root
-def test_nothing_runs_as_root_with_libraries_of_the_users_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setpriv_is_not_used_when_ld_library_path_includes_the_working_directory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/lib:")
     user = account.choose_server_account()
     assert user.subprocess_arguments(["/bin/sh"]) == {"args": ["/bin/sh"], **user.process_options}
 
 
 @root
-def test_a_program_that_the_user_cannot_start_is_an_error_and_no_exit_status(private_checkout: Path) -> None:
+def test_program_that_the_server_user_cannot_execute_raises_os_error(private_checkout: Path) -> None:
     hidden = shutil.copy("/bin/sh", private_checkout)
     for program, error in ((hidden, PermissionError), ("/no/such/program", FileNotFoundError)):
         with pytest.raises(error):
             processes.run([program], account.choose_server_account(), Path("/"))
 
 
-def test_a_place_aside_that_others_can_write_to_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_world_writable_or_symlinked_fallback_folder_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(account, "FALLBACK_ROOT", tmp_path)
     folder = tmp_path / f"labkit-{os.geteuid()}"
     folder.mkdir()

@@ -1,4 +1,4 @@
-"""Programs beside servers: what one leaves behind is found and ended too."""
+"""Background agents: `kill_all` finds and kills them and their orphaned children."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from labkit.clusters.system.background_agents import Agent
 from labkit.clusters.waiting import wait_until
 
 
-def started(folder: Path) -> tuple[Agent, psutil.Process, psutil.Process]:
-    """An agent with a child, as pg_autoctl and Patroni have."""
+def start_agent(folder: Path) -> tuple[Agent, psutil.Process, psutil.Process]:
+    """Start an agent that has a child process, as pg_autoctl and Patroni do."""
     agent = Agent("agent", folder)
     agent.start(["sh", "-c", "sleep 600 & wait"], account.current_account())
     process = agent.process()
@@ -24,12 +24,12 @@ def started(folder: Path) -> tuple[Agent, psutil.Process, psutil.Process]:
 
 
 def alive(process: psutil.Process) -> bool:
-    """A zombie is not, where nobody collects it."""
+    """Return whether a process is running. An unreaped zombie counts as dead."""
     return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
 
 
-def test_a_child_whose_agent_was_killed_ends_with_the_others(tmp_path: Path) -> None:
-    agent, process, child = started(tmp_path)
+def test_kill_all_kills_the_orphaned_child_of_a_killed_agent(tmp_path: Path) -> None:
+    agent, process, child = start_agent(tmp_path)
     process.kill()
     wait_until(lambda: not agent.running(), 30, "its end")
     assert alive(child)
@@ -37,11 +37,11 @@ def test_a_child_whose_agent_was_killed_ends_with_the_others(tmp_path: Path) -> 
     assert not alive(child)
 
 
-def test_a_program_that_a_killed_lab_has_not_noted_is_found(tmp_path: Path) -> None:
-    agent, process, child = started(tmp_path)
-    noted = json.loads(agent.record_file.read_text(encoding="utf-8"))
+def test_kill_all_finds_an_agent_whose_pid_was_not_recorded(tmp_path: Path) -> None:
+    agent, process, child = start_agent(tmp_path)
+    record = json.loads(agent.record_file.read_text(encoding="utf-8"))
     agent.record_file.write_text(
-        json.dumps({key: noted[key] for key in noted.keys() - {"pid", "created"}}), encoding="utf-8"
+        json.dumps({key: record[key] for key in record.keys() - {"pid", "created"}}), encoding="utf-8"
     )
     assert not agent.running()
     background_agents.kill_all(tmp_path)
@@ -49,8 +49,8 @@ def test_a_program_that_a_killed_lab_has_not_noted_is_found(tmp_path: Path) -> N
     assert not alive(child)
 
 
-def test_a_corrected_clock_makes_no_other_program_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    agent, _, child = started(tmp_path)
+def test_agent_is_still_recognized_after_a_clock_adjustment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    agent, _, child = start_agent(tmp_path)
     boot_time = psutil.boot_time()
     monkeypatch.setattr("psutil._psplatform.boot_time", lambda: boot_time + 1)
     assert agent.running()

@@ -1,4 +1,4 @@
-"""Writers and their ledger on real servers: what it says is what the server did."""
+"""Writers on real servers: the ledger records the true outcome of every transaction."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _keys(cluster: Cluster) -> list[int]:
         return [int(row[0]) for row in connection.execute(f"SELECT key FROM {AppendRows.table} ORDER BY key")]
 
 
-def test_the_ledger_and_the_table_agree(cluster: Cluster, run: Run, begin: Begin) -> None:
+def test_ledger_keys_match_the_rows_in_the_table(cluster: Cluster, run: Run, begin: Begin) -> None:
     rows_per_tx = 7
     with begin(rows_per_tx, duration_s=0.5, timeout_s=5) as load:
         load.future.result(20)
@@ -73,8 +73,8 @@ def test_the_ledger_and_the_table_agree(cluster: Cluster, run: Run, begin: Begin
     assert load.result.requests == len(writes)
 
 
-def test_a_commit_whose_wait_was_cancelled_is_no_plain_success(cluster: Cluster, run: Run, begin: Begin) -> None:
-    """With no replica to answer, the server acknowledges after a cancel, with a warning: the row is local only."""
+def test_cancelled_sync_rep_wait_is_recorded_as_ok_with_warning(cluster: Cluster, run: Run, begin: Begin) -> None:
+    """A cancelled wait for a replica is acknowledged with a warning, and the row exists only on the primary."""
     cluster.synchronous("ANY", 1, "on", deadline_s=15)
     replicas = cluster.replicas()
     load = begin(writers=2, timeout_s=20)
@@ -108,7 +108,7 @@ def _outcomes(load: WriteLoad) -> set[int]:
     return set(ledger.read(load.spec.ledger)[0]["outcome"][0].tolist())
 
 
-def test_a_killed_lab_loses_no_intent_and_its_reader_says_what_it_does_not_know(
+def test_ledger_keeps_every_intent_and_marks_in_flight_writes_after_sigkill(
     cluster: Cluster, generators: GeneratorPool, begin: Begin
 ) -> None:
     load = begin(writers=4, timeout_s=5)
@@ -134,7 +134,7 @@ def _no_writer(connection: sql.Connection) -> bool:
     return row is not None and row[0] == 0
 
 
-def test_a_change_of_route_is_followed_at_once(cluster: Cluster, run: Run, begin: Begin) -> None:
+def test_writers_follow_a_route_change(cluster: Cluster, run: Run, begin: Begin) -> None:
     """A replica refuses writes: every refusal there is a plain `fail`, and back on the primary they succeed."""
     load = begin(writers=3, timeout_s=5)
     load.follow(cluster.replicas()[0])
@@ -149,7 +149,7 @@ def test_a_change_of_route_is_followed_at_once(cluster: Cluster, run: Run, begin
     assert set(writes.loc[writes["outcome"] == "ok", "node"]) == {"pg1"}
 
 
-def test_a_load_that_was_not_stopped_ends_with_its_generators(begin: Begin, generators: GeneratorPool) -> None:
+def test_closing_the_generator_pool_interrupts_a_running_load(begin: Begin, generators: GeneratorPool) -> None:
     load = begin(writers=2, timeout_s=5)
     generators.close()
     assert load.future.result(timeout=10).interrupted
@@ -169,8 +169,11 @@ CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON appended INITIALLY DEFERRED
 def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:
-    """The server says `INSERT 0 1` before it commits. Then the commit fails, loses its connection, is terminated
-    while it waits for a replica, or succeeds: by turns, and for every kind of writer."""
+    """The server sends `INSERT 0 1` before it commits.
+
+    For every kind of writer, successive commits fail, lose their connection, are terminated while they wait for a
+    replica, and succeed.
+    """
     cluster, workload = make_cluster(replicas=0), AppendRows()
     primary = cluster.primary()
     write_load.create_table(cluster, workload)

@@ -1,4 +1,4 @@
-"""Servers that labkit did not start: made here as an owner makes them, then known by their connection strings only."""
+"""The attach provider: servers that labkit did not start and knows only by their connection strings."""
 
 from __future__ import annotations
 
@@ -38,20 +38,20 @@ from labkit.results.store import Run
 HOSTS = ("127.0.0.1", "localhost")
 
 
-def processes(owned: Cluster) -> list[object]:
+def server_pids(owned: Cluster) -> list[object]:
     return [node.control.describe()["pid"] for node in owned.nodes]
 
 
-# --- what it does ------------------------------------------------------------------------------------------------
+# --- supported operations ----------------------------------------------------------------------------------------
 
 
-def test_roles_and_lag_are_asked_of_the_servers(attached: Cluster) -> None:
+def test_roles_and_lag_are_queried_from_attached_servers(attached: Cluster) -> None:
     assert attached.roles() == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
     assert attached.version.split(".")[0].isdigit()
     assert [(lag.name, lag.state) for lag in attached.lag()] == [("pg2", "streaming"), ("pg3", "streaming")]
 
 
-def test_the_order_of_the_names_does_not_matter_and_lag_goes_by_application_name(
+def test_server_order_is_irrelevant_and_lag_is_matched_by_application_name(
     owned: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     file = tmp_path / "servers.yaml"
@@ -63,7 +63,7 @@ def test_the_order_of_the_names_does_not_matter_and_lag_goes_by_application_name
     assert [(lag.name, lag.state) for lag in found.lag()] == [("copy", "streaming"), ("other", "streaming")]
 
 
-def test_seeding_puts_every_user_on_every_server_and_nothing_twice(attached: Cluster) -> None:
+def test_seeding_reaches_every_server_and_is_idempotent(attached: Cluster) -> None:
     spec = DatasetSpec(users=1000)
     assert not dataset.seed(attached, spec).already_there
     assert dataset.seed(attached, spec).already_there
@@ -72,7 +72,7 @@ def test_seeding_puts_every_user_on_every_server_and_nothing_twice(attached: Clu
             assert connection.execute("SELECT count(*), current_database() FROM users").fetchone() == (1000, DATABASE)
 
 
-def drive(**parameters: object) -> Run:
+def run_read_scaling(**parameters: object) -> Run:
     quick = {"users": 1000, "vus": 8, "connections": 2, "duration_s": 1, "rounds": 2, "warmup_s": 0}
     quick |= {"sample_interval_s": 0.2, "workloads": "get-user", "provider": "attach"}
     quick |= {"repeat_disturbed": 0, "interventions_s": 0}
@@ -80,15 +80,15 @@ def drive(**parameters: object) -> Run:
 
 
 @pytest.mark.usefixtures("steady")
-def test_a_read_load_is_measured_and_the_run_says_what_cannot_be(
+def test_read_load_on_attached_servers_lists_the_unmeasurable_metrics(
     attached: Cluster, owned: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert attached.nodes
-    before = processes(owned)
-    run = drive()
+    before = server_pids(owned)
+    run = run_read_scaling()
     assert "1,000 rows" in capsys.readouterr().out
     assert run.status == "complete"
-    assert processes(owned) == before, "labkit does not stop servers that it does not own"
+    assert server_pids(owned) == before, "labkit does not stop servers that it does not own"
     assert {block.arm: block.connections for block in run.blocks} == {
         "primary-only": {"pg1": 2},
         "replicas-round-robin": {"pg2": 1, "pg3": 1},
@@ -97,7 +97,7 @@ def test_a_read_load_is_measured_and_the_run_says_what_cannot_be(
     headline = labkit.headline(run)
     assert (headline["requests_per_s"] > 0).all()
     assert (headline["errors"] == 0).all()
-    # Servers of others on this machine cannot be told from other programs.
+    # The CPU use of attached servers on this machine cannot be distinguished from that of other programs.
     assert {(block.host_cpu.servers, block.host_cpu.others, block.disturbed) for block in run.blocks} == {(None,) * 3}
     assert not labkit.bottleneck(run)["reason"].str.contains("nan").any()
     seen = {pair for batch in run.batches("samples", ["node", "metric"]) for pair in batch.itertuples(index=False)}
@@ -113,8 +113,8 @@ def test_a_read_load_is_measured_and_the_run_says_what_cannot_be(
 
 
 @pytest.mark.usefixtures("steady")
-def test_replicas_of_one_application_name_are_told_apart_in_all_but_lag(owned: Cluster, attached: Cluster) -> None:
-    """The name is PostgreSQL's default; deadline to stream again: 30 s."""
+def test_replicas_with_the_same_application_name_have_no_lag_metric(owned: Cluster, attached: Cluster) -> None:
+    """`walreceiver` is PostgreSQL's default application_name."""
     assert attached.nodes
     kept = {}
     for name in ("pg2", "pg3"):
@@ -127,7 +127,7 @@ def test_replicas_of_one_application_name_are_told_apart_in_all_but_lag(owned: C
         )
         found = AttachProvider().up(ClusterSpec())
         assert [(lag.state, lag.lag_bytes) for lag in found.lag()] == [("streaming", None)] * 2
-        run = drive(rounds=1)
+        run = run_read_scaling(rounds=1)
         for name in ("pg2", "pg3"):
             assert "application_name" in run.record.not_measured[name]["lag_bytes"]
         assert "lag_bytes" not in run.record.not_measured["pg1"]
@@ -137,11 +137,11 @@ def test_replicas_of_one_application_name_are_told_apart_in_all_but_lag(owned: C
         owned.wait_streaming(30)
 
 
-# --- what it refuses ---------------------------------------------------------------------------------------------
+# --- refused operations ------------------------------------------------------------------------------------------
 
 
-def test_what_it_does_not_own_it_does_not_change(attached: Cluster, owned: Cluster) -> None:
-    replica, before = attached.node("pg2"), processes(owned)
+def test_operations_that_would_change_attached_servers_are_refused(attached: Cluster, owned: Cluster) -> None:
+    replica, before = attached.node("pg2"), server_pids(owned)
     for refused in (
         replica.promote,
         replica.reload,
@@ -155,15 +155,15 @@ def test_what_it_does_not_own_it_does_not_change(attached: Cluster, owned: Clust
     ):
         with pytest.raises(ClusterError, match=r"(pg1|pg2|lab) is attached"):
             refused()
-    for power in (Killable, CpuLimitable, Isolatable, Measurable, Repairable):
-        assert not isinstance(replica.control, power)
+    for capability in (Killable, CpuLimitable, Isolatable, Measurable, Repairable):
+        assert not isinstance(replica.control, capability)
     assert not isinstance(AttachProvider(), SupportsReplicaRebuild)
-    assert processes(owned) == before
+    assert server_pids(owned) == before
     assert owned.roles() == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
     assert owned.primary().settings(["synchronous_standby_names"]) == {"synchronous_standby_names": ""}
 
 
-def test_experiments_that_change_servers_are_refused_before_anything_is_touched() -> None:
+def test_experiments_that_change_servers_refuse_the_attach_provider() -> None:
     for experiment in (labkit.Failover, labkit.MeasuringHonestly, labkit.StreamingReplication):
         with pytest.raises(BadInput, match="provider"):
             experiment.build({"provider": "attach"})
@@ -171,9 +171,7 @@ def test_experiments_that_change_servers_are_refused_before_anything_is_touched(
         labkit.CpuBudget.build({"provider": "attach", "budgets": "limited"})
 
 
-def test_every_server_that_cannot_be_used_is_reported_in_one_message(
-    owned: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_all_connection_failures_are_reported_in_one_error(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     closed_port = uri(owned, "pg1").replace(f":{owned.node('pg1').port}/", ":1/")
     wrong, absent = uri(owned, "pg2", password="guessed"), uri(owned, "pg3", database="absent")
     refused = refusal(monkeypatch, closed_port, wrong, absent)
@@ -190,7 +188,7 @@ def test_every_server_that_cannot_be_used_is_reported_in_one_message(
     assert str(unknown).startswith("pg1: no-such-host.invalid:5432: ")
 
 
-def test_a_user_without_rights_is_told_every_grant_that_it_needs(
+def test_error_for_an_unprivileged_user_lists_every_missing_grant(
     owned: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with owned.primary().connect() as connection:
@@ -214,8 +212,8 @@ def test_no_primary_and_two_primaries_are_refused(
     assert re.search("pg2: .*another initdb", str(unrelated))
 
 
-def test_a_server_under_two_names_is_no_second_server(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As a host name and as an address, a replica as well as the primary, also in another database."""
+def test_same_server_under_two_host_names_is_refused(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replica and the primary are each given by host name and by address, once with another database."""
     twice = [uri(owned, node).replace("@127.0.0.1:", f"@{host}:") for node in ("pg2", "pg1") for host in HOSTS]
     twice[-1] = twice[-1].replace(f"/{DATABASE}", "/postgres")
     refused = refusal(monkeypatch, *twice)
@@ -227,15 +225,17 @@ def test_a_server_under_two_names_is_no_second_server(owned: Cluster, monkeypatc
     ]
 
 
-def test_a_table_that_is_not_labkit_s_is_not_replaced(stranger: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_users_table_not_created_by_labkit_is_refused(
+    stranger: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with stranger.primary().connect() as connection:
         connection.execute("CREATE TABLE users (id int)")
     refused = refusal(monkeypatch, own_uri(stranger, "pg1"))
     assert re.search("pg1: .*table `users`", str(refused))
 
 
-def test_what_seeding_created_is_removed_and_nothing_else(attached: Cluster, owned: Cluster) -> None:
-    """A table `users` of somebody else that came in its place stays: it does not carry labkit's mark."""
+def test_dataset_remove_drops_only_tables_that_labkit_created(attached: Cluster, owned: Cluster) -> None:
+    """A `users` table that the owner created in place of labkit's is kept, because it lacks labkit's comment."""
     said = [command("dataset", "seed", "--users", "1000").output for _ in range(2)]
     assert "already" in said[1]
     with attached.primary().connect() as connection:
@@ -251,15 +251,15 @@ def test_what_seeding_created_is_removed_and_nothing_else(attached: Cluster, own
             dataset.seed(attached, DatasetSpec(users=100))
         with pytest.raises(BadInput, match="table `users`"):
             AttachProvider().up(ClusterSpec())
-        told = json.loads(command("dataset", "remove", "--json").output)
-        assert told == [{"table": "users", "removed": False}, {"table": "labkit_dataset", "removed": True}]
+        result = json.loads(command("dataset", "remove", "--json").output)
+        assert result == [{"table": "users", "removed": False}, {"table": "labkit_dataset", "removed": True}]
         assert connection.execute("SELECT count(*) FROM users").fetchone() == (0,)
         connection.execute("DROP TABLE users, orders")
     owned.wait_for_catchup(CATCHUP_S)
 
 
-def test_what_labkit_0_1_seeded_is_labkit_s(attached: Cluster, owned: Cluster) -> None:
-    """It left no marks."""
+def test_unmarked_tables_seeded_by_labkit_0_1_are_recognized(attached: Cluster, owned: Cluster) -> None:
+    """labkit 0.1 did not mark its tables with a comment."""
     dataset.seed(attached, DatasetSpec(users=100))
     with attached.primary().connect() as connection:
         connection.execute("COMMENT ON TABLE users IS NULL; COMMENT ON TABLE labkit_dataset IS NULL")
@@ -269,7 +269,9 @@ def test_what_labkit_0_1_seeded_is_labkit_s(attached: Cluster, owned: Cluster) -
     owned.wait_for_catchup(CATCHUP_S)
 
 
-def test_what_is_asked_of_a_cluster_must_fit_the_servers(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_spec_that_does_not_match_the_attached_servers_is_refused(
+    owned: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     refused = refusal(monkeypatch, uri(owned, "pg1"), replicas=2, base_port=6000, settings={"work_mem": "8MB"})
     assert len(refused.problems) == 3
     assert "ask for 0" in str(refused)
@@ -279,13 +281,13 @@ def test_what_is_asked_of_a_cluster_must_fit_the_servers(owned: Cluster, monkeyp
 
 
 def command(*words: str) -> Result:
-    """In this process: starting another one for each command would take most of the time."""
+    """Invoke the CLI in this process, because starting one per command would dominate the test time."""
     return invoke(*words, "--provider", "attach")
 
 
-def test_the_commands(attached: Cluster, owned: Cluster) -> None:
+def test_cli_inspects_attached_servers_but_refuses_to_change_them(attached: Cluster, owned: Cluster) -> None:
     assert attached.nodes
-    before = processes(owned)
+    before = server_pids(owned)
     for verb in ("up", "status"):
         done = command(verb, "--json")
         assert done.exit_code == 0, done.stderr
@@ -305,10 +307,10 @@ def test_the_commands(attached: Cluster, owned: Cluster) -> None:
         assert re.search(said, done.stderr)
     asked = shell("psql", "pg2", "--provider", "attach", "-Atc", "SELECT pg_is_in_recovery(), current_database()")
     assert asked.stdout.strip() == f"t|{DATABASE}"
-    assert processes(owned) == before
+    assert server_pids(owned) == before
 
 
-def test_status_says_why_servers_do_not_answer(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_prints_why_attached_servers_are_unreachable(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_ATTACH", uri(owned, "pg1", password="guessed"))
     shown = command("status").stdout
     assert "password authentication failed" in shown
@@ -320,7 +322,7 @@ def test_status_says_why_servers_do_not_answer(owned: Cluster, monkeypatch: pyte
     assert "set LABKIT_ATTACH" in unnamed.stderr
 
 
-def test_a_replica_that_is_fed_by_other_means_than_streaming_is_its_owner_s_business(
+def test_no_rejoin_is_advised_for_an_attached_replica_that_does_not_stream(
     owned: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LABKIT_ATTACH", " ".join(uri(owned, name) for name in ("pg1", "pg3")))
@@ -328,8 +330,8 @@ def test_a_replica_that_is_fed_by_other_means_than_streaming_is_its_owner_s_busi
     with pg3.session() as connection:
         sql.configure(connection, {"primary_conninfo": ""})
     try:
-        helps = owned.detached_replicas()["pg3"].remedy
-        assert (helps.verb, helps.arguments["node"]) == ("rejoin", "pg3"), "labkit's own needs it"
+        remedy = owned.detached_replicas()["pg3"].remedy
+        assert (remedy.verb, remedy.arguments["node"]) == ("rejoin", "pg3"), "a replica that labkit owns needs a rejoin"
         shown = command("status").stdout
         assert "replica" in shown
         assert "rejoin" not in shown
@@ -342,7 +344,9 @@ def test_a_replica_that_is_fed_by_other_means_than_streaming_is_its_owner_s_busi
         owned.wait_streaming(CATCHUP_S)
 
 
-def test_waits_that_would_not_end_are_refused_with_their_cause(owned: Cluster, attached: Cluster) -> None:
+def test_missing_sync_standby_and_apply_delay_are_reported_instead_of_waited_for(
+    owned: Cluster, attached: Cluster
+) -> None:
     primary, late = owned.primary(), owned.node("pg3")
     stall_diagnosis.check_sync_replicas(attached.primary())
     waiting = {"synchronous_standby_names": "gone", "synchronous_commit": "on"}
@@ -361,7 +365,7 @@ def test_waits_that_would_not_end_are_refused_with_their_cause(owned: Cluster, a
         owned.wait_for_catchup(CATCHUP_S)
 
 
-def test_the_role_s_own_search_path_and_isolation_are_heeded(owned: Cluster, attached: Cluster) -> None:
+def test_attach_honours_the_search_path_and_isolation_level_of_the_role(owned: Cluster, attached: Cluster) -> None:
     with owned.primary().session(dbname=DATABASE) as owner:
         owner.execute("CREATE SCHEMA shop; GRANT USAGE ON SCHEMA shop TO guest")
         owner.execute("ALTER ROLE guest SET search_path = shop, public")

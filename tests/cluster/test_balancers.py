@@ -1,6 +1,6 @@
-"""Balancers in front of a real cluster, all of them at once: who gets reads and writes, in peace and in trouble.
+"""All balancers in front of one real cluster: routing of reads and writes, with and without faults.
 
-Each test leaves the cluster whole; which node is primary may change. The last one ends what is in front of it.
+Each test leaves the cluster healthy, possibly with another primary. The last test stops the cluster and balancers.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ from labkit.loadgen.routing.balancers.spec import ADMIN_SOCKET
 
 NAMES = tuple(BALANCERS)
 pytestmark = needs(*NAMES)
-KNOW_ROLES = tuple(name for name, declared in BALANCERS.items() if declared.health_checks != "none")
-NEAR_BYTES = 100_000
+ROLE_AWARE = tuple(name for name, declared in BALANCERS.items() if declared.health_checks != "none")
+MAX_LAG_BYTES = 100_000
 CLIENTS = 20
 
 
@@ -63,13 +63,13 @@ def fronted(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def fronts(fronted: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mapping[str, RunningBalancer]]:
-    """One of each in its first mode, which takes no reads to a replica that is far behind, where it can tell."""
+    """Start every balancer in its first mode, with a lag limit if the balancer supports one."""
     logs = tmp_path_factory.mktemp("logs")
     with ExitStack() as running:
         yield {
             name: running.enter_context(
                 balancer(name).start(
-                    fronted, logs, max_lag_bytes=NEAR_BYTES if name in KNOW_ROLES else None, connections=CLIENTS
+                    fronted, logs, max_lag_bytes=MAX_LAG_BYTES if name in ROLE_AWARE else None, connections=CLIENTS
                 )
             )
             for name in NAMES
@@ -77,7 +77,7 @@ def fronts(fronted: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 
 
 def node_behind(cluster: Cluster, conninfo: str) -> str:
-    """The node that a new connection leads to; empty if it leads to none."""
+    """Return the node that a new connection reaches, or "" if the connection fails."""
     try:
         with psycopg.connect(conninfo, connect_timeout=5) as connection:
             row = connection.execute("SELECT current_setting('port')::int").fetchone()
@@ -87,8 +87,8 @@ def node_behind(cluster: Cluster, conninfo: str) -> str:
     return next(node.name for node in cluster.nodes if node.port == row[0])
 
 
-def wait_leads_to(cluster: Cluster, conninfo: str, *wanted: str) -> None:
-    """Until new connections lead to these nodes and to no other."""
+def wait_routes_to(cluster: Cluster, conninfo: str, *wanted: str) -> None:
+    """Wait until new connections reach exactly the wanted nodes."""
 
     def leads() -> bool:
         return {node_behind(cluster, conninfo) for _ in range(12)} == set(wanted)
@@ -99,7 +99,7 @@ def wait_leads_to(cluster: Cluster, conninfo: str, *wanted: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_reads_are_spread_over_the_replicas(fronted: Cluster, fronts: Mapping[str, RunningBalancer], name: str) -> None:
     running = fronts[name]
-    wait_leads_to(fronted, running.read(), "pg2", "pg3")
+    wait_routes_to(fronted, running.read(), "pg2", "pg3")
     held = running.connections()
     assert held.keys() >= {"pg2", "pg3"}
     assert psutil.pid_exists(running.pids[0])
@@ -108,14 +108,16 @@ def test_reads_are_spread_over_the_replicas(fronted: Cluster, fronts: Mapping[st
         psycopg.connect(make_conninfo(running.read(), password="guessed"))
 
 
-def test_haproxy_takes_replicas_in_turn(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
-    """Envoy does so in each of its threads."""
+def test_haproxy_balances_replicas_round_robin(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
+    """Envoy is not tested, because each of its threads has a separate round-robin order."""
     found = Counter(node_behind(fronted, fronts["haproxy"].read()) for _ in range(10))
     assert found == {"pg2": 5, "pg3": 5}
 
 
-@pytest.mark.parametrize("name", KNOW_ROLES)
-def test_both_endpoints_serve_as_many_clients_as_was_said(fronts: Mapping[str, RunningBalancer], name: str) -> None:
+@pytest.mark.parametrize("name", ROLE_AWARE)
+def test_read_and_write_endpoints_each_accept_the_configured_number_of_clients(
+    fronts: Mapping[str, RunningBalancer], name: str
+) -> None:
     both = [fronts[name].read(), fronts[name].write()]
     with ExitStack() as held:
         for conninfo in both * CLIENTS:
@@ -127,11 +129,13 @@ def listening(process: psutil.Process) -> set[int]:
 
 
 def health_port() -> int:
-    beside = [each for each in psutil.Process().children() if "labkit.loadgen.routing.balancers" in each.cmdline()]
-    return min(port for each in beside for port in listening(each))
+    sidecars = [each for each in psutil.Process().children() if "labkit.loadgen.routing.balancers" in each.cmdline()]
+    return min(port for each in sidecars for port in listening(each))
 
 
-def test_a_neighbour_reaches_only_their_endpoints(fronts: Mapping[str, RunningBalancer], neighbour: User) -> None:
+def test_other_os_users_can_reach_the_endpoints_but_not_the_admin_socket(
+    fronts: Mapping[str, RunningBalancer], neighbour: User
+) -> None:
     for name, running in fronts.items():
         assert len(listening(psutil.Process(running.pids[0]))) == (2 if name in ("haproxy", "envoy") else 1), name
     for name in ("haproxy", "envoy"):
@@ -147,7 +151,7 @@ input("connected\\n")
 """
 
 
-def test_silent_connections_of_a_neighbour_hold_up_no_health_check(
+def test_idle_connections_from_another_os_user_do_not_block_health_checks(
     fronts: Mapping[str, RunningBalancer], neighbour: User
 ) -> None:
     assert fronts
@@ -155,20 +159,20 @@ def test_silent_connections_of_a_neighbour_hold_up_no_health_check(
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-uc", SILENT, str(port)], **neighbour.options() | pipes) as silent:
         assert silent.stdout.readline()
-        with socket.create_connection(("127.0.0.1", port), 5) as asks:  # one after another, they would take 8 s
-            asks.sendall(b"GET /nothing HTTP/1.0\r\n\r\n")
-            assert b" 503 " in asks.recv(100)
+        with socket.create_connection(("127.0.0.1", port), 5) as client:  # served serially, they would take 8 s
+            client.sendall(b"GET /nothing HTTP/1.0\r\n\r\n")
+            assert b" 503 " in client.recv(100)
         silent.communicate("\n")
 
 
-def test_slow_callers_hold_up_no_health_check_and_are_dropped(fronts: Mapping[str, RunningBalancer]) -> None:
+def test_slow_clients_do_not_block_health_checks_and_are_dropped(fronts: Mapping[str, RunningBalancer]) -> None:
     port = health_port()
     with ExitStack() as held:
-        oldest, *_, slow, asks = (
+        oldest, *_, slow, client = (
             held.enter_context(socket.create_connection(("127.0.0.1", port), 8)) for _ in range(100)
         )
-        asks.sendall(b"GET /nothing HTTP/1.0\r\n\r\n")
-        assert b" 503 " in asks.recv(100)
+        client.sendall(b"GET /nothing HTTP/1.0\r\n\r\n")
+        assert b" 503 " in client.recv(100)
         oldest.setblocking(False)
         assert oldest.recv(1) == b""
         with pytest.raises(ConnectionError):
@@ -176,7 +180,7 @@ def test_slow_callers_hold_up_no_health_check_and_are_dropped(fronts: Mapping[st
     assert fronts
 
 
-def test_one_bad_answer_takes_no_node_from_envoy(
+def test_envoy_keeps_a_backend_after_one_failed_health_check(
     fronted: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers: list[int] = []
@@ -187,7 +191,7 @@ def test_one_bad_answer_takes_no_node_from_envoy(
             self.end_headers()
 
     @contextmanager
-    def attended(_: object, health: Mapping[int, str]) -> Iterator[None]:
+    def fake_sidecar(_: object, health: Mapping[int, str]) -> Iterator[None]:
         with ExitStack() as opened:
             for port in health:
                 mocks.append(opened.enter_context(http.server.HTTPServer(("127.0.0.1", port), Check)))
@@ -196,66 +200,68 @@ def test_one_bad_answer_takes_no_node_from_envoy(
             yield
 
     mocks: list[http.server.HTTPServer] = []
-    monkeypatch.setattr(workdir, "run_sidecar", attended)
+    monkeypatch.setattr(workdir, "run_sidecar", fake_sidecar)
     with balancer("envoy").start(fronted, tmp_path, "leastconn") as running:
-        whole = {endpoint: ["pg1", "pg2", "pg3"] for endpoint in ("read", "write")}
-        wait_until(lambda: running.active_backends() == whole, 20, "Envoy to lead to all")
+        all_active = {endpoint: ["pg1", "pg2", "pg3"] for endpoint in ("read", "write")}
+        wait_until(lambda: running.active_backends() == all_active, 20, "Envoy to lead to all")
         answers += [503, 200, 200, 200]
 
         def answered() -> bool:
-            assert running.active_backends() == whole
+            assert running.active_backends() == all_active
             return not answers
 
         wait_until(answered, 20, "four checks", interval_s=0.05)
 
 
-def test_pgbouncer_knows_no_primary(fronts: Mapping[str, RunningBalancer]) -> None:
+def test_pgbouncer_has_no_write_endpoint(fronts: Mapping[str, RunningBalancer]) -> None:
     with pytest.raises(ClusterError, match=r"not know.*primary"):
         fronts["pgbouncer"].write()
 
 
-def test_servers_are_not_attached_through_a_pool(
+def test_attaching_through_a_connection_pooler_is_refused(
     fronts: Mapping[str, RunningBalancer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What labkit sets for its own connections would reach those of others."""
+    """labkit's session settings would leak to other clients of the pool."""
     (file := tmp_path / "servers.yaml").write_text(json.dumps([fronts["pgbouncer"].read()]))
     monkeypatch.setenv("LABKIT_ATTACH", str(file))
     with pytest.raises(BadInput, match=r"pg1: .*connection pool"):
         AttachProvider().up(ClusterSpec("others", 0, makes_tables=False))
 
 
-def test_a_killed_replica_is_left_out_until_it_is_back(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
-    """PgBouncer goes on to lead to it, and says so to whoever is led there. Who takes its port gets no password."""
+def test_killed_replica_gets_no_reads_until_it_restarts(
+    fronted: Cluster, fronts: Mapping[str, RunningBalancer]
+) -> None:
+    """PgBouncer keeps routing to the dead replica, so clients fail. A process that takes its port gets no password."""
     stays, goes = fronted.replicas()
     assert isinstance(goes.control, Killable)
     goes.control.kill()
     with asking_for_passwords(goes.port) as heard:
         for name, running in fronts.items():
             careful = make_conninfo(running.read(), require_auth="scram-sha-256")
-            wait_leads_to(fronted, careful, stays.name, *([] if name in KNOW_ROLES else [""]))
+            wait_routes_to(fronted, careful, stays.name, *([] if name in ROLE_AWARE else [""]))
     assert heard, "the health checks call"
     for user in ("app", "admin"):
         assert str(conninfo_to_dict(goes.conninfo(user))["password"]).encode() not in b"".join(heard)
     goes.control.start()
     goes.wait_ready()
     for running in fronts.values():
-        wait_leads_to(fronted, running.read(), stays.name, goes.name)
+        wait_routes_to(fronted, running.read(), stays.name, goes.name)
 
 
-def test_a_replica_that_is_far_behind_gets_no_reads(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
-    """Pgpool-II then reads from the primary."""
+def test_replica_beyond_max_lag_bytes_gets_no_reads(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
+    """Pgpool-II falls back to the primary."""
     primary, (near, far) = fronted.primary(), fronted.replicas()
     with far.session() as connection:
         connection.execute("SELECT pg_wal_replay_pause()")
-        write_wal(primary, 2 * NEAR_BYTES // 1000)
+        write_wal(primary, 2 * MAX_LAG_BYTES // 1000)
         for name in ("haproxy", "envoy"):
-            wait_leads_to(fronted, fronts[name].read(), near.name)
+            wait_routes_to(fronted, fronts[name].read(), near.name)
         wait_until(lambda: node_behind(fronted, fronts["pgpool"].read()) == primary.name, 20, "a read from the primary")
         connection.execute("SELECT pg_wal_replay_resume()")
-    wait_leads_to(fronted, fronts["haproxy"].read(), near.name, far.name)
+    wait_routes_to(fronted, fronts["haproxy"].read(), near.name, far.name)
 
 
-def test_those_that_know_roles_follow_a_failover(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
+def test_role_aware_balancers_follow_a_failover(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
     old = fronted.primary()
     with psycopg.connect(fronts["haproxy"].write(), autocommit=True) as stays:
         old.control.stop("fast")
@@ -264,17 +270,17 @@ def test_those_that_know_roles_follow_a_failover(fronted: Cluster, fronts: Mappi
         steps.close()
         with pytest.raises(psycopg.OperationalError):
             stays.execute("SELECT 1")
-    for name in KNOW_ROLES:
-        wait_leads_to(fronted, fronts[name].write(), new.name)
+    for name in ROLE_AWARE:
+        wait_routes_to(fronted, fronts[name].write(), new.name)
     rejoining.rejoin(fronted, old, new)
-    for name in KNOW_ROLES:
-        wait_leads_to(fronted, fronts[name].read(), *(node.name for node in fronted.replicas()))
+    for name in ROLE_AWARE:
+        wait_routes_to(fronted, fronts[name].read(), *(node.name for node in fronted.replicas()))
         with psycopg.connect(fronts[name].write("admin")) as connection:
             connection.execute("CREATE TABLE written ()")
             connection.rollback()
 
 
-def test_what_cannot_be_started_is_said_at_once(
+def test_balancer_startup_errors_name_their_cause(
     fronted: Cluster, fronts: Mapping[str, RunningBalancer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert fronts
@@ -306,8 +312,8 @@ def test_what_cannot_be_started_is_said_at_once(
             balancer(name).check()
 
 
-def test_the_command_leads_to_the_cluster_until_ctrl_c(fronted: Cluster) -> None:
-    """In another mode than the balancers of this file, beside which it runs."""
+def test_balancer_command_routes_reads_and_writes_until_ctrl_c(fronted: Cluster) -> None:
+    """Use a different mode from the module's Pgpool-II, which is running at the same time."""
     words = ["balancer", "pgpool", "--mode", "statement", "--name", fronted.name]
     with subprocess.Popen(command(*words), stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -338,28 +344,28 @@ time.sleep(600)
 """
 
 
-def killed_lab(logs: Path, *balancers: str, with_what_is_beside: bool = False) -> list[psutil.Process]:
-    """What runs of a lab that has started balancers, each in its last mode, and then was killed."""
+def start_and_kill_labkit(logs: Path, *balancers: str, kill_sidecars: bool = False) -> list[psutil.Process]:
+    """Start balancers in their last mode from a labkit process, kill that process, and return their processes."""
     with subprocess.Popen([sys.executable, "-c", LAB, str(logs), *balancers], stdout=subprocess.PIPE, text=True) as lab:
         assert lab.stdout is not None
         found = [psutil.Process(int(pid)) for pid in lab.stdout.readline().split()]
-        beside = [each for each in psutil.Process(lab.pid).children() if each not in found]
-        for process in beside if with_what_is_beside else []:
+        sidecars = [each for each in psutil.Process(lab.pid).children() if each not in found]
+        for process in sidecars if kill_sidecars else []:
             process.kill()
         lab.send_signal(signal.SIGKILL)
     assert len(found) >= len(balancers)
     return found
 
 
-def test_nothing_is_left_of_a_killed_lab(fronted: Cluster, tmp_path: Path) -> None:
-    """What is beside a balancer ends it; if that was killed too, the next start or `down` does."""
+def test_balancers_of_a_killed_labkit_process_are_cleaned_up(fronted: Cluster, tmp_path: Path) -> None:
+    """The sidecar stops its balancer. If the sidecar was killed too, the next start or `down` does."""
 
     def gone(left: list[psutil.Process]) -> bool:
         return not any(each.is_running() and each.status() != psutil.STATUS_ZOMBIE for each in left)
 
-    left = killed_lab(tmp_path, "pgpool")
+    left = start_and_kill_labkit(tmp_path, "pgpool")
     wait_until(lambda: gone(left), 20, "its balancer to end")
-    forwarding, *pooling = killed_lab(tmp_path, "haproxy", "pgbouncer", with_what_is_beside=True)
+    forwarding, *pooling = start_and_kill_labkit(tmp_path, "haproxy", "pgbouncer", kill_sidecars=True)
     with balancer("haproxy").start(fronted, tmp_path, "leastconn"):
         assert gone([forwarding])
     assert not gone(pooling)

@@ -1,4 +1,4 @@
-"""Jobs at night: one that is killed leaves no server and blocks no other, and nobody's own rows are lost."""
+"""Unattended jobs: a killed job leaves no server and blocks no other job, and user data is never lost."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ pytestmark = pytest.mark.usefixtures("provider")
 JOB = labkit.Failover.build({"cluster": "night", "replicas": 1, "mode": "async"})
 SPLITS = f"""
 import labkit, time
-from labkit.experiments import run_setup as stage
-with stage.on_cluster(labkit.Failover.build({JOB.as_dict()!r})) as (run, cluster):
+from labkit.experiments import run_setup
+with run_setup.run_on_cluster(labkit.Failover.build({JOB.as_dict()!r})) as (run, cluster):
     cluster.node("pg2").promote()
     print("two primaries", flush=True)
     time.sleep(120)
@@ -44,7 +44,9 @@ def split_and_interrupted() -> None:
         raise KeyboardInterrupt
 
 
-def test_the_servers_of_a_killed_job_end_and_the_next_job_runs(capsys: pytest.CaptureFixture[str]) -> None:
+def test_servers_of_a_killed_job_stop_and_the_next_job_recreates_the_cluster(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with run_setup.run_on_cluster(JOB):
         pass
     with subprocess.Popen([sys.executable, "-c", SPLITS], stdout=subprocess.PIPE, start_new_session=True) as job:
@@ -60,12 +62,12 @@ def test_the_servers_of_a_killed_job_end_and_the_next_job_runs(capsys: pytest.Ca
     with pytest.raises(LoadError) as failed, run_setup.run_on_cluster(JOB) as (_, cluster):  # noqa: PT012
         cluster.node("pg2").control.stop()
         raise LoadError("Connection refused")
-    assert re.match(r"pg2 \(.*\) answered", failed.value.notes[0])
+    assert re.match(r"pg2 \(.*\) responded", failed.value.notes[0])
     assert capsys.readouterr().out.count("is recreated") == 1
-    assert rows(labkit.up("night", 1).primary()) == 1, "after a run that ended well it is not"
+    assert rows(labkit.up("night", 1).primary()) == 1, "the cluster is not recreated after a successful run"
 
 
-def test_a_cluster_that_the_user_has_had_is_never_replaced() -> None:
+def test_run_never_replaces_a_cluster_that_the_user_has_started() -> None:
     with run_setup.run_on_cluster(JOB):
         pass
     insert(labkit.up("night", 1).primary(), 3)
@@ -90,7 +92,9 @@ def test_a_cluster_that_the_user_has_had_is_never_replaced() -> None:
     assert (paths.runs() / JOB.experiment / "latest").resolve() == RunStore(paths.runs()).latest(JOB.experiment).path
 
 
-def test_a_second_job_waits_if_asked_to_and_old_clusters_are_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_job_waits_for_the_cluster_and_down_older_than_removes_it_once_old(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("LABKIT_WAIT_S", "an hour")
     with pytest.raises(BadInput, match="LABKIT_WAIT_S"), run_setup.run_on_cluster(JOB):
         pass
@@ -110,7 +114,7 @@ def test_a_second_job_waits_if_asked_to_and_old_clusters_are_removed(monkeypatch
     assert json.loads(invoke(*old).stdout) == [{"name": "night", "state": "removed"}]
 
 
-def test_from_the_wheel_a_user_has_one_data_folder(
+def test_wheel_install_uses_one_data_folder_per_user_unless_a_local_one_exists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     earlier, new = tmp_path / "earlier", tmp_path / "new"

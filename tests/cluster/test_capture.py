@@ -1,4 +1,4 @@
-"""labkit capture on a server that labkit did not start: a shop's known mix goes in, and comes out."""
+"""`labkit capture` on an attached server recovers the known statement mix of a sample shop."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def capture(server: str, folder: Path, *words: object) -> dict[str, Any]:
     return json.loads(done.stdout)  # type: ignore[no-any-return]
 
 
-def is_the_mix(found: dict[str, Any]) -> bool:
+def matches_mix(found: dict[str, Any]) -> bool:
     kept = [
         (each.mark, s["calls"], bool(s["writes"]))
         for each in MIX
@@ -55,14 +55,14 @@ def is_the_mix(found: dict[str, Any]) -> bool:
     return len(found["scripts"]) == len(MIX)
 
 
-def comes_out_and_runs(shop: Shop, folder: Path) -> None:
+def check_capture_and_replay(shop: Shop, folder: Path) -> None:
     with shop.logged(folder) as logs:
         shop.sell(1)
     sources = {"counted": (shop.uri("watcher"), [])} | {log.suffix: (shop.uri("watcher"), [log]) for log in logs}
     sources["without a server"] = "", [logs[-1]]
     for name, (server, log) in sources.items():
-        assert is_the_mix(capture(server, folder / name, *log))
-    seeds = itertools.count(1)  # the same one would insert the same keys
+        assert matches_mix(capture(server, folder / name, *log))
+    seeds = itertools.count(1)  # a repeated seed would insert the same keys
     for name in ("counted", ".csv", "without a server"):
         shop.sql(RESET)
         for mode in ("simple", "prepared"):
@@ -71,29 +71,29 @@ def comes_out_and_runs(shop: Shop, folder: Path) -> None:
         assert found_nothing == (["INTO visits"] if name == "without a server" else [])  # its keys are taken
 
 
-def test_the_mix_comes_out_of_every_source_and_pgbench_finds_rows_with_it(shop: Shop, tmp_path: Path) -> None:
-    comes_out_and_runs(shop, tmp_path)
+def test_every_source_yields_the_known_mix_and_its_scripts_find_rows(shop: Shop, tmp_path: Path) -> None:
+    check_capture_and_replay(shop, tmp_path)
     assert {file.stat().st_mode & 0o077 for file in [tmp_path / "counted", *(tmp_path / "counted").iterdir()]} == {0}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("programs", [DEBIAN_15, Path("/opt/labkit-postgres-19.0/bin")], ids=["15", "19"])
-def test_also_on_other_versions(programs: Path, tmp_path: Path) -> None:
+def test_capture_works_on_postgresql_15_and_19(programs: Path, tmp_path: Path) -> None:
     if not programs.exists():
         pytest.skip(f"there is no {programs}")
     with open_shop(programs) as other:
         other.sql(RESET)
-        comes_out_and_runs(other, tmp_path)
+        check_capture_and_replay(other, tmp_path)
 
 
 @pytest.mark.needs("pgbouncer")
-def test_also_through_a_pooler(shop: Shop, tmp_path: Path) -> None:
+def test_capture_works_through_pgbouncer(shop: Shop, tmp_path: Path) -> None:
     with shop.pooled() as port:
         shop.sell(1, port)
-        assert is_the_mix(capture(shop.uri("watcher", port=port), tmp_path / "w"))
+        assert matches_mix(capture(shop.uri("watcher", port=port), tmp_path / "w"))
 
 
-def test_labkit_takes_the_folder_and_writes_only_if_it_may(shop: Shop, tmp_path: Path) -> None:
+def test_captured_workload_that_writes_needs_an_explicit_setup(shop: Shop, tmp_path: Path) -> None:
     shop.sell(1)
     capture(shop.uri("watcher"), tmp_path / "w")
     words = "run", "read-scaling", "--dry-run", "-p", "provider=attach", "-p", "arms=primary-only"
@@ -108,7 +108,7 @@ def test_labkit_takes_the_folder_and_writes_only_if_it_may(shop: Shop, tmp_path:
     assert labkit(shop.uri("app"), *words).exit_code == 0
 
 
-def test_the_server_is_sent_what_the_dry_run_shows_and_reads_no_table(shop: Shop, tmp_path: Path) -> None:
+def test_capture_sends_only_the_catalog_queries_that_dry_run_lists(shop: Shop, tmp_path: Path) -> None:
     shop.sell(1)
 
     def sent(*words: str) -> tuple[dict[str, Any], list[list[str]]]:
@@ -128,7 +128,7 @@ def test_the_server_is_sent_what_the_dry_run_shows_and_reads_no_table(shop: Shop
     assert all(re.fullmatch(r"pg_catalog\.\w+|public\.pg_stat_statements\w*|family", name) for name in read)
 
 
-def test_a_user_is_told_what_is_hidden_and_what_helps(shop: Shop, tmp_path: Path) -> None:
+def test_capture_advises_grants_for_hidden_statements_and_tables(shop: Shop, tmp_path: Path) -> None:
     shop.sql("CREATE ROLE clerk LOGIN; GRANT SELECT ON customers TO clerk")
     shop.sell(1)
     nothing = labkit(shop.uri("clerk"), "capture", "-o", tmp_path / "w")
@@ -217,7 +217,7 @@ def test_statements_of_many_kinds_run_or_are_named_as_left_out(shop: Shop, tmp_p
         shop.sql("DROP DATABASE copied WITH (FORCE)")
 
 
-def test_a_database_in_another_encoding_keeps_its_values(shop: Shop, tmp_path: Path) -> None:
+def test_values_from_a_win1251_database_are_preserved(shop: Shop, tmp_path: Path) -> None:
     shop.sql("CREATE DATABASE old ENCODING 'WIN1251' TEMPLATE template0")
     shop.sql("CREATE TABLE towns AS SELECT 'Київ' AS name FROM generate_series(1, 2); ANALYZE towns", "old")
     server = shop.uri(database="old")
@@ -231,10 +231,10 @@ def test_a_database_in_another_encoding_keeps_its_values(shop: Shop, tmp_path: P
         assert "Київ" in (tmp_path / str(number) / "01_select_towns.sql").read_text(encoding="utf-8")
     alone = "capture", logs[0], "--database", "old", "-o", tmp_path / "w"
     assert "--encoding" in labkit("", *alone, "--dry-run").output
-    assert "of the database postgres" in labkit("", *alone, "--encoding", "WIN1251").output
+    assert "from the database postgres" in labkit("", *alone, "--encoding", "WIN1251").output
 
 
-def test_logged_values_stay_together_and_a_scan_picks_its_value_once(shop: Shop, tmp_path: Path) -> None:
+def test_logged_parameters_stay_correlated_and_are_sampled_once_per_scan(shop: Shop, tmp_path: Path) -> None:
     sql = "SELECT id FROM customers WHERE email = %s AND id = %s AND town = %s"
     with shop.logged(tmp_path) as logs, psycopg.connect(shop.uri("app"), autocommit=True) as connection:
         for row in shop.sql("SELECT email, id, town FROM customers LIMIT 60"):
@@ -249,7 +249,9 @@ def test_logged_values_stay_together_and_a_scan_picks_its_value_once(shop: Shop,
     assert not any("example.org" in str(line) for line in plan)
 
 
-def test_a_window_has_only_the_calls_within_it(shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seconds_option_counts_only_the_calls_within_the_window(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shop.sell(2)
     monkeypatch.setattr("labkit.loadgen.capture.workload_builder.sleep", lambda _: shop.sell(1))
-    assert is_the_mix(capture(shop.uri("watcher"), tmp_path / "w", "--seconds", 60))
+    assert matches_mix(capture(shop.uri("watcher"), tmp_path / "w", "--seconds", 60))

@@ -13,13 +13,13 @@ from fix_cli import invoke, shell
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 
 
-def answer(*words: str) -> Any:
+def invoke_json(*words: str) -> Any:
     done = invoke(*words, "--json")
     assert done.exit_code == 0, done.stderr
     return json.loads(done.stdout)
 
 
-def test_a_cluster_s_life(provider: EmbeddedProvider) -> None:
+def test_up_status_and_down_report_each_stage_of_the_cluster_lifecycle(provider: EmbeddedProvider) -> None:
     begun = shell("up", "--name", "own", "--replicas", "1", "--set", "work_mem=3MB", "--json")
     assert begun.returncode == 0, begun.stderr
     made = json.loads(begun.stdout)[0]
@@ -36,17 +36,17 @@ def test_a_cluster_s_life(provider: EmbeddedProvider) -> None:
     found = provider.find("own")
     assert found is not None
     found.node("pg2").control.stop("immediate")
-    nodes = answer("status", "--name", "own")[0]["nodes"]
+    nodes = invoke_json("status", "--name", "own")[0]["nodes"]
     assert [(node["running"], node["replication"]) for node in nodes] == [(True, None), (False, "disconnected")]
 
-    assert answer("down", "--name", "own") == [{"name": "own", "state": "stopped"}]
-    stopped = answer("status", "--name", "own")[0]
+    assert invoke_json("down", "--name", "own") == [{"name": "own", "state": "stopped"}]
+    stopped = invoke_json("status", "--name", "own")[0]
     assert [node["running"] for node in stopped["nodes"]] == [False, False]
     assert [node["role"] for node in stopped["nodes"]] == [None, None]
     assert "labkit up --name own" in stopped["problem"]
 
-    assert answer("down", "--name", "own", "--purge") == [{"name": "own", "state": "removed"}]
-    assert answer("down", "--name", "own") == [{"name": "own", "state": "absent"}]
+    assert invoke_json("down", "--name", "own", "--purge") == [{"name": "own", "state": "removed"}]
+    assert invoke_json("down", "--name", "own") == [{"name": "own", "state": "absent"}]
     assert "own" not in provider.names()
 
 
@@ -62,7 +62,7 @@ def test_a_cluster_s_life(provider: EmbeddedProvider) -> None:
     ],
 )
 @pytest.mark.usefixtures("lab_data")
-def test_bad_usage_is_one_message_and_exit_code_2(words: tuple[str, ...], message: str) -> None:
+def test_bad_usage_prints_an_error_and_exits_with_code_2(words: tuple[str, ...], message: str) -> None:
     done = invoke(*words)
     assert done.exit_code == 2
     assert message in done.stderr
@@ -70,7 +70,7 @@ def test_bad_usage_is_one_message_and_exit_code_2(words: tuple[str, ...], messag
 
 
 @pytest.mark.usefixtures("lab_data")
-def test_no_binaries_is_exit_code_2_and_says_what_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_binaries_are_listed_with_exit_code_2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     done = shell("up", "--name", "own", LABKIT_PG_BIN=str(tmp_path))
     assert done.returncode == 2
     assert "postgres, initdb, pg_basebackup" in done.stderr
@@ -83,8 +83,8 @@ def test_no_binaries_is_exit_code_2_and_says_what_is_missing(tmp_path: Path, mon
 
 
 @pytest.mark.usefixtures("lab_data")
-def test_doctor_looks_at_all_that_the_lab_needs() -> None:
-    checks = {check["name"]: check for check in answer("doctor")}
+def test_doctor_checks_every_prerequisite() -> None:
+    checks = {check["name"]: check for check in invoke_json("doctor")}
     assert set(checks) >= {
         "python",
         "packages",
@@ -104,7 +104,9 @@ def test_doctor_looks_at_all_that_the_lab_needs() -> None:
     assert all(check["found"] in shown.stdout for name, check in checks.items() if name in ("python", "binaries"))
 
 
-def test_a_data_folder_that_cannot_be_used_is_one_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unusable_data_folder_exits_with_code_2_and_names_labkit_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "file").touch()
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "file"))
     done = invoke("up")
@@ -113,7 +115,7 @@ def test_a_data_folder_that_cannot_be_used_is_one_message(tmp_path: Path, monkey
     assert "LABKIT_DATA" in done.stderr
 
 
-def test_a_small_disk_is_one_message(lab_data: Path) -> None:
+def test_up_on_a_small_disk_reports_needed_and_free_space(lab_data: Path) -> None:
     small = lab_data / "small"
     small.mkdir()
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "none", small], check=False).returncode:

@@ -40,7 +40,7 @@ Begin = Callable[..., WriteLoad]
 
 @pytest.fixture
 def begin(own_cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator[Begin]:
-    """`begin(lifetime_s=…)`: writers under way, on a cluster to do anything to."""
+    """Yield a function that starts writers on a disposable cluster, e.g. `begin(lifetime_s=0.5)`."""
     write_load.create_table(own_cluster, AppendRows())
     with contextlib.ExitStack() as ending:
 
@@ -65,7 +65,7 @@ def wait_acknowledged_by(load: WriteLoad, node: str, transactions: int = 50) -> 
     wait_until(lambda: ledger.count_acknowledged(path, node, before) >= transactions, 30, f"writes on {node}")
 
 
-def test_connections_are_opened_anew_as_pools_do_and_no_transaction_is_lost_by_it(
+def test_connections_are_recycled_after_lifetime_s_without_losing_transactions(
     own_cluster: Cluster, run: Run, begin: Begin
 ) -> None:
     load = begin(lifetime_s=0.3)
@@ -88,8 +88,10 @@ def test_connections_are_opened_anew_as_pools_do_and_no_transaction_is_lost_by_i
     assert sorted(keys) == sorted(writes["key"])
 
 
-def test_they_find_a_new_primary_though_a_host_hangs(own_cluster: Cluster, run: Run, begin: Begin) -> None:
-    """The old primary accepts connections and never answers: each search there costs a client its connect_timeout."""
+def test_multi_host_clients_find_the_new_primary_while_the_old_one_hangs(
+    own_cluster: Cluster, run: Run, begin: Begin
+) -> None:
+    """The old primary accepts connections but never responds, so each attempt there costs a connect_timeout."""
     load = begin(connect_timeout_s=1)
     old, new, other = own_cluster.nodes
     with paused(old):
@@ -108,7 +110,9 @@ def test_they_find_a_new_primary_though_a_host_hangs(own_cluster: Cluster, run: 
     assert found.rto_ms > 4_000
 
 
-def test_two_primaries_share_the_writers_and_the_ledger_shows_it(own_cluster: Cluster, run: Run, begin: Begin) -> None:
+def test_ledger_shows_split_brain_when_writers_reach_two_primaries(
+    own_cluster: Cluster, run: Run, begin: Begin
+) -> None:
     """A replica is promoted and the old primary lives: new connections land on either of them."""
     load = begin(lifetime_s=0.5)
     old, new, _ = own_cluster.nodes
@@ -125,7 +129,7 @@ def test_two_primaries_share_the_writers_and_the_ledger_shows_it(own_cluster: Cl
     assert found.survived == {old.name: 0, new.name: found.acknowledged[new.name]}
 
 
-def test_without_a_primary_it_is_said_what_every_host_answers(cluster: Cluster, tmp_path: Path) -> None:
+def test_error_without_a_primary_lists_the_response_of_every_host(cluster: Cluster, tmp_path: Path) -> None:
     with taken_port() as deaf:
         replicas = [Target(node.name, node.conninfo("app"), 0) for node in cluster.replicas()]
         silent = Target("pg4", f"{replicas[0].conninfo} port={deaf}", 0)

@@ -1,4 +1,4 @@
-"""Back in the cluster: a replica is counted on once it streams for good, and nothing is thrown away unseen."""
+"""Rejoining: a replica becomes a synchronous standby only once it streams, and discarded commits are reported."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from labkit.loadgen.workloads.append_rows import AppendRows
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
 
-def commit(primary: Node, patience_s: float = 10.0) -> None:
-    """A commit that waits for whomever it is told to wait for. Raises ClusterError if it does not end in time."""
+def commit(primary: Node, timeout_s: float = 10.0) -> None:
+    """Commit with synchronous_commit = on. Raises ClusterError if the commit does not return in time."""
     with primary.session() as connection:
         connection.execute("SET synchronous_commit = local")
         connection.execute("CREATE TABLE IF NOT EXISTS after (id int)")
         connection.execute("SET synchronous_commit = on")
-        sql.query_with_timeout(connection, b"INSERT INTO after VALUES (1) RETURNING id", patience_s)
+        sql.query_with_timeout(connection, b"INSERT INTO after VALUES (1) RETURNING id", timeout_s)
 
 
 def recycle_wal(primary: Node) -> None:
-    """Have a primary keep nothing that was written before now."""
+    """Make a primary recycle all WAL written so far."""
     primary.configure({"wal_keep_size": "0", "max_wal_size": "32MB", "min_wal_size": "32MB"})
     for _ in range(3):
         write_wal(primary, 1)
@@ -40,10 +40,10 @@ def recycle_wal(primary: Node) -> None:
             connection.execute("CHECKPOINT")
 
 
-def test_what_the_old_primary_alone_has_is_found_counted_and_kept(
+def test_unreplicated_commits_of_the_old_primary_are_found_counted_and_kept(
     make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In any time zone: pg_waldump tells the time of a commit in that of its user."""
+    """TZ is set because pg_waldump prints commit times in the caller's time zone."""
     monkeypatch.setenv("TZ", "Asia/Tokyo")
     cluster = make_cluster(replicas=1)
     old, new = cluster.node("pg1"), cluster.node("pg2")
@@ -69,7 +69,7 @@ def test_what_the_old_primary_alone_has_is_found_counted_and_kept(
 
     kept = tmp_path / "kept"
     done = on_own("rejoin", "pg1", "--keep", str(kept))
-    assert "away 3 commits" in done.output
+    assert "discards 3 commits" in done.output
     assert str(kept) in done.output
     assert (kept / "PG_VERSION").exists()
     assert "(pg_rewind)" in done.output
@@ -77,8 +77,8 @@ def test_what_the_old_primary_alone_has_is_found_counted_and_kept(
     assert "pg1 follows pg2 already" in again.output
 
 
-def test_an_old_primary_with_wal_of_its_own_is_not_counted_on_after_the_next_failover(own_cluster: Cluster) -> None:
-    """What pg1 alone has lies behind the first fork and before the second."""
+def test_diverged_old_primary_is_not_a_sync_standby_after_the_next_failover(own_cluster: Cluster) -> None:
+    """The unreplicated WAL of pg1 is after the first timeline fork and before the second."""
     cluster = own_cluster
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     faults.stop_receiving(cluster.node("pg3"))
@@ -101,8 +101,8 @@ def test_an_old_primary_with_wal_of_its_own_is_not_counted_on_after_the_next_fai
     commit(cluster.node("pg3"))
 
 
-def test_a_rewound_node_whose_wal_the_new_primary_has_recycled_is_copied(make_cluster: MakeCluster) -> None:
-    """Rewound, it would ask for that WAL without end; and commits would wait for it."""
+def test_rejoin_takes_a_base_backup_when_the_needed_wal_was_recycled(make_cluster: MakeCluster) -> None:
+    """After pg_rewind alone, the node would request the missing WAL forever, and commits would wait for it."""
     cluster = make_cluster(replicas=1)
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     faults.inject(cluster.node("pg1"), "kill")
@@ -112,7 +112,7 @@ def test_a_rewound_node_whose_wal_the_new_primary_has_recycled_is_copied(make_cl
     commit(cluster.node("pg2"))
 
 
-def test_a_node_without_data_keeps_no_other_from_starting_and_a_rebuilt_one_restores_the_promise(
+def test_rebuild_restores_sync_replication_and_up_tolerates_a_node_without_data(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = make_cluster(replicas=1)
@@ -126,14 +126,14 @@ def test_a_node_without_data_keeps_no_other_from_starting_and_a_rebuilt_one_rest
     assert on_own("down").exit_code == 0
     assert isinstance(old.control, Repairable)
     old.control.clear()
-    told = on_own("up", "--replicas", "1").output
-    assert "`labkit rejoin pg1 --name own` copies" in told
+    output = on_own("up", "--replicas", "1").output
+    assert "`labkit rejoin pg1 --name own` copies" in output
     assert new.role() == "primary"
     assert on_own("rejoin", "pg1").exit_code == 0
     commit(new)
 
 
-def test_of_two_primaries_that_are_both_down_the_one_that_is_to_stay_is_started(make_cluster: MakeCluster) -> None:
+def test_rejoin_with_two_stopped_primaries_starts_the_one_that_stays_primary(make_cluster: MakeCluster) -> None:
     """`up` starts neither: it cannot know which one is outdated."""
     cluster = make_cluster(replicas=1)
     cluster.node("pg1").control.stop()
@@ -143,13 +143,13 @@ def test_of_two_primaries_that_are_both_down_the_one_that_is_to_stay_is_started(
     refused = on_own("up", "--replicas", "1")
     assert refused.exit_code == 2
     assert "pg1 and pg2" in refused.output
-    told = on_own("rejoin", "pg2").output
-    assert "away 1 commit " in told
+    output = on_own("rejoin", "pg2").output
+    assert "discards 1 commit " in output
     assert cluster.roles() == {"pg1": "primary", "pg2": "replica"}
     commit(cluster.node("pg1"))
 
 
-def test_a_node_whose_rebuild_was_cut_off_stays_in_the_cluster_at_its_address(
+def test_node_can_rejoin_after_an_interrupted_rebuild(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = make_cluster(replicas=1)

@@ -1,4 +1,4 @@
-"""docker-compose.yaml alone, as its head says to use it: no labkit is involved."""
+"""docker-compose.yaml used without labkit, as its header comment describes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def passwords(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def ports() -> list[int]:
-    """Of the nine nodes, of the balancers, and of the service."""
+    """Return free ports for the nine nodes, the balancers and the service."""
     return local_ports.find_free_ports(10 + len(BALANCERS), 0, [])
 
 
@@ -70,7 +70,7 @@ def failed_before(request: pytest.FixtureRequest) -> int:
 
 @pytest.fixture
 def compose(project: Compose, failed_before: int, request: pytest.FixtureRequest) -> Compose:
-    """The same. Each test goes on from the one before: after a failure it would only wait for its deadlines."""
+    """Return `project`, or fail at once after an earlier failure: each test builds on the previous one."""
     if request.session.testsfailed > failed_before:
         pytest.fail("an earlier test of these containers has failed", pytrace=False)
     return project
@@ -78,7 +78,7 @@ def compose(project: Compose, failed_before: int, request: pytest.FixtureRequest
 
 @pytest.fixture(scope="module")
 def service(project: Compose, python_image: str, ports: list[int]) -> Iterator[httpx.Client]:
-    """Ask the service, which is built and started beside the nodes that run."""
+    """Build and start the service beside the running nodes, and yield an HTTP client for it."""
     assert python_image
     project("--profile", "service", "up", "-d")
     with httpx.Client(base_url=f"http://127.0.0.1:{ports[-1]}", trust_env=False, timeout=30) as client:
@@ -86,7 +86,7 @@ def service(project: Compose, python_image: str, ports: list[int]) -> Iterator[h
 
 
 def compose_in(environment: Mapping[str, str], *words: str) -> str:
-    """What docker compose says of the project's file."""
+    """Run docker compose on the project's file and return its output."""
     command = ["docker", "compose", *words]
     done = subprocess.run(
         command, cwd=paths.home(), env=environment, capture_output=True, text=True, check=False, timeout=240
@@ -113,8 +113,11 @@ def wait_healthy(compose: Compose, container: str) -> None:
 
 
 @pytest.fixture
-def led_to(ports: list[int], passwords: Path) -> Callable[..., set[str]]:
-    """The nodes that ten clients at a time are led to; none while a balancer changes its mind, which ends sessions."""
+def routed_to(ports: list[int], passwords: Path) -> Callable[..., set[str]]:
+    """Return a function that finds the nodes that ten concurrent clients reach through a balancer.
+
+    The set is empty while the balancer changes its backends, which ends sessions.
+    """
     port = dict(zip(BALANCERS, ports[9:], strict=False))
 
     def answering(balancer: str, text: str = "SELECT current_setting('cluster_name')") -> set[str]:
@@ -127,15 +130,15 @@ def led_to(ports: list[int], passwords: Path) -> Callable[..., set[str]]:
     return answering
 
 
-def answer(service: httpx.Client, path: str) -> httpx.Response | None:
-    """None while it does not listen."""
+def try_get(service: httpx.Client, path: str) -> httpx.Response | None:
+    """Return the response to a GET request, or None if the service is not listening yet."""
     try:
         return service.get(path)
     except httpx.TransportError:
         return None
 
 
-def test_the_file_is_valid_without_anything_in_the_environment(docker_engine: str) -> None:
+def test_compose_file_is_valid_without_environment_variables(docker_engine: str) -> None:
     assert docker_engine
     bare = {name: value for name, value in os.environ.items() if not name.startswith("LABKIT_")}
     services = json.loads(compose_in(bare, "--profile", "service", "config", "--format", "json"))["services"]
@@ -146,7 +149,7 @@ def test_the_file_is_valid_without_anything_in_the_environment(docker_engine: st
     assert sorted(compose_in(bare, "config", "--services").split()) == list(services), "no profile, no service"
 
 
-def test_up_with_wait_gives_streaming_replicas_and_a_number_gives_more(compose: Compose) -> None:
+def test_up_wait_with_the_3_replicas_profile_starts_three_streaming_replicas(compose: Compose) -> None:
     compose("--profile", "3-replicas", "up", "-d", "--wait")
     assert [query(f"pg{i}", "SELECT pg_is_in_recovery()") for i in (1, 2, 3, 4)] == ["f", "t", "t", "t"]
     streaming = query("pg1", "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'")
@@ -173,9 +176,11 @@ def test_a_client_outside_the_subnet_is_asked_for_a_password(compose: Compose, n
     assert (response[:1], response[9:22]) == (b"R", b"SCRAM-SHA-256"), response
 
 
-def test_the_service_waits_for_users_and_serves_them_from_every_node(compose: Compose, service: httpx.Client) -> None:
-    ready = wait_until(lambda: answer(service, "/ready"), 30, "the service to listen")
-    assert (ready.status_code, answer(service, "/health").status_code) == (503, 200)
+def test_service_becomes_ready_on_every_node_once_the_users_table_exists(
+    compose: Compose, service: httpx.Client
+) -> None:
+    ready = wait_until(lambda: try_get(service, "/ready"), 30, "the service to listen")
+    assert (ready.status_code, try_get(service, "/health").status_code) == (503, 200)
     wait_until(lambda: "relation" in service.get("/ready").text, 30, "the service to miss the table")
     query("pg1", USERS)
     nodes = {"nodes": dict.fromkeys(("pg1", "pg2", "pg3", "pg4"), "ready")}
@@ -189,7 +194,9 @@ def test_the_service_waits_for_users_and_serves_them_from_every_node(compose: Co
     wait_healthy(compose, "service")
 
 
-def test_the_service_may_do_little_and_knows_one_password(service: httpx.Client, passwords: Path) -> None:
+def test_service_container_is_unprivileged_and_has_only_its_own_password(
+    service: httpx.Client, passwords: Path
+) -> None:
     assert service
     facts = docker("inspect", f"{NAME}-service")
     held = json.loads(facts)[0]
@@ -204,9 +211,7 @@ def test_the_service_may_do_little_and_knows_one_password(service: httpx.Client,
     assert [secret in inside for secret in secrets] == [False, True, False], "only that of its own role"
 
 
-def test_a_killed_replica_does_not_stop_the_service_and_a_new_one_is_found(
-    compose: Compose, service: httpx.Client
-) -> None:
+def test_service_survives_a_killed_replica_and_discovers_a_new_one(compose: Compose, service: httpx.Client) -> None:
     """Deadline for both to serve: 30 s."""
 
     def serving() -> set[str]:
@@ -221,17 +226,17 @@ def test_a_killed_replica_does_not_stop_the_service_and_a_new_one_is_found(
     wait_until(lambda: serving() == {"pg1", "pg2", "pg3", "pg4", "pg5"}, 30, "the service to find pg3 and pg5")
 
 
-def test_the_service_ends_well(compose: Compose, service: httpx.Client) -> None:
-    assert answer(service, "/health")
+def test_service_stops_with_exit_code_0(compose: Compose, service: httpx.Client) -> None:
+    assert try_get(service, "/health")
     compose("stop", "service")
     assert docker("inspect", "--format", "{{.State.ExitCode}}", f"{NAME}-service") == "0"
     assert "Traceback" not in compose("logs", "service")
 
 
-def test_each_balancer_leads_reads_to_replicas_and_writes_to_the_primary_if_it_can(
-    compose: Compose, debian_image: str, led_to: Callable[..., set[str]]
+def test_balancers_route_reads_to_replicas_and_writes_to_the_primary(
+    compose: Compose, debian_image: str, routed_to: Callable[..., set[str]]
 ) -> None:
-    """Deadlines: 60 s for each to answer, 30 s for it to know the roles: on a busy machine its checks time out."""
+    """Each balancer gets 60 s to respond and 30 s to detect the roles: its checks time out on a busy machine."""
     assert debian_image
     profiles = [word for name in ("haproxy", "pgbouncer", "pgpool") for word in ("--profile", name)]
     compose(*profiles, "up", "-d", "haproxy", "pgbouncer", "pgpool")
@@ -239,24 +244,24 @@ def test_each_balancer_leads_reads_to_replicas_and_writes_to_the_primary_if_it_c
         wait_healthy(compose, name)
 
     def several(name: str) -> set[str] | None:
-        return found if len(found := led_to(name)) > 1 and found <= REPLICAS else None
+        return found if len(found := routed_to(name)) > 1 and found <= REPLICAS else None
 
     for name in ("HAPROXY_READ", "PGBOUNCER", "PGPOOL"):
         wait_until(lambda name=name: several(name), 30, f"{name} to lead to several replicas")
-    wait_until(lambda: led_to("HAPROXY_WRITE") == {"pg1"}, 30, "HAProxy to lead to the primary")
+    wait_until(lambda: routed_to("HAPROXY_WRITE") == {"pg1"}, 30, "HAProxy to lead to the primary")
     written = "INSERT INTO users (id) SELECT gen_random_uuid() RETURNING current_setting('cluster_name')"
-    assert wait_until(lambda: led_to("PGPOOL", written), 30, "Pgpool-II to take a write") == {"pg1"}
+    assert wait_until(lambda: routed_to("PGPOOL", written), 30, "Pgpool-II to take a write") == {"pg1"}
 
 
-def test_pgpool_takes_a_replica_back(compose: Compose, led_to: Callable[..., set[str]]) -> None:
-    """Deadlines: 30 s to leave it out, and 60 s after its start."""
+def test_pgpool_reattaches_a_restarted_replica(compose: Compose, routed_to: Callable[..., set[str]]) -> None:
+    """Pgpool-II gets 30 s to detach the killed replica, and 60 s to reattach it after the restart."""
     compose("kill", "pg3")
-    wait_until(lambda: led_to("PGPOOL") == {"pg2"}, 30, "Pgpool-II to miss pg3")
+    wait_until(lambda: routed_to("PGPOOL") == {"pg2"}, 30, "Pgpool-II to miss pg3")
     docker("start", f"{NAME}-pg3")
-    wait_until(lambda: "pg3" in led_to("PGPOOL"), READY_S, "Pgpool-II to take pg3 back")
+    wait_until(lambda: "pg3" in routed_to("PGPOOL"), READY_S, "Pgpool-II to take pg3 back")
 
 
-def test_a_killed_container_started_by_hand_comes_back_in_its_role(compose: Compose) -> None:
+def test_killed_container_restarts_in_its_previous_role(compose: Compose) -> None:
     """Deadline for its health check: 60 s."""
     compose("kill", "pg1", "pg2")
     docker("start", f"{NAME}-pg1", f"{NAME}-pg2")
@@ -265,12 +270,12 @@ def test_a_killed_container_started_by_hand_comes_back_in_its_role(compose: Comp
         assert query(node, "SELECT pg_is_in_recovery()") == recovering
 
 
-def test_a_stop_is_clean(compose: Compose) -> None:
+def test_compose_stop_shuts_postgresql_down_cleanly(compose: Compose) -> None:
     compose("stop", "pg1")
     assert "database system is shut down" in compose("logs", "pg1")
 
 
-def test_passwords_that_exist_are_kept(tmp_path: Path) -> None:
+def test_passwords_script_keeps_existing_passwords(tmp_path: Path) -> None:
     script = ["sh", str(paths.configs() / "postgresql" / "passwords.sh"), str(tmp_path / "passwords")]
     subprocess.run(script, check=True, timeout=30)
     before = (tmp_path / "passwords").read_text()

@@ -1,4 +1,4 @@
-"""What is noted of how servers are set up."""
+"""The snapshot of server settings and indexes that a run records."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.results.schema import NonDefaultSetting
 
 
-def test_settings_and_indexes_are_noted_without_secrets_and_without_waiting_for_a_lock(cluster: Cluster) -> None:
+def test_snapshot_records_settings_and_indexes_without_secrets_or_lock_waits(cluster: Cluster) -> None:
     primary = cluster.primary()
     with primary.session() as connection:
         connection.execute("CREATE TABLE noted (day date, total int, code text)")

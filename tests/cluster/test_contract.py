@@ -1,4 +1,4 @@
-"""What every provider that owns its servers guarantees; Docker's additions are in test_docker.py."""
+"""The contract of every provider that owns its servers. Docker-specific tests are in test_docker.py."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ MB = 2**20
 
 @pytest.fixture(scope="module")
 def lab_data(disk_data: Path) -> Path:
-    return disk_data  # for what is said of bytes written
+    return disk_data  # written_bytes needs a real disk
 
 
-def test_up_gives_one_primary_and_replicas_that_stream(each_cluster: Cluster) -> None:
+def test_up_starts_one_primary_and_streaming_replicas(each_cluster: Cluster) -> None:
     assert each_cluster.roles() == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
     streaming = {row["application_name"]: row["state"] for row in each_cluster.replication()}
     assert streaming == {"pg2": "streaming", "pg3": "streaming"}
@@ -34,7 +34,7 @@ def test_up_gives_one_primary_and_replicas_that_stream(each_cluster: Cluster) ->
     assert slots == [("pg2", True), ("pg3", True)]
 
 
-def test_what_the_primary_commits_arrives_on_every_replica(each_cluster: Cluster) -> None:
+def test_committed_rows_reach_every_read_only_replica(each_cluster: Cluster) -> None:
     with each_cluster.primary().connect() as connection:
         connection.execute("CREATE TABLE arrives AS SELECT generate_series(1, 1000) AS number")
         each_cluster.wait_for_catchup(30)
@@ -46,7 +46,7 @@ def test_what_the_primary_commits_arrives_on_every_replica(each_cluster: Cluster
         connection.execute("DROP TABLE arrives")
 
 
-def test_the_files_in_configs_are_in_effect_and_trust_is_not_used(each_cluster: Cluster) -> None:
+def test_config_files_are_applied_and_authentication_is_scram_only(each_cluster: Cluster) -> None:
     for node in each_cluster.nodes:
         role = "primary" if node.role() == "primary" else "replica"
         wanted = _settings_of(paths.configs() / "postgresql" / role / "postgresql.conf")
@@ -69,7 +69,7 @@ def _settings_of(file: Path) -> dict[str, str]:
     return {name: value for name, value in pairs.items() if not name.startswith("include")}
 
 
-def test_up_again_finds_the_cluster_and_changes_nothing(each_provider: Provider, each_cluster: Cluster) -> None:
+def test_second_up_reuses_the_cluster_without_restarting_it(each_provider: Provider, each_cluster: Cluster) -> None:
     def started(cluster: Cluster) -> list[object]:
         times = []
         for node in cluster.nodes:
@@ -87,7 +87,7 @@ def test_up_again_finds_the_cluster_and_changes_nothing(each_provider: Provider,
 
 
 @pytest.mark.parametrize("scope", ["tree", "postmaster"])
-def test_a_killed_node_stays_down_and_comes_back_in_the_role_its_data_says(each_cluster: Cluster, scope: str) -> None:
+def test_killed_node_stays_down_and_restarts_in_its_previous_role(each_cluster: Cluster, scope: str) -> None:
     for name, role in (("pg2", "replica"), ("pg1", "primary")):
         node = each_cluster.node(name)
         assert isinstance(node.control, Killable)
@@ -102,7 +102,7 @@ def test_a_killed_node_stays_down_and_comes_back_in_the_role_its_data_says(each_
 
 
 @pytest.mark.parametrize("mode", ["fast", "smart", "immediate"])
-def test_a_stopped_node_starts_again(each_cluster: Cluster, mode: str) -> None:
+def test_node_restarts_after_each_shutdown_mode(each_cluster: Cluster, mode: str) -> None:
     node = each_cluster.node("pg3")
     node.control.stop(mode)  # type: ignore[arg-type]
     assert not node.control.running()
@@ -113,7 +113,7 @@ def test_a_stopped_node_starts_again(each_cluster: Cluster, mode: str) -> None:
     each_cluster.wait_streaming(30)
 
 
-def test_a_paused_node_does_not_answer_until_it_is_resumed(each_cluster: Cluster) -> None:
+def test_paused_node_is_unresponsive_until_resumed(each_cluster: Cluster) -> None:
     node = each_cluster.node("pg2")
     with paused(node):
         assert node.control.running()
@@ -123,7 +123,9 @@ def test_a_paused_node_does_not_answer_until_it_is_resumed(each_cluster: Cluster
     each_cluster.wait_streaming(30)
 
 
-def test_a_cluster_s_life(each_provider: Provider, make_each: Callable[..., Cluster]) -> None:
+def test_cluster_can_be_reconfigured_restarted_rebuilt_and_purged(
+    each_provider: Provider, make_each: Callable[..., Cluster]
+) -> None:
     """An experiment's settings hold on every node, the data outlives a stop, and each node can be recreated."""
     cluster = make_each(replicas=1, settings={"work_mem": "5MB"})
     assert [node.settings(["work_mem"])["work_mem"] for node in cluster.nodes] == ["5MB", "5MB"]
@@ -169,20 +171,22 @@ def test_a_cluster_s_life(each_provider: Provider, make_each: Callable[..., Clus
         assert cluster.name not in each_provider.names()
 
 
-def test_a_specification_is_refused_with_all_that_is_wrong(each_provider: Provider) -> None:
+def test_invalid_cluster_spec_is_refused_with_all_its_problems(each_provider: Provider) -> None:
     with pytest.raises(BadInput) as refused:
         each_provider.up(ClusterSpec(name="no/path", replicas=99, base_port=80, settings={"port": "1"}))
     assert len(refused.value.problems) == 4
 
 
-def test_a_port_that_is_taken_is_named(make_each: Callable[..., Cluster], each_provider: Provider) -> None:
+def test_port_in_use_is_named_and_no_cluster_is_left(
+    make_each: Callable[..., Cluster], each_provider: Provider
+) -> None:
     with taken_port() as port, pytest.raises(ClusterError, match=f"port {port} is taken"):
         make_each(replicas=0, base_port=port)
     assert f"own-{os.getpid()}" not in each_provider.names(), "nothing is left half up"
 
 
-def test_200_mb_written_are_200_mb_sampled(each_cluster: Cluster) -> None:
-    """Deadline for the sample that shows them: 30 s."""
+def test_written_bytes_grows_by_200_mb_after_writing_200_mb(each_cluster: Cluster) -> None:
+    """Wait up to 30 s for a sample that includes the write."""
     node = each_cluster.primary()
     assert isinstance(node.control, Measurable)
     control: Measurable = node.control
@@ -195,21 +199,23 @@ def test_200_mb_written_are_200_mb_sampled(each_cluster: Cluster) -> None:
         # Docker's readings are up to a second old, and the next may have been taken before it arrives.
         for _ in range(2):
             now_ns = time.monotonic_ns()
-            before = _when(control, lambda usage, since=now_ns: (usage.read_at_ns or since) >= since).written_bytes
+            before = _wait_for_usage(
+                control, lambda usage, since=now_ns: (usage.read_at_ns or since) >= since
+            ).written_bytes
         assert before is not None
         # 200,000 lines of 1,000 bytes, written through: what the kernel flushes counts for no container.
         connection.execute(
             "COPY (SELECT repeat('x', 999) FROM generate_series(1, 200000))"
             f" TO PROGRAM 'dd bs=1M iflag=fullblock oflag=dsync of={row[0]} 2>/dev/null'"
         )
-        after = _when(control, lambda usage: usage.written_bytes - before > 195 * 10**6)
+        after = _wait_for_usage(control, lambda usage: usage.written_bytes - before > 195 * 10**6)
         connection.execute(f"COPY (SELECT) TO PROGRAM 'rm {row[0]}'")
     assert after.written_bytes is not None
     assert after.written_bytes - before == pytest.approx(200e6, rel=0.05)
 
 
-def _when(control: Measurable, condition: Callable[..., bool], deadline_s: float = 30.0):  # type: ignore[no-untyped-def]
-    """The first usage that fulfils a condition, or the last one before the deadline."""
+def _wait_for_usage(control: Measurable, condition: Callable[..., bool], deadline_s: float = 30.0):  # type: ignore[no-untyped-def]
+    """Return the first usage that meets a condition, or the last one before the deadline."""
     give_up = time.monotonic() + deadline_s
     while True:
         usage = control.usage()
@@ -218,7 +224,7 @@ def _when(control: Measurable, condition: Callable[..., bool], deadline_s: float
         time.sleep(0.1)
 
 
-def test_disk_usage_is_what_the_server_says(each_cluster: Cluster) -> None:
+def test_disk_usage_matches_pg_ls_waldir(each_cluster: Cluster) -> None:
     node = each_cluster.primary()
     assert isinstance(node.control, Measurable)
     with node.connect() as connection:

@@ -1,4 +1,4 @@
-"""What was recorded is exactly what the servers counted."""
+"""Recorded requests and rows match the counters of pg_stat_statements exactly."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
 
 
-def test_pg_stat_statements_counts_the_same_calls_and_the_same_rows(load: LoadSpec, make_cluster: MakeCluster) -> None:
+def test_recorded_requests_and_rows_match_pg_stat_statements(load: LoadSpec, make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=0)
     primary = cluster.primary()
     primary.configure({"shared_preload_libraries": "pg_stat_statements"})

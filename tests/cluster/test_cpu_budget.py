@@ -10,14 +10,13 @@ from fix_programs import needs
 
 from labkit.clusters.providers import get_provider
 from labkit.errors import BadInput
-from labkit.experiments.cpu_budget import figures
-from labkit.experiments.cpu_budget import findings as speedup
+from labkit.experiments.cpu_budget import figures, findings
 from labkit.experiments.cpu_budget.drive import cpu_budget
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 
 
 @needs("docker")
-def test_limited_containers_are_measured_on_every_arm(docker_engine: str, lab_data: Path) -> None:
+def test_cpu_limited_containers_are_measured_on_every_arm(docker_engine: str, lab_data: Path) -> None:
     assert docker_engine
     assert lab_data
     small = {
@@ -37,7 +36,7 @@ def test_limited_containers_are_measured_on_every_arm(docker_engine: str, lab_da
         run = cpu_budget(CpuBudget.build(small | {"provider": "docker", "cluster": name, "budgets": "limited"}))
     finally:
         get_provider("docker").down(name, purge=True)
-    found = speedup.speedup(run)
+    found = findings.speedup(run)
     assert set(found["workload"]) == {"select-only, 0.1 CPU each"}
     assert list(found["arm"]) == [
         "primary-only",
@@ -53,14 +52,14 @@ def test_limited_containers_are_measured_on_every_arm(docker_engine: str, lab_da
     samples = run.table("samples")
     throttled = samples[(samples["metric"] == "throttled_seconds_total") & (samples["node"] == "pg1")]
     assert throttled["value"].max() > throttled["value"].min()
-    assert ("3 nodes answered" in run.answer.says) == (found["low"].iloc[3] > 1)
-    # On a machine that others use nothing is tried, and a short round that fails is missing.
+    assert ("3 nodes served" in run.answer.says) == (found["low"].iloc[3] > 1)
+    # Interventions are skipped on a busy machine, and a failed intervention round is not recorded.
     tried = {block.intervention for block in run.blocks if block.intervention}
     assert not tried or "CPU limit doubled" in tried
     assert figures.figure(run).svg().startswith("<?xml")
 
 
-def test_a_budget_on_attached_servers_is_refused_with_all_that_is_wrong() -> None:
+def test_cpu_budget_on_attached_servers_is_refused_with_all_its_problems() -> None:
     wrong = {"provider": "attach", "replicas": 1, "arms": "primary-only,replicas-round-robin-2", "connections": 1}
     with pytest.raises(BadInput) as refused:
         CpuBudget.build(wrong)

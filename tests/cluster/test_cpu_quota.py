@@ -98,7 +98,7 @@ def test_no_server_stays_stopped_after_sigkill(node, victims):
             lab.kill()
 
 
-def test_a_frozen_server_stays_frozen_under_a_quota_and_when_it_is_lifted(node):
+def test_frozen_server_stays_frozen_during_and_after_a_quota(node):
     with kept_busy(node) as backend:
         node.limit_cpu(0.25)
         node.freeze()
@@ -124,7 +124,7 @@ def test_the_quota_outlasts_a_restart_and_ends_with_the_cluster(node):
     assert labkit.up("own", replicas=0).primary().control.cpu_limit() is None
 
 
-def test_a_quota_that_cannot_be_set_is_refused(cluster):
+def test_invalid_cpu_quota_is_refused(cluster):
     node = cluster.primary()
     for cpus in (0, -1, "0.25", float("nan")):
         with pytest.raises(BadInput, match="cpus"):

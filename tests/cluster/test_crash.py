@@ -55,7 +55,7 @@ def labkit(provider: EmbeddedProvider) -> Iterator[Labkit]:
         process.communicate()
 
 
-def cut_off(labkit: Labkit, moment: str, number: signal.Signals) -> subprocess.Popen[str]:
+def interrupt_up(labkit: Labkit, moment: str, number: signal.Signals) -> subprocess.Popen[str]:
     """Run `labkit up` and send it a signal as soon as a file shows that it has come to `moment`."""
     sign = paths.clusters() / "own" / MOMENTS[moment]
     process = labkit("up", "--name", "own")
@@ -74,8 +74,8 @@ def programs() -> list[psutil.Process]:
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_up_after_an_up_that_was_killed(labkit: Labkit, make_cluster: MakeCluster, moment: str) -> None:
-    cut_off(labkit, moment, signal.SIGKILL)
+def test_up_recovers_from_a_killed_up(labkit: Labkit, make_cluster: MakeCluster, moment: str) -> None:
+    interrupt_up(labkit, moment, signal.SIGKILL)
     made = make_cluster()
     assert {row["application_name"]: row["state"] for row in made.replication()} == {
         "pg2": "streaming",
@@ -91,14 +91,14 @@ def test_up_after_an_up_that_was_killed(labkit: Labkit, make_cluster: MakeCluste
 
 
 @pytest.mark.parametrize("moment", ["initdb works", "the replicas are copied"])
-def test_down_after_an_up_that_was_killed(labkit: Labkit, provider: EmbeddedProvider, moment: str) -> None:
-    cut_off(labkit, moment, signal.SIGKILL)
+def test_down_cleans_up_after_a_killed_up(labkit: Labkit, provider: EmbeddedProvider, moment: str) -> None:
+    interrupt_up(labkit, moment, signal.SIGKILL)
     provider.down("own")
     assert not (paths.clusters() / "own").exists()
     assert programs() == []
 
 
-def test_the_shell_that_initdb_has_started_is_ended_with_it(tmp_path: Path) -> None:
+def test_kill_in_folder_also_kills_the_shell_that_initdb_started(tmp_path: Path) -> None:
     """The shell would start a server after the cleanup. A link to bash stands in for initdb."""
     (tmp_path / "initdb").symlink_to("/bin/bash")
     command = [tmp_path / "initdb", "-c", "sh -c 'echo $$; exec sleep 60'; true"]
@@ -112,7 +112,7 @@ def test_the_shell_that_initdb_has_started_is_ended_with_it(tmp_path: Path) -> N
         processes.wait_for_exit([shell], 5, "initdb's shell")
 
 
-def test_a_replica_that_was_being_added_when_killed_is_added_again(
+def test_up_adds_the_replicas_that_a_killed_up_left_unfinished(
     labkit: Labkit, make_cluster: MakeCluster, provider: EmbeddedProvider
 ) -> None:
     made = make_cluster(replicas=1)
@@ -137,10 +137,10 @@ def test_a_replica_that_was_being_added_when_killed_is_added_again(
     ("moment", "number", "by", "code"),
     [("initdb works", signal.SIGINT, "Ctrl-C", 130), ("the replicas are copied", signal.SIGTERM, "SIGTERM", 143)],
 )
-def test_an_interrupt_while_a_cluster_is_made_removes_it(
+def test_interrupt_during_creation_removes_the_cluster(
     labkit: Labkit, moment: str, number: signal.Signals, by: str, code: int
 ) -> None:
-    process = cut_off(labkit, moment, number)
+    process = interrupt_up(labkit, moment, number)
     _, error = process.communicate()
     assert process.returncode == code
     assert f"interrupted by {by}; " in error
@@ -149,7 +149,7 @@ def test_an_interrupt_while_a_cluster_is_made_removes_it(
     assert programs() == []
 
 
-def test_two_ups_at_once_make_one_cluster(labkit: Labkit) -> None:
+def test_two_concurrent_ups_create_one_cluster(labkit: Labkit) -> None:
     both = [labkit("up", "--name", "own", "--replicas", "1", "--json") for _ in range(2)]
     with ThreadPoolExecutor() as pool:
         answers = list(pool.map(lambda process: process.communicate(timeout=120), both))
@@ -158,7 +158,7 @@ def test_two_ups_at_once_make_one_cluster(labkit: Labkit) -> None:
     assert [node["pid"] for node in first["nodes"]] == [node["pid"] for node in second["nodes"]]
 
 
-def test_kill_tree_ends_every_process_at_once_and_the_server_recovers(make_cluster: MakeCluster) -> None:
+def test_kill_ends_the_process_tree_and_the_server_recovers_on_restart(make_cluster: MakeCluster) -> None:
     made = make_cluster(replicas=1)
     node = made.node("pg1")
     server = control(made, "pg1")
@@ -193,7 +193,7 @@ def zombie(process: psutil.Process) -> bool:
         return True
 
 
-def test_a_postmaster_that_stays_a_zombie_counts_as_dead(make_cluster: MakeCluster) -> None:
+def test_zombie_postmaster_counts_as_not_running(make_cluster: MakeCluster) -> None:
     # Started by a process that never collects its children and lives on, as a container's first process may.
     made = make_cluster(replicas=0)
     server = control(made, "pg1")
@@ -223,7 +223,7 @@ def test_a_postmaster_that_stays_a_zombie_counts_as_dead(make_cluster: MakeClust
         parent.communicate()
 
 
-def test_a_pid_file_that_names_a_stranger_is_not_believed(make_cluster: MakeCluster) -> None:
+def test_stale_pid_file_naming_another_process_is_ignored(make_cluster: MakeCluster) -> None:
     made = make_cluster(replicas=0)
     server = control(made, "pg1")
     server.kill()
@@ -234,7 +234,7 @@ def test_a_pid_file_that_names_a_stranger_is_not_believed(make_cluster: MakeClus
     assert make_cluster(replicas=0).roles() == {"pg1": "primary"}
 
 
-def test_up_wakes_a_paused_server_and_starts_a_killed_one_and_down_stops_paused_ones(
+def test_up_revives_paused_and_killed_servers_and_down_stops_paused_ones(
     make_cluster: MakeCluster, provider: EmbeddedProvider
 ) -> None:
     made = make_cluster(replicas=1)
@@ -242,7 +242,7 @@ def test_up_wakes_a_paused_server_and_starts_a_killed_one_and_down_stops_paused_
     server.pause()
     postmaster = processes.find_postmaster(server.state.data)
     assert postmaster is not None
-    standing = (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)  # a backend that was ending: nobody collects it now
+    standing = (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)  # the paused postmaster reaps no backend
     wait_until(
         lambda: all(member.status() in standing for member in processes.process_tree(postmaster)),
         20,
@@ -264,8 +264,10 @@ def test_up_wakes_a_paused_server_and_starts_a_killed_one_and_down_stops_paused_
     assert [node.control.running() for node in again.nodes] == [False, False]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can be told which signal a pipe sends")
-def test_one_system_call_ends_them_all(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can choose the signal that a pipe sends")
+def test_kill_signals_the_process_tree_simultaneously_on_linux(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server = control(make_cluster(replicas=0), "pg1")
     members = processes.process_tree(psutil.Process(server.pid()))
     monkeypatch.setattr(processes, "_signal_sequentially", lambda *_: None)

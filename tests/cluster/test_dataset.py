@@ -16,13 +16,13 @@ from labkit.loadgen.workloads.append_rows import AppendRows
 SPEC = dataset.DatasetSpec(users=5_000, locale="ru_RU", seed=11)
 
 
-def one(node, query, parameters=None, user="admin"):
+def fetch_one(node, query, parameters=None, user="admin"):
     with node.connect(user) as connection:
         return connection.execute(query, parameters).fetchone()
 
 
 def interrupting(label, after):
-    """A progress that is Ctrl-C once the bar called `label` has come to `after`."""
+    """Return a Progress class that raises KeyboardInterrupt once the bar `label` reaches `after`."""
 
     class Interrupting(Progress):
         def __enter__(self):
@@ -54,11 +54,11 @@ def test_every_node_holds_exactly_the_rows_of_the_spec(seeded):
 
 def test_the_id_of_user_number_i_can_be_computed_in_sql(seeded):
     numbered = "SELECT count(*) FROM generate_series(0, %s) i JOIN users ON id = md5('11:' || i)::uuid"
-    assert one(seeded.primary(), numbered, [SPEC.users - 1]) == (SPEC.users,)
+    assert fetch_one(seeded.primary(), numbered, [SPEC.users - 1]) == (SPEC.users,)
 
 
 @pytest.mark.parametrize("locale", ["ru_RU", "en_US"])
-def test_a_prefix_search_on_both_names_uses_the_index_and_finds_them(cluster, locale):
+def test_prefix_search_on_both_names_uses_the_index_and_finds_the_matches(cluster, locale):
     spec = dataset.DatasetSpec(20_000, locale, 11)
     dataset.seed(cluster, spec)
     names = dataset.generate_names(spec)
@@ -83,20 +83,20 @@ def test_a_prefix_search_on_both_names_uses_the_index_and_finds_them(cluster, lo
         assert not any(execute((first + "%", second + "%")) for first, second in misses)
 
 
-def test_the_rows_are_settled_so_that_nothing_disturbs_the_measurement(seeded):
+def test_seeded_table_is_vacuumed_and_analyzed(seeded):
     pages = "SELECT relpages, relallvisible FROM pg_class WHERE relname = 'users'"
-    relpages, relallvisible = one(seeded.primary(), pages)
+    relpages, relallvisible = fetch_one(seeded.primary(), pages)
     assert relpages == relallvisible > 0
     pending = (
         "SELECT n_live_tup, n_mod_since_analyze, n_ins_since_vacuum FROM pg_stat_user_tables WHERE relname = 'users'"
     )
-    assert one(seeded.primary(), pending) == (SPEC.users, 0, 0)
+    assert fetch_one(seeded.primary(), pending) == (SPEC.users, 0, 0)
     statistics = "SELECT count(*) FROM pg_stats WHERE tablename = 'users'"
-    assert [one(node, statistics) for node in seeded.nodes] == [(7,)] * len(seeded.nodes)
+    assert [fetch_one(node, statistics) for node in seeded.nodes] == [(7,)] * len(seeded.nodes)
 
 
-def test_no_node_is_the_first_to_read_its_rows_under_load(seeded):
-    """Table and indexes are read whole, so that the first round does not compare cold caches with warm ones."""
+def test_warm_caches_reads_the_table_and_indexes_on_every_node(seeded):
+    """Table and indexes are read in full, so that the first round does not compare cold caches with warm ones."""
     seeded.wait_for_catchup(20)
     read = (
         "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'users' UNION ALL "
@@ -114,7 +114,7 @@ def test_no_node_is_the_first_to_read_its_rows_under_load(seeded):
         wait_until(lambda node=node, whole=whole: counts(node) == whole, 20, "the counts of what was read", node)
 
 
-def test_the_application_may_use_rows_but_not_the_table(seeded):
+def test_app_role_can_delete_rows_but_not_drop_the_table(seeded):
     with seeded.primary().connect("app", autocommit=False) as connection:
         connection.execute("DELETE FROM users WHERE id = md5('11:0')::uuid")
         connection.rollback()
@@ -123,12 +123,12 @@ def test_the_application_may_use_rows_but_not_the_table(seeded):
 
 
 def test_seeding_twice_is_a_no_op(seeded):
-    file = one(seeded.primary(), "SELECT pg_relation_filenode('users')")
+    file = fetch_one(seeded.primary(), "SELECT pg_relation_filenode('users')")
     report = dataset.seed(seeded, SPEC)
     assert report.already_there
     assert report.rows == SPEC.users
     assert report.total_s == 0
-    assert one(seeded.primary(), "SELECT pg_relation_filenode('users')") == file
+    assert fetch_one(seeded.primary(), "SELECT pg_relation_filenode('users')") == file
 
 
 def test_another_spec_replaces_the_rows(seeded):
@@ -136,43 +136,46 @@ def test_another_spec_replaces_the_rows(seeded):
     assert not report.already_there
     assert min(report.copy_s, report.index_s, report.analyze_s, report.checkpoint_s, report.table_bytes) > 0
     for node in seeded.nodes:
-        assert one(node, "SELECT count(*), count(*) FILTER (WHERE id = md5('12:99')::uuid) FROM users") == (100, 1)
+        assert fetch_one(node, "SELECT count(*), count(*) FILTER (WHERE id = md5('12:99')::uuid) FROM users") == (
+            100,
+            1,
+        )
 
 
-def test_ctrl_c_while_rows_are_copied_leaves_what_was_there(seeded):
+def test_ctrl_c_during_copy_keeps_the_previous_dataset(seeded):
     with pytest.raises(KeyboardInterrupt):
         dataset.seed(seeded, dataset.DatasetSpec(50_000), progress=interrupting("seeding users", 10_000))
-    assert one(seeded.primary(), "SELECT count(*) FROM users") == (SPEC.users,)
+    assert fetch_one(seeded.primary(), "SELECT count(*) FROM users") == (SPEC.users,)
     assert dataset.seed(seeded, SPEC).already_there
 
 
 @pytest.mark.parametrize("label", ["indexing the users", "settling the dataset"])
-def test_seeding_cut_off_later_is_done_again(seeded, label):
+def test_seeding_interrupted_after_copy_is_repeated(seeded, label):
     other = dataset.DatasetSpec(5000, seed=13)
     with pytest.raises(KeyboardInterrupt):
         dataset.seed(seeded, other, progress=interrupting(label, 0))
     assert not dataset.seed(seeded, other).already_there
-    assert one(seeded.primary(), "SELECT count(*) FROM users") == (5000,)
+    assert fetch_one(seeded.primary(), "SELECT count(*) FROM users") == (5000,)
     assert dataset.seed(seeded, other).already_there
 
 
-def test_a_server_that_gives_up_is_named_and_nothing_half_is_left(seeded):
+def test_terminated_copy_names_the_node_and_keeps_the_previous_dataset(seeded):
     class Terminating(Progress):
         def update(self, done):
             if done == self.total // 2:
                 return
-            one(
+            fetch_one(
                 seeded.primary(),
                 "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE query LIKE 'COPY users%'",
             )
 
-    with pytest.raises(ClusterError, match=r"cut off.*seed again") as raised:
+    with pytest.raises(ClusterError, match=r"interrupted.*seed again") as raised:
         dataset.seed(seeded, dataset.DatasetSpec(50_000, seed=14), progress=Terminating)
     assert raised.value.node == seeded.primary().name
     assert dataset.seed(seeded, SPEC).already_there
 
 
-def test_a_table_in_use_is_an_error_that_says_so(seeded, monkeypatch):
+def test_seeding_a_locked_table_reports_that_it_is_in_use(seeded, monkeypatch):
     monkeypatch.setattr(seeding, "_LOCK_TIMEOUT", "200ms")
     with seeded.primary().connect("app", autocommit=False) as load:
         load.execute("SELECT count(*) FROM users")
@@ -181,13 +184,13 @@ def test_a_table_in_use_is_an_error_that_says_so(seeded, monkeypatch):
     assert dataset.seed(seeded, SPEC).already_there
 
 
-def test_a_disk_that_is_too_small_is_found_before_anything_starts(seeded):
+def test_dataset_larger_than_the_free_disk_is_refused_before_seeding(seeded):
     with pytest.raises(ClusterError, match=r"1,000,000,000,000 users on pg1, .* need .* GiB, .* has .* GiB free"):
         dataset.seed(seeded, dataset.DatasetSpec(10**12))
     assert dataset.seed(seeded, SPEC).already_there
 
 
-def test_tables_that_were_made_by_hand_are_not_replaced_and_unmarked_ones_of_labkit_are(seeded):
+def test_user_tables_are_kept_and_unmarked_labkit_tables_are_replaced(seeded):
     with seeded.primary().session() as connection:
         connection.execute("ALTER TABLE users RENAME TO aside; DROP TABLE IF EXISTS appended")
         connection.execute("CREATE TABLE users (email text); CREATE TABLE appended (email text)")
@@ -202,7 +205,7 @@ def test_tables_that_were_made_by_hand_are_not_replaced_and_unmarked_ones_of_lab
     write_load.create_table(seeded, AppendRows())
 
 
-def test_users_that_a_job_reads_are_shared_but_not_replaced(seeded):
+def test_reserved_users_table_can_be_shared_but_not_replaced(seeded):
     with table_ownership.reserve_table([seeded.primary()], "users", SPEC.fingerprint):
         with table_ownership.reserve_table([seeded.primary()], "users", SPEC.fingerprint):
             assert dataset.seed(seeded, SPEC).already_there
@@ -212,8 +215,8 @@ def test_users_that_a_job_reads_are_shared_but_not_replaced(seeded):
             dataset.remove(seeded)
 
 
-def test_a_users_table_of_an_earlier_setup_is_replaced(seeded, tmp_path):
+def test_users_table_created_by_an_earlier_setup_script_is_replaced(seeded, tmp_path):
     (tmp_path / "own.sql").write_text("DROP TABLE users; CREATE TABLE users (email text);")
     user_scripts.create_tables(str(tmp_path / "own.sql"), seeded)
     assert not dataset.seed(seeded, SPEC).already_there
-    assert one(seeded.primary(), "SELECT count(*) FROM users") == (SPEC.users,)
+    assert fetch_one(seeded.primary(), "SELECT count(*) FROM users") == (SPEC.users,)

@@ -63,7 +63,7 @@ def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded,
     assert refused["latency_ns"].median() < 50e6
 
 
-def test_users_pause_when_every_request_is_refused_and_go_on_when_the_node_is_back(victim, tmp_path):
+def test_virtual_users_back_off_while_refused_and_resume_when_the_node_is_back(victim, tmp_path):
     with running_load(a_spec(GetUser(DATA), targets([victim]), ClosedLoop(20), tmp_path / "run")) as load:
         victim.control.kill()
         load.wait_for_errors(160, records.CANNOT_CONNECT)  # the first 100 cause no pause
@@ -120,7 +120,7 @@ def test_a_run_fails_although_its_requests_avoid_the_dead_replica(
 
 
 @pytest.mark.usefixtures("steady")
-def test_only_an_injected_outage_passes(own_cluster, tmp_path):
+def test_run_passes_only_if_every_outage_was_injected(own_cluster, tmp_path):
     def load():
         return labkit.background_load(own_cluster, "SELECT 1", on="all", vus=6, sample_interval_s=0.25)
 
@@ -143,7 +143,7 @@ def test_only_an_injected_outage_passes(own_cluster, tmp_path):
 
 
 @pytest.mark.usefixtures("steady")
-def test_a_node_that_hangs_is_down_although_no_request_fails(seeded, victim):
+def test_hanging_node_counts_as_an_outage_although_no_request_fails(seeded, victim):
     with labkit.background_load(seeded, "get-user", on="replicas", sample_interval_s=0.25) as load:
         victim.control.pause()
         try:

@@ -36,10 +36,10 @@ def dask_executor(tmp_path: Path) -> Iterator[Executor]:
 
 
 @pytest.mark.long
-def test_two_workers_of_a_distributed_engine_make_one_run(
+def test_shards_on_two_dask_workers_merge_into_one_run(
     dask_executor: Executor, load: LoadSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All records come back, and every user was there."""
+    """Every request is recorded, and every virtual user takes part."""
     monkeypatch.setattr("labkit.loadgen.generator.blocks.merge_shard_results", merge_despite_delay)
     uneven = replace(load, arrivals=ClosedLoop(7, think_s=0.1), targets=with_connections(load, 5))
     with GeneratorPool(2, dask_executor) as generators:
@@ -49,10 +49,10 @@ def test_two_workers_of_a_distributed_engine_make_one_run(
         "each waits for the common start"
     )
     ops = Tables(load.part.parent.parent).table("ops")
-    whole = merge_despite_delay(shards)
+    merged = merge_despite_delay(shards)
     assert len(shards) == 2
     assert all(shard.host and shard.requests > 0 for shard in shards)
-    assert whole.requests == len(ops)
+    assert merged.requests == len(ops)
     assert sum((ops["start_ns"] == shard.from_ns).sum() for shard in shards) == 7, "the first request of each user"
 
     p = ReadScaling.build(
@@ -73,8 +73,8 @@ def test_two_workers_of_a_distributed_engine_make_one_run(
     assert len(run.table("ops")) == sum(block.requests for block in run.blocks)
 
 
-def test_times_of_a_distant_clock_are_translated(load: LoadSpec) -> None:
-    """A worker whose clock is said to be an hour behind is given its own times and answers in those of this machine."""
+def test_remote_shard_timestamps_are_corrected_for_clock_offset(load: LoadSpec) -> None:
+    """A worker with a clock offset of one hour runs on its own clock and reports times in the coordinator's."""
     hour_ns = 3_600_000_000_000
     ahead = replace(load, epoch_ns=load.epoch_ns + hour_ns, start_ns=time.monotonic_ns() + hour_ns + 1_000_000_000)
     with ThreadPoolExecutor(1) as executor:

@@ -23,13 +23,13 @@ sys.path.append({str(Path(steady_generator.__file__).parent)!r})
 import steady_generator
 from labkit.loadgen.generator import blocks
 
-blocks.merge = steady_generator.merge_despite_delay
+blocks.merge_shard_results = steady_generator.merge_despite_delay
 """
 SERVERS = f"""
 import labkit
 from labkit.clusters.providers.embedded import server
 
-server.HOST = "*"  # listen_addresses: these servers stand in for somebody's own
+server.HOST = "*"  # listen_addresses: these servers stand in for attached ones
 cluster = labkit.up("elsewhere")
 print(*(str(node.url_for("admin")).replace("127.0.0.1", "{HOSTS["servers"]}") for node in cluster.nodes))
 """

@@ -1,4 +1,4 @@
-"""Another program beside a run, and short rounds after it, on real servers: what the run says of the machine."""
+"""CPU accounting on real servers: disturbance by another program, and intervention rounds after a run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from labkit.results.schema import LoadBlock
 from labkit.results.schema import host_cpu as schema
 from labkit.results.store import Run
 
-pytestmark = pytest.mark.skipif(not procfs.AVAILABLE, reason="only Linux says who used its CPU")
+pytestmark = pytest.mark.skipif(not procfs.AVAILABLE, reason="per-process CPU accounting needs /proc")
 BUSY_FOR_S = 90
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 16, "connections": 4}
 SHORT |= {"workloads": "get-user", "arms": "primary-only,replicas-round-robin", "rounds": 2, "duration_s": 1.2}
@@ -41,8 +41,8 @@ def measurable_load(steady: SteadyGenerator) -> None:
 
 @contextlib.contextmanager
 def another_program() -> Iterator[None]:
-    """A quarter of the cores, one at least, is kept busy by processes that are no children of this one."""
-    # Its parent ends at once, so that it is a program of its own; it is ended by its pid, or by itself.
+    """Keep a quarter of the cores, at least one, busy with processes that are not children of this one."""
+    # The parent exits at once, so the busy process counts as another program. It is killed by pid, or times out.
     burn = "import os, sys, time\nif os.fork(): os._exit(0)\nos.setsid()\nos.sched_setaffinity(0, {int(sys.argv[1])})\n"
     burn += (
         "print(os.getpid(), flush=True)\nend = time.monotonic() + int(sys.argv[2])\nwhile time.monotonic() < end: pass"
@@ -62,8 +62,8 @@ def another_program() -> Iterator[None]:
                 os.kill(pid, 9)
 
 
-def accounts_are_whole(run: Run) -> None:
-    """The parts of every block are all cores; of short ones together, as the kernel counts in ticks."""
+def check_cpu_adds_up(run: Run) -> None:
+    """Check that each block's CPU use sums to all cores. Short blocks are pooled, as the kernel counts in ticks."""
     blocks = run.blocks_of(LoadBlock)
     accounts = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
     assert len(accounts) == len(blocks)
@@ -77,14 +77,14 @@ def accounts_are_whole(run: Run) -> None:
     assert (frames.utilisation(run)["generator_cores"] > 0).all()
 
 
-def test_another_program_is_named_at_the_head_and_leaves_no_verdict(cluster: Cluster) -> None:
+def test_cpu_use_by_another_program_is_reported_and_leaves_the_bottleneck_unknown(cluster: Cluster) -> None:
     assert cluster.nodes
     with another_program():
         run = labkit.read_scaling(labkit.ReadScaling.build(SHORT | {"repeat_disturbed": 1, "interventions_s": 10}))
     blocks = run.blocks_of(LoadBlock)
-    accounts_are_whole(run)
+    check_cpu_adds_up(run)
     assert any(block.disturbed for block in blocks)
-    assert len(blocks) == 4 + 2, "one round was measured again, on both arms, and nothing was tried"
+    assert len(blocks) == 4 + 2, "one round was repeated on both arms, and no intervention ran"
     (named,) = frames.disturbances(run)
     assert named.startswith("Disturbed: in ")
     assert "shared CPU" in [doubt.tag for doubt in run.answer.doubts]
@@ -93,18 +93,18 @@ def test_another_program_is_named_at_the_head_and_leaves_no_verdict(cluster: Clu
     }
 
 
-def test_short_rounds_say_what_the_limit_was_and_are_in_no_figure(
+def test_intervention_rounds_probe_the_bottleneck_and_are_excluded_from_results(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert cluster.nodes
-    monkeypatch.setattr(schema, "SIGNIFICANT_CPU_SHARE", 10.0)  # of all cores: what runs beside this test is not asked
+    monkeypatch.setattr(schema, "SIGNIFICANT_CPU_SHARE", 10.0)  # ignore other programs on the test machine
     monkeypatch.setattr(
         bottleneck_interventions, "run_block", drive := mock.Mock(side_effect=bottleneck_interventions.run_block)
     )
     run = labkit.read_scaling(labkit.ReadScaling.build(SHORT | {"interventions_s": 6}))
     blocks = run.blocks_of(LoadBlock)
     short = [block for block in blocks if block.intervention]
-    accounts_are_whole(run)
+    check_cpu_adds_up(run)
     assert len(blocks) - len(short) == 4
     assert {block.arm for block in short} == {"primary-only"}
     assert {block.intervention for block in short} == {

@@ -1,4 +1,4 @@
-"""What Docker adds to the contract, and what bad input gets there. Clusters of their own, removed afterwards."""
+"""The Docker provider beyond test_contract.py, including bad input. The clusters are removed afterwards."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def docker(*words: str) -> str:
     return subprocess.run(["docker", *words], capture_output=True, text=True, check=True, timeout=60).stdout.strip()
 
 
-def test_an_isolated_node_is_unreachable_and_catches_up_when_it_is_back(containers: Cluster) -> None:
+def test_isolated_node_is_unreachable_and_catches_up_after_reconnecting(containers: Cluster) -> None:
     replica = containers.node("pg2")
     assert isinstance(replica.control, Isolatable)
     replica.control.isolate()
@@ -68,7 +68,7 @@ def test_an_isolated_node_is_unreachable_and_catches_up_when_it_is_back(containe
         assert connection.execute("SELECT count(*) FROM meanwhile").fetchone() == (0,)
 
 
-def test_a_limit_holds_a_node_back_and_says_so(containers: Cluster) -> None:
+def test_cpu_limit_throttles_a_container_and_shows_in_its_usage(containers: Cluster) -> None:
     primary = containers.node("pg1")
     assert isinstance(primary.control, CpuLimitable)
     control = server(containers, "pg1")
@@ -86,7 +86,7 @@ def test_a_limit_holds_a_node_back_and_says_so(containers: Cluster) -> None:
     assert control.usage().cpu_limit == control._engine.capacity().cpus
 
 
-def test_containers_are_bound_to_this_machine_and_hold_few_powers(containers: Cluster) -> None:
+def test_containers_bind_to_loopback_and_drop_all_capabilities(containers: Cluster) -> None:
     assert containers.nodes
     for node in ("pg1", "pg2"):
         facts = docker("inspect", "--format", "{{json .HostConfig}}", f"{NAME}-{node}")
@@ -98,7 +98,7 @@ def test_containers_are_bound_to_this_machine_and_hold_few_powers(containers: Cl
         assert effective.split() == ["CapEff:", "0" * 16]
 
 
-def test_no_password_is_readable_from_outside_the_secret(containers: Cluster) -> None:
+def test_password_does_not_appear_in_inspect_logs_or_auto_conf(containers: Cluster) -> None:
     assert containers.nodes
     file = paths.data() / "docker" / NAME / "passwords"
     assert file.stat().st_mode & 0o077 == 0
@@ -125,7 +125,7 @@ def test_labkit_service_reads_from_containers_until_it_is_interrupted(containers
     assert service.returncode == 0
 
 
-def test_the_health_check_fails_where_the_server_does_not_answer_in_its_role(containers: Cluster) -> None:
+def test_health_check_fails_when_recovery_state_contradicts_standby_signal(containers: Cluster) -> None:
     command = ["sh", "/etc/labkit/node.sh", "healthy"]
     docker("exec", f"{NAME}-pg2", *command)
     docker("exec", "--user", "postgres", f"{NAME}-pg2", "mv", f"{DATA}/standby.signal", f"{DATA}/aside")
@@ -159,7 +159,7 @@ def test_a_removed_container_is_noticed_and_recreated_on_its_data(containers: Cl
     containers.nodes[:] = again.nodes
 
 
-def test_data_without_containers_is_not_taken_for_a_run_s_own() -> None:
+def test_run_does_not_claim_user_volumes_whose_containers_were_removed() -> None:
     """As after `docker compose down`."""
     name = f"{NAME}-kept"
     try:
@@ -173,7 +173,7 @@ def test_data_without_containers_is_not_taken_for_a_run_s_own() -> None:
         ComposeProvider().down(name, purge=True)
 
 
-def test_data_of_another_major_version_is_refused_with_the_way_out(containers: Cluster) -> None:
+def test_data_of_another_major_version_is_refused_until_the_node_is_rebuilt(containers: Cluster) -> None:
     pg2 = f"{NAME}-pg2"
     docker("exec", "--user", "postgres", pg2, "sh", "-c", f"echo 17 >{DATA}/PG_VERSION")
     server(containers, "pg2").stop()
@@ -184,7 +184,7 @@ def test_data_of_another_major_version_is_refused_with_the_way_out(containers: C
     containers.wait_streaming(30)
 
 
-def test_a_node_killed_for_its_memory_says_so(containers: Cluster) -> None:
+def test_log_tail_reports_an_out_of_memory_kill(containers: Cluster) -> None:
     control = server(containers, "pg2")
     docker("update", "--memory", "64m", "--memory-swap", "64m", f"{NAME}-pg2")
     try:
@@ -205,7 +205,7 @@ def test_a_node_killed_for_its_memory_says_so(containers: Cluster) -> None:
         containers.wait_streaming(30)
 
 
-def test_limits_that_the_engine_cannot_give_are_refused_before_anything_starts(
+def test_invalid_cpu_and_memory_limits_are_refused_before_anything_starts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("LABKIT_NODE_CPUS", "1000")
@@ -216,14 +216,16 @@ def test_limits_that_the_engine_cannot_give_are_refused_before_anything_starts(
     assert f"{NAME}-none" not in ComposeProvider().names()
 
 
-def test_an_unavailable_image_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_image_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(IMAGE, "labkit/there-is-no-such-image:0")
     with pytest.raises(ProviderUnavailable, match=r"there-is-no-such-image.*LABKIT_PG_IMAGE"):
         ComposeProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
     assert f"{NAME}-none" not in ComposeProvider().names()
 
 
-def test_without_an_engine_the_next_step_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_unreachable_engine_error_suggests_the_embedded_provider(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/absent.sock")
     with pytest.raises(ProviderUnavailable, match=r"DOCKER_HOST, .*provider embedded"):
         ComposeProvider().find("lab")
@@ -240,9 +242,7 @@ def test_lost_passwords_are_reported_and_nothing_is_deleted(containers: Cluster)
     assert containers.node("pg1").role() == "primary"
 
 
-def test_down_removes_a_killed_lab_s_program_and_leaves_unlabelled_containers_alone(
-    containers: Cluster, docker_engine: str
-) -> None:
+def test_down_removes_leftover_sidecars_but_not_unlabelled_containers(containers: Cluster, docker_engine: str) -> None:
     assert containers.nodes
     sleep = ("--network", "none", "--entrypoint", "sleep", docker_engine, "600")
     left = docker("run", "--detach", "--label", f"labkit.program={NAME}", *sleep)

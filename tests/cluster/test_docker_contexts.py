@@ -28,7 +28,7 @@ NAME = f"context-{os.getpid()}"
 
 
 class Relay:
-    """A socket of its own in front of the engine: `agents` holds the names of the programs that came through it."""
+    """A Unix socket proxy for the engine. `agents` collects the User-Agent of every request."""
 
     def __init__(self, path: Path) -> None:
         self.path, self.agents = path, set[str]()
@@ -46,10 +46,10 @@ class Relay:
                 threading.Thread(target=self._copy, args=(client, engine, True), daemon=True).start()
                 threading.Thread(target=self._copy, args=(engine, client, False), daemon=True).start()
 
-    def _copy(self, source: socket.socket, sink: socket.socket, asks: bool) -> None:
+    def _copy(self, source: socket.socket, sink: socket.socket, is_request: bool) -> None:
         with contextlib.suppress(OSError):  # either side may go at any time
             while data := source.recv(65536):
-                if asks and (found := re.search(rb"User-Agent: (\S+)", data, re.IGNORECASE)):
+                if is_request and (found := re.search(rb"User-Agent: (\S+)", data, re.IGNORECASE)):
                     self.agents.add(found[1].decode())
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)
@@ -70,7 +70,7 @@ def relay() -> Iterator[Relay]:
 
 @pytest.fixture
 def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Docker's own settings in a folder of this test's."""
+    """Point DOCKER_CONFIG at a temporary folder."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "docker"))
     monkeypatch.delenv("DOCKER_HOST", raising=False)
     monkeypatch.delenv("DOCKER_CONTEXT", raising=False)
@@ -81,7 +81,7 @@ def context(*words: str) -> None:
 
 
 @pytest.mark.usefixtures("contexts")
-def test_a_context_in_use_is_used_by_the_sdk_and_by_compose(relay: Relay) -> None:
+def test_sdk_and_compose_both_use_the_current_docker_context(relay: Relay) -> None:
     context("create", "lab-context", "--docker", f"host=unix://{relay.path}")
     context("use", "lab-context")
     try:
@@ -89,15 +89,15 @@ def test_a_context_in_use_is_used_by_the_sdk_and_by_compose(relay: Relay) -> Non
         assert made.roles() == {"pg1": "primary"}
         assert any(agent.startswith("docker-sdk-python/") for agent in relay.agents), relay.agents
         assert any(agent.lower().startswith(("compose/", "docker-client/")) for agent in relay.agents), relay.agents
-        told = next(check for check in doctor.run_checks() if check.name == "docker")
-        assert told.status == "ok"
-        assert f"at unix://{relay.path} (context lab-context), Compose " in told.found
+        docker_check = next(check for check in doctor.run_checks() if check.name == "docker")
+        assert docker_check.status == "ok"
+        assert f"at unix://{relay.path} (context lab-context), Compose " in docker_check.found
     finally:
         ComposeProvider().down(NAME, purge=True)
 
 
 @pytest.mark.usefixtures("contexts")
-def test_a_context_named_by_the_environment_is_found_though_none_is_in_use(
+def test_docker_context_variable_selects_the_engine_unless_docker_host_is_set(
     relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     context("create", "lab-context", "--docker", f"host=unix://{relay.path}")
@@ -109,10 +109,12 @@ def test_a_context_named_by_the_environment_is_found_though_none_is_in_use(
 
 
 @pytest.mark.usefixtures("contexts")
-def test_a_context_that_leads_nowhere_gets_one_error(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_unreachable_missing_or_remote_context_is_refused_with_a_remedy(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     context("create", "empty", "--docker", f"host=unix://{tmp_path}/absent.sock")
     context("create", "far", "--docker", "host=ssh://somebody@elsewhere.invalid")
-    for name, said in (
+    for name, pattern in (
         (
             "empty",
             r"context empty, unix://.*absent.sock: .*use CONTEXT`",
@@ -121,8 +123,8 @@ def test_a_context_that_leads_nowhere_gets_one_error(monkeypatch: pytest.MonkeyP
         ("far", r"ssh://somebody@elsewhere.invalid \(context far\).*another machine.*provider attach"),
     ):
         monkeypatch.setenv("DOCKER_CONTEXT", name)
-        with pytest.raises(ProviderUnavailable, match=said):
+        with pytest.raises(ProviderUnavailable, match=pattern):
             ComposeProvider().up(ClusterSpec(name=NAME, replicas=0))
-        told = next(check for check in doctor.run_checks() if check.name == "docker")
-        assert told.status == "warn"
-        assert told.remedies
+        docker_check = next(check for check in doctor.run_checks() if check.name == "docker")
+        assert docker_check.status == "warn"
+        assert docker_check.remedies

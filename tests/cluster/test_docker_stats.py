@@ -1,4 +1,4 @@
-"""Figures of a node under load beside those of the command `docker stats`, which reads the same engine its own way."""
+"""labkit's container metrics compared with `docker stats`, which reads the same engine independently."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def docker_stats(column: str) -> list[float]:
     return found
 
 
-def newly(control: ContainerServer) -> tuple[float, ResourceUsage]:
-    """The next reading that the engine sends, and when it came. It sends one per second."""
+def next_reading(control: ContainerServer) -> tuple[float, ResourceUsage]:
+    """Wait for the engine's next reading, sent once a second. Return its arrival time and the reading."""
     old = control.usage()
     wait_until(lambda: control.usage() != old, 30, "another reading")
     return time.monotonic(), control.usage()
@@ -62,7 +62,7 @@ def newly(control: ContainerServer) -> tuple[float, ResourceUsage]:
 
 @pytest.fixture
 def busy(node: Node, control: ContainerServer) -> Iterator[None]:
-    """A query after the other, as much as half a core allows."""
+    """Run queries back to back under a limit of half a core."""
     ending = threading.Event()
 
     def work() -> None:
@@ -86,7 +86,7 @@ def test_cpu_time_grows_under_load_and_is_in_seconds(control: ContainerServer) -
     assert control.usage().cpu_s - before < (time.monotonic() - began + STALE_S) * os.cpu_count()
 
 
-def test_an_engine_with_statistics_on_demand_gives_a_reading_taken_after_the_request(
+def test_usage_now_returns_a_reading_taken_after_the_request(
     control: ContainerServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An older engine responds to the same request, only up to a second later."""
@@ -97,8 +97,8 @@ def test_an_engine_with_statistics_on_demand_gives_a_reading_taken_after_the_req
     assert fresh.cpu_s >= streamed.cpu_s
 
 
-def agree(ours: Callable[[], list[int | None]], column: str) -> None:
-    """Within 2 %, and 0.1 MB for what is going on meanwhile, at some moment of the next minute."""
+def wait_until_matches_stats(ours: Callable[[], list[int | None]], column: str) -> None:
+    """Wait up to a minute for a match with `docker stats`, within 2 % or 0.1 MB of background activity."""
     seen: list[tuple[list[int | None], list[float]]] = []
 
     def same() -> bool:
@@ -112,25 +112,25 @@ def agree(ours: Callable[[], list[int | None]], column: str) -> None:
         print(column, seen)
 
 
-def test_network_disk_and_memory_after_a_load_are_what_docker_stats_shows(node: Node, control: ContainerServer) -> None:
+def test_network_disk_and_memory_usage_match_docker_stats(node: Node, control: ContainerServer) -> None:
     """100 MB of rows are written to disk, and 100 MB are sent to the client."""
-    before = newly(control)[1]
+    before = next_reading(control)[1]
     with node.connect() as connection:
         connection.execute("CREATE TABLE big AS SELECT repeat('x', 1000) AS x FROM generate_series(1, 100000)")
         connection.execute("CHECKPOINT")
         assert len(connection.execute("SELECT x FROM big").fetchall()) == 100_000
     control.usage()
 
-    agree(lambda: [control.usage().received_bytes, control.usage().sent_bytes], "NetIO")
+    wait_until_matches_stats(lambda: [control.usage().received_bytes, control.usage().sent_bytes], "NetIO")
     after = control.usage()
     assert after.sent_bytes is not None
     assert before.sent_bytes is not None
     assert after.sent_bytes - before.sent_bytes == pytest.approx(100 * MB, rel=0.05)
 
     if "written_bytes" in control.not_measured:
-        assert docker_stats("BlockIO") == [0, 0], "neither counts what the kernel does not"
+        assert docker_stats("BlockIO") == [0, 0], "docker stats has no block I/O counters either"
     else:
-        agree(lambda: [control.usage().read_bytes, control.usage().written_bytes], "BlockIO")
+        wait_until_matches_stats(lambda: [control.usage().read_bytes, control.usage().written_bytes], "BlockIO")
         # The rows, and their WAL.
         assert (control.usage().written_bytes or 0) - (before.written_bytes or 0) >= 200 * MB
 

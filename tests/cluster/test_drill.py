@@ -1,4 +1,4 @@
-"""The failover drill, verb by verb, as a student takes it in a notebook; and drills that are abandoned."""
+"""The failover drill, step by step as a student runs it in a notebook, and abandoned drills."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from labkit.clusters.system import procfs
 from labkit.clusters.waiting import wait_until
 from labkit.course.lessons.failover import LESSON
 from labkit.errors import BadInput, ClusterError, RunUnreadable
-from labkit.experiments.failover import findings as recovery
+from labkit.experiments.failover import findings
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
 from labkit.ha.failover import Refused, faults
@@ -53,8 +53,8 @@ def running(name: str = NAME) -> list[str]:
     return [node.name for node in cluster.nodes if node.control.running()] if cluster else []
 
 
-def taken(drill: FailoverDrill, verb: str) -> StepSummary:
-    """Take a step by hand, and check that it has something to show."""
+def take_step(drill: FailoverDrill, verb: str) -> StepSummary:
+    """Run one step, and check that its summary renders as text and HTML."""
     step = getattr(drill, verb)()
     assert len(step.lines) > 0, verb
     assert all(line.words in str(step) for line in step)
@@ -62,35 +62,35 @@ def taken(drill: FailoverDrill, verb: str) -> StepSummary:
     return step
 
 
-def test_every_step_by_hand(drill: FailoverDrill) -> None:
+def test_manual_drill_enforces_step_order_and_summarizes_every_step(drill: FailoverDrill) -> None:
     assert drill.run.status == "started"
     with pytest.raises(ClusterError, match=r"promote\(\).*write\(\) comes first"):
         drill.promote()
-    assert "10 writers" not in str(taken(drill, "write"))
-    assert "pg1 is lost: kill" in str(taken(drill, "lose_primary"))
+    assert "10 writers" not in str(take_step(drill, "write"))
+    assert "pg1 is lost: kill" in str(take_step(drill, "lose_primary"))
     with pytest.raises(ClusterError, match=r"survey\(\) comes first"):
         drill.promote()
     with pytest.raises(RunUnreadable, match=r"decide\(\) comes first"):
-        recovery.decision(drill.run)
-    assert len(taken(drill, "survey").lines) == 2
-    taken(drill, "decide")
-    assert list(recovery.decision(drill.run).columns) == ["pg2", "pg3"], "the table is there before the run is over"
-    taken(drill, "preflight")
-    taken(drill, "fence")
-    promoted = taken(drill, "promote")
+        findings.decision(drill.run)
+    assert len(take_step(drill, "survey").lines) == 2
+    take_step(drill, "decide")
+    assert list(findings.decision(drill.run).columns) == ["pg2", "pg3"], "the table is there before the run is over"
+    take_step(drill, "preflight")
+    take_step(drill, "fence")
+    promoted = take_step(drill, "promote")
     assert "is the primary" in promoted.lines[-1].words
-    assert str(drill.promote()) == str(promoted), "a verb that was taken is only shown"
-    taken(drill, "repair")
-    taken(drill, "route")
-    assert "first_write" not in set(recovery.steps(drill.run)["step"])
-    assert "has acknowledged" in str(taken(drill, "repoint"))
-    assert "ok" in str(taken(drill, "stop_writing"))
-    assert "audit passed" in str(taken(drill, "read_back"))
-    assert recovery.table(drill.run).shape[1] == 2, "promoted and other; the dead primary is not read yet"
-    assert "pg_rewind" in str(taken(drill, "rejoin"))
+    assert str(drill.promote()) == str(promoted), "repeating a step only shows its summary"
+    take_step(drill, "repair")
+    take_step(drill, "route")
+    assert "first_write" not in set(findings.steps(drill.run)["step"])
+    assert "has acknowledged" in str(take_step(drill, "repoint"))
+    assert "ok" in str(take_step(drill, "stop_writing"))
+    assert "audit passed" in str(take_step(drill, "read_back"))
+    assert findings.table(drill.run).shape[1] == 2, "promoted and other; the dead primary is not read yet"
+    assert "pg_rewind" in str(take_step(drill, "rejoin"))
     assert drill.close().status == "complete"
     assert running() == []
-    assert recovery.table(drill.run).shape[1] == 3
+    assert findings.table(drill.run).shape[1] == 3
     assert drill.run.blocks[0].host_cpu is not None or not procfs.AVAILABLE
     assert "by hand" in [doubt.tag for doubt in drill.run.answer.doubts]
 
@@ -99,7 +99,7 @@ def test_every_step_by_hand(drill: FailoverDrill) -> None:
     assert shown.close().status == "complete"
 
 
-def test_the_wrong_replica_is_refused_until_the_loss_is_accepted(provider: EmbeddedProvider) -> None:
+def test_lagging_replica_is_refused_until_data_loss_is_accepted(provider: EmbeddedProvider) -> None:
     assert NAME not in provider.names()
     with FailoverDrill(labkit.Failover.build(SMALL | {"fault": "kill-one-behind"})) as drill:
         drill.write()
@@ -116,12 +116,12 @@ def test_the_wrong_replica_is_refused_until_the_loss_is_accepted(provider: Embed
         assert f"{wrong} is chosen" in str(drill.look())
         assert "received more" in str(drill.look())
         for verb in ("preflight", "fence", "promote", "repair", "route", "repoint"):
-            taken(drill, verb)
+            take_step(drill, verb)
         assert f"{right} cannot follow it" in str(drill.look())
         drill.take_all()
         assert drill.cluster is not None
         assert drill.cluster.roles() == {"pg1": "replica", right: "replica", wrong: "primary"}
-    lost = len(recovery.audits(drill.run)["promoted"].lost)
+    lost = len(findings.audits(drill.run)["promoted"].lost)
     _, better, other = (question.find(drill.run) for question in LESSON.questions)
     assert lost > 0
     assert not drill.run.answer.problems, "a loss that was accepted is a finding"
@@ -129,8 +129,8 @@ def test_the_wrong_replica_is_refused_until_the_loss_is_accepted(provider: Embed
     assert f"although {right} had received more" in other.says
 
 
-def test_a_second_drill_of_the_cluster_ends_the_first_and_goes_on_after_a_refusal(drill: FailoverDrill) -> None:
-    """ANY 1 of two, one of them gone: the quorum cannot be proven. The refusal is looked at and overridden."""
+def test_second_drill_aborts_the_first_and_can_override_a_quorum_refusal(drill: FailoverDrill) -> None:
+    """With ANY 1 of two replicas and one down, the quorum cannot be proven. The refusal is then overridden."""
     drill.write()
     first, drill = drill, FailoverDrill(labkit.Failover.build(SMALL))
     assert first.run.status == "failed"
@@ -148,7 +148,7 @@ def test_a_second_drill_of_the_cluster_ends_the_first_and_goes_on_after_a_refusa
     drill.survey()
     with pytest.raises(Refused, match="quorum cannot"):
         drill.decide()
-    assert recovery.decision(drill.run).loc["answers"].to_dict() == {"pg2": "yes", "pg3": "no"}
+    assert findings.decision(drill.run).loc["answers"].to_dict() == {"pg2": "yes", "pg3": "no"}
     with pytest.raises(ClusterError, match=r"survey\(\) comes first"):
         drill.preflight()
     assert drill.cluster.node("pg2").role() == "replica"
@@ -156,7 +156,7 @@ def test_a_second_drill_of_the_cluster_ends_the_first_and_goes_on_after_a_refusa
     assert "pg2 is chosen" in str(overridden)
     assert "overridden" in str(overridden)
     for verb in ("preflight", "fence", "promote", "repair", "route", "repoint", "stop_writing", "read_back"):
-        taken(drill, verb)
+        take_step(drill, verb)
     assert drill.cluster.node("pg2").role() == "primary"
     assert drill.run.blocks[0].overridden
     assert drill.run.blocks[0].verdict == "true"
@@ -180,7 +180,7 @@ for _ in range(2000):  # signal.pause() would miss a signal that comes just befo
 
 
 @pytest.mark.usefixtures("provider")
-def test_a_drill_that_is_left_with_its_process_leaves_no_writer_and_no_server(
+def test_sigterm_during_a_drill_fails_the_run_and_stops_the_servers(
     lab_data: Path, prepared_small: ClusterTemplate
 ) -> None:
     """Between route and repoint: writers wait on a primary that acknowledges nothing yet."""
@@ -200,15 +200,15 @@ def test_a_drill_that_is_left_with_its_process_leaves_no_writer_and_no_server(
     assert process.returncode == -signal.SIGTERM
     run = RunStore(lab_data / "runs").latest("failover")
     assert run.status == "failed"
-    assert all(part in run.problem for part in ("after route()", "SIGTERM", "not whole")), run.problem
+    assert all(part in run.problem for part in ("after route()", "SIGTERM", "not healthy")), run.problem
     assert running() == []
     assert (ledger.read_writes(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
-    with pytest.raises(ClusterError, match=r"is not whole.*labkit\.down\(.*purge=True\)"):
+    with pytest.raises(ClusterError, match=r"is not healthy.*labkit\.down\(.*purge=True\)"):
         FailoverDrill(labkit.Failover.build(SMALL))
     labkit.down(NAME, purge=True)
 
 
-def test_killed_with_its_lab_no_writer_is_left_and_the_run_says_what_became_of_it(
+def test_sigkill_during_a_drill_ends_the_writers_and_leaves_the_run_interrupted(
     lab_data: Path, prepared_small: ClusterTemplate
 ) -> None:
     prepared_small.copy(lab_data / "clusters", NAME, replicas=2)
@@ -231,7 +231,7 @@ def test_killed_with_its_lab_no_writer_is_left_and_the_run_says_what_became_of_i
     labkit.down(NAME, purge=True)
 
 
-def test_a_cluster_that_was_there_waits_for_the_same_replicas_afterwards(provider: EmbeddedProvider) -> None:
+def test_drill_restores_the_sync_replication_setting_of_an_existing_cluster(provider: EmbeddedProvider) -> None:
     cluster = provider.up(ClusterSpec(NAME))
     try:
         cluster.synchronous("FIRST", 2, "remote_write", deadline_s=20)
@@ -245,7 +245,7 @@ def test_a_cluster_that_was_there_waits_for_the_same_replicas_afterwards(provide
         provider.down(NAME, purge=True)
 
 
-def test_a_drill_goes_on_without_a_replica_that_fails_in_it(drill: FailoverDrill) -> None:
+def test_drill_continues_when_a_replica_dies_before_repoint(drill: FailoverDrill) -> None:
     for verb in ("write", "lose_primary", "survey", "decide", "preflight", "fence", "promote", "repair", "route"):
         getattr(drill, verb)()
     assert drill.cluster is not None

@@ -29,8 +29,10 @@ def pids(cluster: Cluster) -> list[int | None]:
     return [server(cluster, node.name).pid() for node in cluster.nodes]
 
 
-def test_a_new_cluster_is_its_own_and_on_the_disk(initdb_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its replicas are plain copies, made while nothing was synced."""
+def test_new_cluster_has_a_unique_identifier_and_passwords_and_is_fsynced(
+    initdb_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Replicas are file copies made without fsync, so their files must be synced afterwards."""
     synced: set[int] = set()
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
     made, other = initdb_cluster(replicas=1, settings={"fsync": "on"}), initdb_cluster(name="other", replicas=0)
@@ -52,7 +54,7 @@ def test_a_new_cluster_is_its_own_and_on_the_disk(initdb_cluster: MakeCluster, m
     assert [path for path in needed if path.stat().st_ino not in synced] == []
 
 
-def test_both_roles_are_configured_alike_so_that_a_failover_changes_nothing_else() -> None:
+def test_primary_and_replica_config_files_have_the_same_settings() -> None:
     folder = paths.configs() / "postgresql"
     read = {
         role: dict(re.findall(r"^(\w+) = (.*)$", (folder / role / "postgresql.conf").read_text("utf-8"), re.MULTILINE))
@@ -63,7 +65,7 @@ def test_both_roles_are_configured_alike_so_that_a_failover_changes_nothing_else
     assert read["primary"]["fsync"] == read["primary"]["full_page_writes"] == "on"
 
 
-def test_the_app_only_touches_rows(cluster: Cluster) -> None:
+def test_app_role_can_use_rows_but_not_run_ddl_or_admin_commands(cluster: Cluster) -> None:
     node = cluster.primary()
     with node.connect() as admin:
         admin.execute("CREATE TABLE rows_of_the_app (id int)")
@@ -86,7 +88,7 @@ def test_the_app_only_touches_rows(cluster: Cluster) -> None:
             admin.execute("DROP TABLE rows_of_the_app")
 
 
-def test_no_password_is_visible(cluster: Cluster) -> None:
+def test_passwords_do_not_appear_in_state_logs_or_command_lines(cluster: Cluster) -> None:
     passwords = state.read_passwords(paths.clusters(), "shared")
     file = paths.clusters() / "shared" / "passwords.json"
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
@@ -113,7 +115,7 @@ def test_servers_listen_on_loopback_only_and_do_not_run_as_root(cluster: Cluster
         assert process.uids().effective != 0
 
 
-def test_up_starts_what_is_stopped_and_adds_replicas_but_takes_none_away(make_cluster: MakeCluster) -> None:
+def test_up_starts_stopped_nodes_and_adds_replicas_but_never_removes_any(make_cluster: MakeCluster) -> None:
     first = make_cluster(replicas=1)
     first.node("pg2").control.stop()
     assert first.node("pg2").control.running() is False
@@ -127,7 +129,7 @@ def test_up_starts_what_is_stopped_and_adds_replicas_but_takes_none_away(make_cl
     assert None not in pids(more)
 
 
-def test_settings_that_cannot_be_leave_the_cluster_as_it_was(make_cluster: MakeCluster) -> None:
+def test_invalid_settings_leave_the_cluster_unchanged(make_cluster: MakeCluster) -> None:
     made = make_cluster(replicas=1)
     before = pids(made)
     for settings, words in (
@@ -140,17 +142,17 @@ def test_settings_that_cannot_be_leave_the_cluster_as_it_was(make_cluster: MakeC
             make_cluster(replicas=1, settings=settings)
     with pytest.raises(BadInput, match="port is given"):
         make_cluster(replicas=1, settings={"port": "1"})
-    assert pids(make_cluster(replicas=1, settings={"work_mem": "6MB"})) == before, "a reload will do for that one"
+    assert pids(make_cluster(replicas=1, settings={"work_mem": "6MB"})) == before, "work_mem needs only a reload"
     wait_until(lambda: all(node.settings(["work_mem"]) == {"work_mem": "6MB"} for node in made.nodes), 30, "the reload")
 
 
-def test_a_new_cluster_whose_settings_cannot_be_is_removed_again(make_cluster: MakeCluster) -> None:
+def test_new_cluster_with_invalid_settings_is_removed(make_cluster: MakeCluster) -> None:
     with pytest.raises(ClusterError, match="superuser_reserved_connections"):
         make_cluster(replicas=0, settings={"max_connections": "2"})
     assert not (paths.clusters() / "own").exists()
 
 
-def test_base_port_gives_one_port_after_another(make_cluster: MakeCluster) -> None:
+def test_base_port_assigns_consecutive_ports(make_cluster: MakeCluster) -> None:
     free = {*local_ports.find_free_ports(len(local_ports.port_range()) // 2, 0, [])}
     base = next(port for port in sorted(free) if {port + 1, port + 2} <= free)
     assert [node.port for node in make_cluster(replicas=1, base_port=base).nodes] == [base, base + 1]
@@ -166,14 +168,14 @@ def test_data_of_another_major_version_is_refused(make_cluster: MakeCluster, pro
         make_cluster(replicas=0)
 
 
-def test_two_primaries_by_their_data_are_not_started_together(own_cluster: Cluster, make_cluster: MakeCluster) -> None:
+def test_up_refuses_to_start_a_second_node_with_primary_data(own_cluster: Cluster, make_cluster: MakeCluster) -> None:
     own_cluster.node("pg1").control.stop()
     own_cluster.node("pg2").promote(20)
     with pytest.raises(ClusterError, match=r"pg1 and pg2.*primary's data") as refused:
         make_cluster()
-    (helps,) = refused.value.remedies
-    assert (helps.verb, helps.arguments["node"]) == ("rejoin", "pg1")
-    assert own_cluster.detached_replicas()["pg1"].remedy == helps, "status says the same"
+    (remedy,) = refused.value.remedies
+    assert (remedy.verb, remedy.arguments["node"]) == ("rejoin", "pg1")
+    assert own_cluster.detached_replicas()["pg1"].remedy == remedy, "status says the same"
     assert own_cluster.node("pg1").control.running() is False
 
 
@@ -184,7 +186,7 @@ def test_a_second_up_waits_for_the_first(make_cluster: MakeCluster, provider: Em
     assert make_cluster(replicas=0).name == "own"
 
 
-def test_a_damaged_record_is_an_error_and_purge_removes_all_of_it(
+def test_damaged_cluster_json_is_an_error_but_purge_still_works(
     make_cluster: MakeCluster, provider: EmbeddedProvider
 ) -> None:
     made = make_cluster(replicas=1)
@@ -231,8 +233,8 @@ def test_purge_leaves_neither_files_nor_processes(make_cluster: MakeCluster, pro
     assert provider.find("own") is None
 
 
-@pytest.mark.skipif(not procfs.AVAILABLE, reason="elsewhere shared memory is not told from private memory")
-def test_memory_holds_what_connections_that_ended_have_read(make_cluster: MakeCluster) -> None:
+@pytest.mark.skipif(not procfs.AVAILABLE, reason="elsewhere shared memory is not distinguished from private memory")
+def test_memory_usage_includes_shared_buffers_filled_by_closed_connections(make_cluster: MakeCluster) -> None:
     node = make_cluster(replicas=0).primary()
     assert isinstance(node.control, Measurable)
     control = node.control
@@ -244,5 +246,5 @@ def test_memory_holds_what_connections_that_ended_have_read(make_cluster: MakeCl
     with node.session() as connection:
         connection.execute("CREATE UNLOGGED TABLE wide (filler text)")
         connection.execute("INSERT INTO wide SELECT repeat('x', 1900) FROM generate_series(1, 8000)")  # 16 MB
-        wait_until(counted, 30, "the table to be counted")  # who is not root looks at shared memory now and then
+        wait_until(counted, 30, "the table to be counted")  # without root, shared memory is read only periodically
     assert counted()

@@ -1,4 +1,4 @@
-"""Rounds that end when the change is known, or when time is up."""
+"""Early stopping: rounds end at the target precision or at the time limit."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def recorded(**more: Any) -> Run:
     return open_run(labkit.read_scaling(p).path)
 
 
-def test_rounds_end_once_the_change_is_known_and_the_run_shows_the_wider_range(
+def test_rounds_stop_at_the_target_precision_and_report_a_widened_interval(
     cluster: Cluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert cluster.nodes
@@ -48,12 +48,12 @@ def test_rounds_end_once_the_change_is_known_and_the_run_shows_the_wider_range(
     assert [row.low, row.high] == valid
     assert [table["relative_low"], table["relative_high"]] == valid
     assert f"after {rounds} rounds" in answer(run).notes[0]
-    said = capfd.readouterr().err
-    assert "±" in said
-    assert "get-user" not in said, "progress shows the width of the interval, and no result"
+    progress = capfd.readouterr().err
+    assert "±" in progress
+    assert "get-user" not in progress, "progress shows the width of the interval, and no result"
 
 
-def test_rounds_end_when_time_is_up_but_give_a_range(cluster: Cluster) -> None:
+def test_rounds_stop_at_the_time_limit_and_still_give_a_confidence_interval(cluster: Cluster) -> None:
     assert cluster.nodes
     run = recorded(within_percent=0, time_limit_s=1)
     assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("time_limit_s", 3)]

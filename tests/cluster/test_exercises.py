@@ -1,4 +1,4 @@
-"""Every exercise as three students do it, one who solves it and two who do not."""
+"""The checks of every server exercise accept a correct solution and reject wrong ones."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ NIGHT = "night"
 
 @pytest.fixture(scope="module")
 def servers(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
-    """For all exercises whose servers live on, and for one at the end."""
+    """Yield the cluster shared by exercises that keep their servers, and by the last one, which does not."""
     assert paths.clusters().is_relative_to(lab_data)
     yield from new_servers(prepared, NAME)
 
 
 @pytest.fixture
 def night(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
-    """For an exercise that begins with the loss of the primary."""
+    """Yield a separate cluster for an exercise that begins with the loss of the primary."""
     assert paths.clusters().is_relative_to(lab_data)
     yield from new_servers(prepared, NIGHT)
 
@@ -48,139 +48,146 @@ def new_servers(prepared: ClusterTemplate, name: str) -> Iterator[Cluster]:
     EmbeddedProvider().down(name, purge=True)
 
 
-def judged(exercise: str, *answer: str, name: str = NAME) -> list[bool]:
+def run_checks(exercise: str, *answer: str, name: str = NAME) -> list[bool]:
     return fix_cli.judged(exercise, *answer, "--name", name)
 
 
-def say(node: Node, statement: str) -> Any:
-    """What a student types into psql."""
+def psql(node: Node, statement: str) -> Any:
+    """Run a statement as a student would in psql, and return its first value."""
     with node.session() as connection:
         cursor = connection.execute(statement)  # type: ignore[call-overload]
         return cursor.fetchone()[0] if cursor.description else None
 
 
-def set_to(node: Node, **settings: str) -> None:
+def alter_system(node: Node, **settings: str) -> None:
     for name, value in settings.items():
-        say(node, f"ALTER SYSTEM SET {name} = {value}")
-    say(node, "SELECT pg_reload_conf()")
+        psql(node, f"ALTER SYSTEM SET {name} = {value}")
+    psql(node, "SELECT pg_reload_conf()")
 
 
-def test_find_the_stale_replica(servers: Cluster) -> None:
+def test_find_the_stale_replica_requires_the_node_and_its_missing_row_count(servers: Cluster) -> None:
     EXERCISES["find-the-stale-replica"].begin(servers)
-    rows = {node.name: say(node, "SELECT count(*) FROM exercise") for node in servers.nodes}
+    rows = {node.name: psql(node, "SELECT count(*) FROM exercise") for node in servers.nodes}
     stale, fresh = sorted(servers.replicas(), key=lambda node: rows[node.name])
     missing = str(rows["pg1"] - rows[stale.name])
-    assert judged("find-the-stale-replica", fresh.name, missing) == [False, True]
-    assert judged("find-the-stale-replica", stale.name, "1") == [True, False]
-    assert judged("find-the-stale-replica", stale.name, missing) == [True, True]
+    assert run_checks("find-the-stale-replica", fresh.name, missing) == [False, True]
+    assert run_checks("find-the-stale-replica", stale.name, "1") == [True, False]
+    assert run_checks("find-the-stale-replica", stale.name, missing) == [True, True]
     asked = invoke("check", "find-the-stale-replica", "pg9", "many", "--name", NAME)
     assert asked.exit_code == 2
     assert "'pg9' is not" in asked.output
     assert "'many' is not" in asked.output
-    say(stale, "SELECT pg_wal_replay_resume()")
+    psql(stale, "SELECT pg_wal_replay_resume()")
 
 
-def test_bring_a_replica_back(servers: Cluster) -> None:
+def test_bring_a_replica_back_requires_a_permanent_replication_slot(servers: Cluster) -> None:
     EXERCISES["bring-a-replica-back"].begin(servers)
     primary = servers.primary()
     with primary.session() as connection:
         (left,) = sql.physical_slots(connection)
     (lost,) = [node for node in servers.replicas() if node.name != left]
-    assert judged("bring-a-replica-back") == [False, False]
-    set_to(lost, primary_slot_name="''", wal_receiver_create_temp_slot="on")
-    assert judged("bring-a-replica-back") == [True, False]  # such a slot ends with the connection
-    set_to(lost, primary_slot_name=f"'{lost.name}'")
+    assert run_checks("bring-a-replica-back") == [False, False]
+    alter_system(lost, primary_slot_name="''", wal_receiver_create_temp_slot="on")
+    assert run_checks("bring-a-replica-back") == [True, False]  # such a slot ends with the connection
+    alter_system(lost, primary_slot_name=f"'{lost.name}'")
     wait_until(lambda: "does not exist" in lost.control.log_tail(3), 30, "the replica to be refused", lost)
-    say(primary, f"SELECT pg_create_physical_replication_slot('{lost.name}')")
-    assert judged("bring-a-replica-back") == [True, True]
+    psql(primary, f"SELECT pg_create_physical_replication_slot('{lost.name}')")
+    assert run_checks("bring-a-replica-back") == [True, True]
 
 
-def test_survive_a_replica(servers: Cluster) -> None:
+def test_survive_a_replica_requires_quorum_commit(servers: Cluster) -> None:
     EXERCISES["survive-a-replica"].begin(servers)
-    assert judged("survive-a-replica") == [True, False]
-    set_to(servers.primary(), synchronous_standby_names="'FIRST 1 (pg2, pg3)'")
-    assert judged("survive-a-replica") == [False, True]  # pg3 takes over once pg2 is disconnected, not while it hangs
-    set_to(servers.primary(), synchronous_standby_names="'ANY 1 (pg2, pg3)'")
-    assert judged("survive-a-replica") == [True, True]
-    set_to(servers.primary(), synchronous_standby_names="''")
+    assert run_checks("survive-a-replica") == [True, False]
+    alter_system(servers.primary(), synchronous_standby_names="'FIRST 1 (pg2, pg3)'")
+    assert run_checks("survive-a-replica") == [
+        False,
+        True,
+    ]  # pg3 takes over once pg2 is disconnected, not while it hangs
+    alter_system(servers.primary(), synchronous_standby_names="'ANY 1 (pg2, pg3)'")
+    assert run_checks("survive-a-replica") == [True, True]
+    alter_system(servers.primary(), synchronous_standby_names="''")
 
 
-def test_be_seen_by_all(servers: Cluster) -> None:
+def test_be_seen_by_all_requires_remote_apply_on_both_replicas(servers: Cluster) -> None:
     EXERCISES["be-seen-by-all"].begin(servers)
     for replica in servers.replicas():
         replica.control.stop()
-    assert judged("be-seen-by-all") == [False, True]  # no reader is left, and that does not solve it
-    set_to(servers.primary(), synchronous_standby_names="'ANY 2 (pg2, pg3)'")
-    assert judged("be-seen-by-all") == [False, True]  # there, and on disk, and not to be seen
-    set_to(servers.primary(), synchronous_commit="remote_apply")
-    assert judged("be-seen-by-all") == [True, True]
+    assert run_checks("be-seen-by-all") == [False, True]  # no reader is left, and that does not solve it
+    alter_system(servers.primary(), synchronous_standby_names="'ANY 2 (pg2, pg3)'")
+    assert run_checks("be-seen-by-all") == [False, True]  # flushed on the replicas, but not yet visible
+    alter_system(servers.primary(), synchronous_commit="remote_apply")
+    assert run_checks("be-seen-by-all") == [True, True]
     assert "no commit returns" in invoke("check", "be-seen-by-all", "--name", NAME).output
-    set_to(servers.primary(), synchronous_commit="on", synchronous_standby_names="''")
+    alter_system(servers.primary(), synchronous_commit="on", synchronous_standby_names="''")
 
 
-def test_survive_a_pause(servers: Cluster) -> None:
+def test_survive_a_pause_requires_load_balancing_and_connect_timeout(servers: Cluster) -> None:
     EXERCISES["survive-a-pause"].begin(servers)
     ports = ",".join(str(node.port) for node in servers.replicas())
     both = f"host=127.0.0.1,127.0.0.1 port={ports}"
-    assert judged("survive-a-pause", f"{both} connect_timeout=2") == [False, True]
-    assert judged("survive-a-pause", f"{both} load_balance_hosts=random") == [True, False]
-    assert judged("survive-a-pause", f"{both} load_balance_hosts=random connect_timeout=2") == [True, True]
+    assert run_checks("survive-a-pause", f"{both} connect_timeout=2") == [False, True]
+    assert run_checks("survive-a-pause", f"{both} load_balance_hosts=random") == [True, False]
+    assert run_checks("survive-a-pause", f"{both} load_balance_hosts=random connect_timeout=2") == [True, True]
     for nonsense in ("host=127.0.0.1 port=1", "hosts=pg2,pg3"):
         refused = invoke("check", "survive-a-pause", nonsense, "--name", NAME)
         assert refused.exit_code == 2
         assert "connection string" in refused.output
 
 
-def test_find_the_primary_and_have_writers_follow_it(night: Cluster) -> None:
+def test_find_and_follow_the_primary_accept_only_complete_solutions(night: Cluster) -> None:
     EXERCISES["find-the-primary"].begin(night)
     (replica,), primary = night.replicas(), night.primary()
-    rows = str(say(replica, "SELECT count(*) FROM exercise"))
-    assert judged("find-the-primary", replica.name, rows, name=NIGHT) == [False, True]
-    assert judged("find-the-primary", primary.name, "1", name=NIGHT) == [True, False]
-    assert judged("find-the-primary", primary.name, rows, name=NIGHT) == [True, True]
+    rows = str(psql(replica, "SELECT count(*) FROM exercise"))
+    assert run_checks("find-the-primary", replica.name, rows, name=NIGHT) == [False, True]
+    assert run_checks("find-the-primary", primary.name, "1", name=NIGHT) == [True, False]
+    assert run_checks("find-the-primary", primary.name, rows, name=NIGHT) == [True, True]
     record_exercise(night, "follow-the-primary")  # which begins as this one does
     every = "host=127.0.0.1,127.0.0.1,127.0.0.1 port=" + ",".join(str(node.port) for node in night.nodes)
-    assert judged("follow-the-primary", f"{every} connect_timeout=2", name=NIGHT) == [False, True, True]
+    assert run_checks("follow-the-primary", f"{every} connect_timeout=2", name=NIGHT) == [False, True, True]
     alone = f"host=127.0.0.1 port={primary.port} target_session_attrs=read-write"
-    assert judged("follow-the-primary", alone, name=NIGHT) == [True, False, True]
+    assert run_checks("follow-the-primary", alone, name=NIGHT) == [True, False, True]
     every += " target_session_attrs=read-write"
-    assert judged("follow-the-primary", every, name=NIGHT) == [True, True, False]
-    assert judged("follow-the-primary", f"{every} connect_timeout=2", name=NIGHT) == [True, True, True]
+    assert run_checks("follow-the-primary", every, name=NIGHT) == [True, True, False]
+    assert run_checks("follow-the-primary", f"{every} connect_timeout=2", name=NIGHT) == [True, True, True]
     ports = f"{primary.port},{replica.port},{night.node('pg1').port},{primary.port}"
     around = f"host={','.join(['127.0.0.1'] * 4)} port={ports} connect_timeout=2"
-    assert judged("follow-the-primary", around, name=NIGHT) == [False, True, True]  # by its order, and only for today
+    assert run_checks("follow-the-primary", around, name=NIGHT) == [
+        False,
+        True,
+        True,
+    ]  # relies on the current host order
 
 
-def test_have_commits_end(night: Cluster) -> None:
+def test_have_commits_end_requires_repointing_the_synchronous_replica(night: Cluster) -> None:
     EXERCISES["have-commits-end"].begin(night)
     (replica,), primary = night.replicas(), night.primary()
-    assert judged("have-commits-end", name=NIGHT) == [False, True]
-    assert say(primary, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), "the client has gone"
+    assert run_checks("have-commits-end", name=NIGHT) == [False, True]
+    assert psql(primary, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), "the client has gone"
     waits_for = primary.settings(["synchronous_standby_names"])
-    set_to(primary, synchronous_standby_names="''")
-    assert judged("have-commits-end", name=NIGHT) == [True, False]
+    alter_system(primary, synchronous_standby_names="''")
+    assert run_checks("have-commits-end", name=NIGHT) == [True, False]
     primary.configure(waits_for)
     replica.repoint(primary)
-    assert judged("have-commits-end", name=NIGHT) == [True, True]
+    assert run_checks("have-commits-end", name=NIGHT) == [True, True]
 
 
-def test_make_it_promotable(servers: Cluster) -> None:
+def test_make_it_promotable_requires_standby_signal(servers: Cluster) -> None:
     EXERCISES["make-it-promotable"].begin(servers)
-    assert judged("make-it-promotable") == [True, False]
-    (broken,) = [node for node in servers.replicas() if "standby.signal" not in node.control.names(".")]
+    assert run_checks("make-it-promotable") == [True, False]
+    (broken,) = [node for node in servers.replicas() if "standby.signal" not in node.control.list_files(".")]
     broken.control.stop()
     broken.control.start()
     broken.wait_ready()
-    assert judged("make-it-promotable") == [False]  # it came back as a second primary
+    assert run_checks("make-it-promotable") == [False]  # it came back as a second primary
     EmbeddedProvider().rebuild(NAME, broken.name)
     broken.control.run_as_root("rm standby.signal")
-    assert judged("make-it-promotable") == [True, False]
+    assert run_checks("make-it-promotable") == [True, False]
     broken.control.put("standby.signal", "")
-    assert judged("make-it-promotable") == [True, True]
+    assert run_checks("make-it-promotable") == [True, True]
 
 
-def test_servers_are_judged_for_the_task_that_they_were_given(servers: Cluster) -> None:
-    """So one exercise does not solve another, and no command of labkit solves any."""
+def test_active_exercise_refuses_other_exercises_and_repair_commands(servers: Cluster) -> None:
+    """One exercise's setup cannot solve another, and no labkit command solves any."""
     record_exercise(servers, "make-it-promotable")
     asked = invoke("check", "bring-a-replica-back", "--name", NAME)
     assert asked.exit_code == 2
@@ -198,7 +205,7 @@ def test_servers_are_judged_for_the_task_that_they_were_given(servers: Cluster) 
         assert "by hand" in refused.output
 
 
-def test_an_exercise_that_was_cut_off_while_it_was_set_up_can_be_begun_again(servers: Cluster) -> None:
+def test_interrupted_exercise_setup_advises_starting_again(servers: Cluster) -> None:
     def interrupted(_: Cluster) -> None:
         raise KeyboardInterrupt
 
@@ -210,28 +217,28 @@ def test_an_exercise_that_was_cut_off_while_it_was_set_up_can_be_begun_again(ser
     assert f"`labkit exercise EXERCISE --name {NAME}`" in invoke("failover", "--name", NAME).output
 
 
-def test_promote_by_hand(servers: Cluster) -> None:
-    """The last one: it costs the cluster its primary."""
+def test_promote_by_hand_requires_one_primary_with_all_rows_and_a_follower(servers: Cluster) -> None:
+    """This test must be last, because it kills the shared cluster's primary."""
     EXERCISES["promote-by-hand"].begin(servers)
     assert "fix it" in invoke("status", "--name", NAME).output
-    assert judged("promote-by-hand") == [False]
+    assert run_checks("promote-by-hand") == [False]
     lost = servers.node("pg1")
     lost.control.start()
     lost.wait_ready()
-    assert judged("promote-by-hand") == [True, False, True, True]  # as if it had come back
+    assert run_checks("promote-by-hand") == [True, False, True, True]  # as if it had come back
     lost.control.stop("immediate")
     behind, best = sorted(servers.replicas(), key=lambda node: node.lsn().received or 0)
-    say(best, "SELECT pg_promote()")
-    assert judged("promote-by-hand") == [True, True, True, False]
-    told = conninfo_to_dict(behind.source(best))
-    del told["application_name"]
+    psql(best, "SELECT pg_promote()")
+    assert run_checks("promote-by-hand") == [True, True, True, False]
+    source = conninfo_to_dict(behind.source(best))
+    del source["application_name"]
     either = {"host": "127.0.0.1,127.0.0.1", "port": f"{lost.port},{best.port}", "target_session_attrs": "read-write"}
-    behind.configure({"primary_conninfo": make_conninfo("", **told | either), "primary_slot_name": None})
-    say(best, "INSERT INTO exercise VALUES (1000, 'does it take writes?')")
+    behind.configure({"primary_conninfo": make_conninfo("", **source | either), "primary_slot_name": None})
+    psql(best, "INSERT INTO exercise VALUES (1000, 'does it take writes?')")
     assert unsolved_exercise(servers)
-    assert judged("promote-by-hand") == [True, True, True, True]
+    assert run_checks("promote-by-hand") == [True, True, True, True]
     assert not unsolved_exercise(servers)
-    say(best, "DELETE FROM exercise WHERE id = 399")  # as if the other one had been promoted
-    assert judged("promote-by-hand") == [True, True, False, True]
-    say(behind, "SELECT pg_promote()")
-    assert judged("promote-by-hand") == [False]
+    psql(best, "DELETE FROM exercise WHERE id = 399")  # as if the other one had been promoted
+    assert run_checks("promote-by-hand") == [True, True, False, True]
+    psql(behind, "SELECT pg_promote()")
+    assert run_checks("promote-by-hand") == [False]

@@ -24,7 +24,7 @@ SLOW = "SELECT count(*), pg_sleep(0.05) FROM towns"
 
 @pytest.fixture
 def towns(make_cluster: MakeCluster) -> Cluster:
-    """Its replica ends at once what is in the way of replay."""
+    """Return a cluster whose replica immediately cancels queries that conflict with replay."""
     made = make_cluster(replicas=1)
     made.nodes[1].configure({"hot_standby_feedback": "off", "max_standby_streaming_delay": "0"})
     with made.primary().session() as connection:
@@ -35,8 +35,8 @@ def towns(make_cluster: MakeCluster) -> Cluster:
 
 
 @contextlib.contextmanager
-def cleaning_up(cluster: Cluster) -> Iterator[None]:
-    """The primary removes rows that queries on the replica may still need, again and again."""
+def vacuuming(cluster: Cluster) -> Iterator[None]:
+    """Repeatedly vacuum away row versions that queries on the replica may still need."""
     done = threading.Event()
 
     def clean() -> None:
@@ -55,22 +55,22 @@ def cleaning_up(cluster: Cluster) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("steady")
-def test_replay_conflicts_are_named_although_so_many_requests_fail(
+def test_replay_conflicts_are_diagnosed_even_when_many_requests_fail(
     towns: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(explain_statements, "EXPLAIN_BUDGET_S", 0.2)
     (script := tmp_path / "slow.sql").write_text(f"{SLOW};", encoding="utf-8")
     asked = {"cluster": towns.name, "replicas": 1, "workload": str(script), "rounds": 1, "duration_s": 2, "vus": 2}
     asked |= {"connections": 2, "warmup_s": 0.1, "interventions_s": 0, "repeat_disturbed": 0}
-    with cleaning_up(towns):
+    with vacuuming(towns):
         run = labkit.read_scaling(labkit.ReadScaling.build(asked))
         with pytest.raises(ReplayConflict, match="3 times"):
             labkit.explain(towns, "SELECT count(*), pg_sleep(20) FROM towns", seconds=0.001)
-    assert answer(run).next[0].answer.startswith("Replay conflicts ended")
+    assert answer(run).next[0].answer.startswith("Replay conflicts cancelled")
     assert "replay conflicts" in set(findings.explained(run)["cause"])
 
 
-def test_a_lock_is_a_replay_conflict_only_if_the_primary_is_free(towns: Cluster) -> None:
+def test_lock_timeout_is_a_replay_conflict_only_if_the_primary_is_not_locked(towns: Cluster) -> None:
     primary, replica = towns.nodes
     with primary.session() as connection, replica.session() as watching:
         connection.execute("BEGIN; LOCK towns")
@@ -83,7 +83,7 @@ def test_a_lock_is_a_replay_conflict_only_if_the_primary_is_free(towns: Cluster)
             labkit.explain(towns, "TABLE towns", seconds=0.001)
 
 
-def test_connection_strings_will_do_and_settings_of_the_replica_show(towns: Cluster) -> None:
+def test_explain_accepts_connection_strings_and_reflects_replica_settings(towns: Cluster) -> None:
     primary, replica = towns.nodes
     replica.configure({"enable_seqscan": "off", "work_mem": "64kB"})
     wait_until(lambda: replica.settings(["work_mem"]) == {"work_mem": "64kB"}, 20, "the settings")

@@ -1,4 +1,4 @@
-"""The story: writers, a primary killed under them, a replica promoted, the rest following, and the proof."""
+"""Failover end to end: kill the primary under a write load, promote a replica, repoint the rest, audit the rows."""
 
 from __future__ import annotations
 
@@ -74,10 +74,10 @@ def test_a_partitioned_replica_and_a_partitioned_and_fenced_primary_rejoin(conta
 
 @needs("docker")
 @pytest.mark.timeout(400)
-def test_the_twelve_steps_after_a_container_is_isolated(
+def test_failover_of_an_isolated_container_loses_no_acknowledged_row(
     containers: Cluster, run: Run, generators: GeneratorPool
 ) -> None:
-    check_the_twelve_steps(containers, run, generators, "isolate", think_s=0.02)
+    check_failover_under_load(containers, run, generators, "isolate", think_s=0.02)
 
 
 @needs("docker")
@@ -121,11 +121,13 @@ def test_an_embedded_server_cannot_be_isolated(processes: Cluster) -> None:
 
 
 @pytest.mark.parametrize("fault", ["kill", "postmaster", "pause", "switchover"])
-def test_the_twelve_steps(processes: Cluster, run: Run, generators: GeneratorPool, fault: Injection) -> None:
-    check_the_twelve_steps(processes, run, generators, fault, think_s=0.0)
+def test_failover_with_quorum_commit_loses_no_acknowledged_row(
+    processes: Cluster, run: Run, generators: GeneratorPool, fault: Injection
+) -> None:
+    check_failover_under_load(processes, run, generators, fault, think_s=0.0)
 
 
-def check_the_twelve_steps(
+def check_failover_under_load(
     cluster: Cluster, run: Run, generators: GeneratorPool, fault: Injection, think_s: float
 ) -> None:
     """Fail over under a write load, audit the acknowledged rows, and rejoin the old primary."""
@@ -171,8 +173,8 @@ def check_the_twelve_steps(
     assert set(other_keys.tolist()) <= set(keys.tolist())
 
     own = unreplicated_rows.read_old_primary(old, deadline_s=30)
-    only_there = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
-    assert (only_there.commit_lsns > 0).all(), "every row that only the dead primary has is in a commit of its WAL"
+    unreplicated = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
+    assert (unreplicated.commit_lsns > 0).all(), "every row that only the dead primary has is in a commit of its WAL"
     how = rejoining.rejoin(cluster, old, new, Replication("ANY", 1, "on"), deadline_s=60)
     assert how == "pg_rewind"
     cluster.wait_for_catchup(30)
@@ -188,10 +190,10 @@ def check_the_twelve_steps(
     ]  # fmt: skip
 
 
-def test_an_asynchronous_loss_is_found_and_shown_by_key_and_commit(
+def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     own_cluster: Cluster, run: Run, generators: GeneratorPool
 ) -> None:
-    """Both replicas stop receiving, then the primary dies: what it acknowledged meanwhile is lost, and is named."""
+    """Both replicas stop receiving, then the primary dies: the rows it acknowledged meanwhile are lost."""
     cluster = own_cluster
     cluster.synchronous("off", level="local", deadline_s=15)
     write_load.create_table(cluster, AppendRows(3), deadline_s=20)
@@ -217,17 +219,17 @@ def test_an_asynchronous_loss_is_found_and_shown_by_key_and_commit(
     assert len(found.lost) > 0
     assert len(found.lost) % 3 == 0, "a transaction is lost as a whole"
     own = unreplicated_rows.read_old_primary(old, deadline_s=30)
-    only_there = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
-    assert set(found.lost.tolist()) <= set(only_there.keys.tolist())
-    assert (only_there.commit_lsns > failover.decision.chosen.has).all()  # type: ignore[union-attr]
-    unreplicated_rows.record(run, 0, only_there)
+    unreplicated = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
+    assert set(found.lost.tolist()) <= set(unreplicated.keys.tolist())
+    assert (unreplicated.commit_lsns > failover.decision.chosen.has).all()  # type: ignore[union-attr]
+    unreplicated_rows.record(run, 0, unreplicated)
     table = audit.lost_rows(run, found)
     assert len(table) == len(found.lost)
     assert table["commit_utc"].notna().all()
 
 
-def test_wal_is_read_beside_a_segment_that_nothing_was_written_to_yet(make_cluster: MakeCluster) -> None:
-    """A server makes them in advance; in a folder in memory the newest file is read first."""
+def test_read_last_lsn_ignores_a_preallocated_wal_segment(make_cluster: MakeCluster) -> None:
+    """PostgreSQL preallocates segments, and tmpfs lists the newest file first."""
     node = make_cluster(replicas=0).node("pg1")
     assert isinstance(node.control, Repairable)
     node.control.stop()

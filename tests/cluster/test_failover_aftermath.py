@@ -24,15 +24,15 @@ def replication(cluster: Cluster, node: str) -> str:
         return str(sync_replication.read_setting(connection))
 
 
-def all_name(remedy: str, *commands: str) -> None:
-    """Each of the commands tells this next step, and none an `up` that would not get there."""
+def check_advice(remedy: str, *commands: str) -> None:
+    """Check that each command advises `remedy`, and that none advises `labkit up`, which would not help."""
     for command in commands:
-        told = on_own(command).output
-        assert f"`labkit {remedy} --name own`" in told, f"{command}: {told}"
-        assert "labkit up" not in told, f"{command}: {told}"
+        result = on_own(command).output
+        assert f"`labkit {remedy} --name own`" in result, f"{command}: {result}"
+        assert "labkit up" not in result, f"{command}: {result}"
 
 
-def test_a_step_before_those_it_needs_does_nothing_and_names_them(cluster: Cluster) -> None:
+def test_step_called_out_of_order_names_its_prerequisites_and_changes_nothing(cluster: Cluster) -> None:
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"))) as steps:
         for early, needed in [
             (steps.decide, r"survey\(\)"),
@@ -46,11 +46,11 @@ def test_a_step_before_those_it_needs_does_nothing_and_names_them(cluster: Clust
                 early()
     assert cluster.primary().name == "pg1"
     cluster.wait_streaming(30)
-    assert "cut off" not in invoke("status", "--name", cluster.name).output
+    assert "interrupted" not in invoke("status", "--name", cluster.name).output
 
 
-def test_one_replica_and_a_lost_disk(make_cluster: MakeCluster) -> None:
-    """Alone, the new primary waits for no replica; with the old one back it waits again, even if its data was lost."""
+def test_rejoin_restores_sync_replication_on_a_pair_even_after_a_lost_disk(make_cluster: MakeCluster) -> None:
+    """The new primary is asynchronous while alone, and synchronous again once the old primary rejoins."""
     cluster = make_cluster(replicas=1)
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     faults.inject(cluster.node("pg1"), "kill")
@@ -76,20 +76,20 @@ def test_one_replica_and_a_lost_disk(make_cluster: MakeCluster) -> None:
     cluster.wait_streaming(20)
 
 
-def test_up_starts_the_old_primary_and_says_what_has_it_follow(own_cluster: Cluster) -> None:
+def test_up_after_a_failover_starts_the_old_primary_and_advises_rejoin(own_cluster: Cluster) -> None:
     faults.inject(own_cluster.node("pg1"), "kill")
     done = on_own("failover").output
     assert all(f"{rule} pg2" in done for rule in ("labkit", "Patroni", "pg_auto_failover", "repmgr"))
     assert "pg3 streams" in done
-    assert "writers" not in done, "a command has none to send anywhere"
-    all_name("rejoin pg1", "status", "failover")
+    assert "writers" not in done, "the command has no writers to reroute"
+    check_advice("rejoin pg1", "status", "failover")
 
     up = on_own("up")
-    assert "timed out" not in up.stderr, "it waited for the old primary to stream, which was not asked for"
+    assert "timed out" not in up.stderr, "up must not wait for the old primary to stream"
     assert up.exit_code == 2
     assert "follows no primary" in up.stderr
     assert "follows no primary" in on_own("status").output
-    all_name("rejoin pg1", "status", "failover", "up")
+    check_advice("rejoin pg1", "status", "failover", "up")
     assert own_cluster.primary().name == "pg2"
 
     assert on_own("rejoin", "pg1").exit_code == 0
@@ -97,30 +97,30 @@ def test_up_starts_the_old_primary_and_says_what_has_it_follow(own_cluster: Clus
     assert on_own("up").exit_code == 0
 
 
-def test_a_healthy_node_is_never_failed_over_from(own_cluster: Cluster) -> None:
+def test_failover_from_a_healthy_node_is_refused(own_cluster: Cluster) -> None:
     pid = own_cluster.node("pg1").control.describe()["pid"]
     faults.inject(own_cluster.node("pg3"), "kill")
-    for arguments, said in [
+    for arguments, message in [
         ((), "pg1 is primary"),
         (("--old", "pg1"), "as the primary"),
         (("--old", "pg2"), "is a replica"),
     ]:
         done = on_own("failover", *arguments)
         assert done.exit_code == 2
-        assert said in done.stderr
+        assert message in done.stderr
     assert own_cluster.node("pg1").control.describe()["pid"] == pid
     assert own_cluster.node("pg2").role() == "replica"
 
 
-def test_any_2_of_three_proves_with_one_missing_and_the_missing_one_is_brought_back(make_cluster: MakeCluster) -> None:
+def test_any_2_of_3_fails_over_with_one_replica_down_which_then_rejoins(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=3)
     cluster.synchronous("ANY", 2, "on", deadline_s=20)
     faults.inject(cluster.node("pg3"), "kill")
     faults.inject(cluster.node("pg1"), "kill")
     done = on_own("failover", "--old", "pg1")
     assert done.exit_code == 0, done.output
-    assert "pg3 does not answer; `labkit rejoin pg3 --name own`" in done.output
-    all_name("rejoin pg3", "status", "failover")
+    assert "pg3 does not respond; `labkit rejoin pg3 --name own`" in done.output
+    check_advice("rejoin pg3", "status", "failover")
     assert replication(cluster, "pg2") == "ANY 1"
     for node in ("pg3", "pg1"):
         assert "replication is ANY 2, on" in on_own("rejoin", node).output
@@ -128,8 +128,8 @@ def test_any_2_of_three_proves_with_one_missing_and_the_missing_one_is_brought_b
     write_wal(cluster.primary(), 1)
 
 
-def test_a_lost_primary_s_own_files_tell_how_far_the_replicas_are_behind(make_cluster: MakeCluster) -> None:
-    """It was not watched, and it cannot be asked: neither while it hangs nor when it is dead."""
+def test_replica_lag_is_read_from_the_wal_of_a_frozen_or_killed_primary(make_cluster: MakeCluster) -> None:
+    """No failure detector recorded the primary's LSN, and a frozen or dead primary cannot be queried."""
     cluster = make_cluster(replicas=1)
     options = ("--name", cluster.name, "--provider", cluster.provider)
     pg1 = cluster.node("pg1")
@@ -155,7 +155,7 @@ def test_a_lost_primary_s_own_files_tell_how_far_the_replicas_are_behind(make_cl
     cluster.wait_streaming(20)
 
 
-def test_back_in_the_cluster_commits_wait_for_no_more_replicas_than_stream(own_cluster: Cluster) -> None:
+def test_rejoin_caps_the_sync_quorum_at_the_number_of_streaming_replicas(own_cluster: Cluster) -> None:
     """pg2 cannot follow while its replay is paused: ANY 2 of one would hang the new primary."""
     cluster = own_cluster
     cluster.synchronous("ANY", 2, "on", deadline_s=20)
@@ -177,7 +177,7 @@ def test_back_in_the_cluster_commits_wait_for_no_more_replicas_than_stream(own_c
 
 
 def test_a_replica_with_more_wal_than_the_new_primary_does_not_hang_the_failover(own_cluster: Cluster) -> None:
-    """Nothing waits for it, neither the repointing nor the new primary's commits; what brings it back is said."""
+    """Neither repointing nor the new primary's commits wait for that replica, and a rejoin is advised."""
     cluster = own_cluster
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     faults.stop_receiving(cluster.node("pg2"))
@@ -191,8 +191,8 @@ def test_a_replica_with_more_wal_than_the_new_primary_does_not_hang_the_failover
     policy = Policy(accept_data_loss=True, priorities={"pg3": 0})
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"), policy)) as steps:
         assert steps.run().name == "pg2"
-    assert steps.left_behind["pg3"].remedy == cluster.remedy("rejoin", "takes them back", node="pg3")
-    # Connected to pg2, it would report its own WAL, and so confirm commits that it has not.
+    assert steps.left_behind["pg3"].remedy == cluster.remedy("rejoin", "rewinds it", node="pg3")
+    # Connected to pg2, it would report its own WAL, and so acknowledge commits that it does not have.
     assert (
         f"port={cluster.node('pg2').port}" not in cluster.node("pg3").settings(["primary_conninfo"])["primary_conninfo"]
     )
@@ -203,7 +203,7 @@ def test_a_replica_with_more_wal_than_the_new_primary_does_not_hang_the_failover
     cluster.wait_streaming(20)
 
 
-def test_fenced_and_started_it_is_no_second_primary_and_the_next_step_is_named(make_cluster: MakeCluster) -> None:
+def test_fenced_primary_restarts_as_a_replica_and_up_advises_failover(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     faults.inject(cluster.node("pg1"), "kill")
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"))) as steps:
@@ -213,12 +213,12 @@ def test_fenced_and_started_it_is_no_second_primary_and_the_next_step_is_named(m
     assert done.exit_code == 2
     assert "`labkit failover --name own`" in done.stderr
     assert cluster.roles() == {"pg1": "replica", "pg2": "replica"}
-    told = json.loads(on_own("failover", "--json").stdout)
-    assert (told["old"], told["primary"], told["left_behind"]) == ("pg1", "pg2", {})
-    assert list(told["took_ms"]) == ["survey", "decide", "preflight", "fence", "promote", "repair", "repoint"]
-    assert [row["node"] for row in told["decision"]] == ["pg2"]
-    told = json.loads(on_own("rejoin", "pg1", "--json").stdout)
-    assert told == {
+    result = json.loads(on_own("failover", "--json").stdout)
+    assert (result["old"], result["primary"], result["left_behind"]) == ("pg1", "pg2", {})
+    assert list(result["took_ms"]) == ["survey", "decide", "preflight", "fence", "promote", "repair", "repoint"]
+    assert [row["node"] for row in result["decision"]] == ["pg2"]
+    result = json.loads(on_own("rejoin", "pg1", "--json").stdout)
+    assert result == {
         "node": "pg1",
         "primary": "pg2",
         "how": "pg_rewind",

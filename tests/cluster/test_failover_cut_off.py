@@ -1,4 +1,4 @@
-"""Failovers that are interrupted, between two steps and inside every step: status names them, the next continues."""
+"""Failovers interrupted between and inside steps: `status` reports them, and the next failover resumes them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from labkit.results.event_types import build_event
 pytestmark = pytest.mark.usefixtures("small_clusters")
 STEPS = ("survey", "decide", "preflight", "fence", "promote_called", "promote", "repair", "route", "repoint")
 PAUSED = "survey, one receiver stopped"  # only while the primary hangs
-EndInside = Callable[[str, signal.Signals], None]
+InterruptAt = Callable[[str, signal.Signals], None]
 SERVE = "import failover_cut_off, labkit.cli.failovers; failover_cut_off.serve()"
 """The commands are imported before the first fork, and not again in every process."""
 
@@ -46,8 +46,8 @@ def problem() -> str:
 
 
 @pytest.fixture(scope="module")
-def end_inside(lab_data: Path) -> Iterator[EndInside]:
-    """`labkit failover` in a process of its own, ended inside a step."""
+def interrupt_at(lab_data: Path) -> Iterator[InterruptAt]:
+    """Yield a function that runs `labkit failover` or `rejoin` in a child process and signals it inside a step."""
     assert paths.data() == lab_data
     command, folder = [sys.executable, "-c", SERVE], Path(failover_cut_off.__file__).parent
     with subprocess.Popen(command, cwd=folder, text=True, stdin=PIPE, stdout=PIPE, bufsize=1) as forking:
@@ -81,13 +81,13 @@ def primaries(cluster: Cluster) -> list[str]:
 
 
 def is_free(cluster: Cluster) -> bool:
-    """Whether the next failover is let in; raises if not."""
+    """Return True if the failover lock can be taken, and raise otherwise."""
     with journal.failover_lock(cluster):
         return True
 
 
-def test_interrupted_between_any_two_steps_the_next_one_goes_on(own_cluster: Cluster) -> None:
-    """One failover, cut off once after each of its steps; each attempt but the last ends at the step it is told to."""
+def test_failover_interrupted_after_any_step_can_be_resumed(own_cluster: Cluster) -> None:
+    """The same failover is interrupted once after each step, and the last attempt completes it."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     faults.inject(old, "kill")
@@ -106,27 +106,27 @@ def test_interrupted_between_any_two_steps_the_next_one_goes_on(own_cluster: Clu
             pytest.fail(f"it was not interrupted at {last}")
         assert "failover from pg1" in problem()
         assert len([role for role in cluster.roles().values() if role == "primary"]) <= 1
-    told: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
 
-    def tell(kind: str, **details: object) -> None:
-        told[kind] = build_event(kind, **details).describe()
+    def record_event(kind: str, **details: object) -> None:
+        descriptions[kind] = build_event(kind, **details).describe()
 
-    with contextlib.closing(FailoverSteps(cluster, old, log=tell)) as failover:
+    with contextlib.closing(FailoverSteps(cluster, old, log=record_event)) as failover:
         new = failover.run()
     assert cluster.primary() is new
     assert advised_commands() == ["labkit rejoin pg1 --name own"]
     with new.session() as connection:
         names = sql.settings(connection, ["synchronous_standby_names"])["synchronous_standby_names"]
     assert names == "ANY 1 (pg3, pg1)"
-    assert told["decide"].startswith("pg2, promoted before")
-    assert "primary already" in told["preflight"]
-    assert all(part in told["repair"] for part in ("nothing", names, "synchronous_commit = on"))
+    assert descriptions["decide"].startswith("pg2, promoted before")
+    assert "primary already" in descriptions["preflight"]
+    assert all(part in descriptions["repair"] for part in ("nothing", names, "synchronous_commit = on"))
 
 
-def test_ended_inside_every_step_it_is_described_and_the_next_one_goes_on(
-    own_cluster: Cluster, end_inside: EndInside
+def test_failover_killed_inside_any_step_is_reported_by_status_and_resumed(
+    own_cluster: Cluster, interrupt_at: InterruptAt
 ) -> None:
-    """One failover, ended at each place by Ctrl-C or SIGTERM, in turn, and by kill -9; the last attempt ends it."""
+    """The same failover gets SIGINT or SIGTERM, and then SIGKILL, at each place. The last attempt completes it."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     faults.inject(old, "kill")
@@ -135,12 +135,12 @@ def test_ended_inside_every_step_it_is_described_and_the_next_one_goes_on(
         if place == PAUSED:
             continue
         for by in (signal.SIGKILL,) if place == "promote, asked" else (next(interrupts), signal.SIGKILL):
-            end_inside(place, by)
-            said = problem()
-            assert "failover from pg1" in said
-            assert place.split(",")[0] in said.split("step ")[1], place
-            assert "`labkit failover --name own`" in said
-            assert ("pg1 is fenced" in said) == (list(failover_cut_off.PLACES).index(place) >= 4), place
+            interrupt_at(place, by)
+            reported = problem()
+            assert "failover from pg1" in reported
+            assert place.split(",")[0] in reported.split("step ")[1], place
+            assert "`labkit failover --name own`" in reported
+            assert ("pg1 is fenced" in reported) == (list(failover_cut_off.PLACES).index(place) >= 4), place
             assert len(primaries(cluster)) <= 1, place
             assert is_free(cluster)
     done = on_own("failover")
@@ -155,18 +155,18 @@ def test_ended_inside_every_step_it_is_described_and_the_next_one_goes_on(
         connection.execute("CREATE TABLE after ()")
 
 
-def test_a_rejoin_ended_anywhere_can_be_begun_again_and_forgets_no_promise(
-    make_cluster: MakeCluster, end_inside: EndInside
+def test_rejoin_killed_at_any_point_can_be_repeated_and_restores_sync_replication(
+    make_cluster: MakeCluster, interrupt_at: InterruptAt
 ) -> None:
-    """Only the files of the old primary say that commits waited for a replica, and a rejoin replaces them."""
+    """Only the old primary's files record the synchronous replication setting, and a rejoin replaces them."""
     cluster = make_cluster(replicas=1)
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     faults.stop_receiving(cluster.node("pg2"))
-    write_wal(cluster.node("pg1"), 1)  # without WAL of its own there is nothing to take back
+    write_wal(cluster.node("pg1"), 1)  # without WAL of its own there is nothing to rewind
     faults.inject(cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
-    for place in failover_cut_off.RETURNING:
-        end_inside(place, signal.SIGKILL)
+    for place in failover_cut_off.REJOIN_PLACES:
+        interrupt_at(place, signal.SIGKILL)
         assert "rejoin of pg1" in problem(), place
         assert advised_commands() == ["labkit rejoin pg1 --name own"], place
         assert cluster.primary().name == "pg2"
@@ -179,10 +179,12 @@ def test_a_rejoin_ended_anywhere_can_be_begun_again_and_forgets_no_promise(
 
 
 @pytest.mark.parametrize("place", ["fence, not marked", "promote, asked"])
-def test_given_up_nothing_is_left_of_it(own_cluster: Cluster, end_inside: EndInside, place: str) -> None:
-    """down --purge after kill -9: no process, no file, no note that a new cluster of that name would take for its."""
+def test_purge_after_a_killed_failover_leaves_no_process_file_or_journal(
+    own_cluster: Cluster, interrupt_at: InterruptAt, place: str
+) -> None:
+    """No journal may remain, because a new cluster of the same name would take it for its own."""
     faults.inject(own_cluster.node("pg1"), "kill")
-    end_inside(place, signal.SIGKILL)
+    interrupt_at(place, signal.SIGKILL)
     done = on_own("down", "--purge")
     assert "removed" in done.output
     assert not (paths.clusters() / "own").exists()
@@ -193,26 +195,26 @@ def test_given_up_nothing_is_left_of_it(own_cluster: Cluster, end_inside: EndIns
     assert problem() == "None"
 
 
-def test_cut_off_while_the_primary_hung_its_replicas_follow_it_once_it_goes_on(
-    own_cluster: Cluster, end_inside: EndInside
+def test_replicas_follow_a_resumed_primary_after_a_killed_or_refused_failover(
+    own_cluster: Cluster, interrupt_at: InterruptAt
 ) -> None:
-    """A hanging primary's replicas are told to receive nothing; neither a refusal nor a kill -9 may leave it so."""
+    """The survey detaches a hanging primary's replicas. Neither a refusal nor SIGKILL may leave them detached."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     control = old.control
     assert isinstance(control, Killable)
     faults.inject(old, "pause")
-    end_inside(PAUSED, signal.SIGKILL)
+    interrupt_at(PAUSED, signal.SIGKILL)
     assert cluster.node("pg2").settings(["primary_conninfo"]) == {"primary_conninfo": ""}
     control.resume()
     done = on_own("failover")
     assert done.exit_code == 0, done.output
-    assert "given up" in done.stdout
+    assert "aborted" in done.stdout
     assert problem() == "None"
     cluster.wait_streaming(20)
     assert cluster.primary() is old
 
     faults.inject(old, "pause")
-    end_inside(PAUSED, signal.SIGKILL)
+    interrupt_at(PAUSED, signal.SIGKILL)
     for node in (cluster.node("pg2"), cluster.node("pg3")):
         with node.session() as connection:
             connection.execute("SELECT pg_wal_replay_pause()")
@@ -226,7 +228,7 @@ def test_cut_off_while_the_primary_hung_its_replicas_follow_it_once_it_goes_on(
     cluster.wait_streaming(20)
 
 
-def test_what_commits_waited_for_is_not_forgotten_when_cut_off(own_cluster: Cluster) -> None:
+def test_resumed_failover_remembers_the_sync_replication_setting(own_cluster: Cluster) -> None:
     """Without hold_writes the new primary waits for no replica for a while, although commits waited for one before."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
@@ -247,8 +249,8 @@ def test_what_commits_waited_for_is_not_forgotten_when_cut_off(own_cluster: Clus
     assert failover.replication == Replication("ANY", 1, "on")
 
 
-def test_it_goes_on_beside_a_replica_whose_replay_stands_still(own_cluster: Cluster) -> None:
-    """That one streams from the new primary already, and cannot be told to stop."""
+def test_resumed_failover_leaves_behind_a_replica_whose_replay_is_paused(own_cluster: Cluster) -> None:
+    """The paused replica already streams from the new primary, and its WAL receiver cannot be stopped."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     faults.inject(old, "kill")
 

@@ -1,4 +1,4 @@
-"""What a failover must not rely on: an unknown position, old settings, a server that merely answers."""
+"""Failover with unreliable evidence: an unknown WAL position, stale settings, or hanging servers."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from labkit.ha.failover.failure_detector import FailureDetector
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
 
-def tell(node: Node, **settings: str) -> None:
+def configure(node: Node, **settings: str) -> None:
     with node.session() as connection:
         sql.configure(connection, settings)
 
 
-def test_a_primary_that_was_promoted_a_moment_ago_tells_how_far_its_replica_is_behind(own_cluster: Cluster) -> None:
-    """Its control file still names the timeline of before: the checkpoint after the promotion has not ended."""
+def test_replica_lag_is_read_from_the_wal_of_a_recently_promoted_primary(own_cluster: Cluster) -> None:
+    """pg_control still has the previous timeline, because the checkpoint after the promotion has not finished."""
     pg2, pg3 = own_cluster.node("pg2"), own_cluster.node("pg3")
     faults.inject(own_cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
@@ -43,7 +43,7 @@ def test_a_primary_that_was_promoted_a_moment_ago_tells_how_far_its_replica_is_b
     assert pg3.role() == "replica"
 
 
-def test_the_lag_is_unknown_when_commits_waited_for_no_replica_and_the_primary_s_disk_is_lost(
+def test_async_failover_is_refused_when_a_lost_disk_leaves_the_lag_unknown(
     own_cluster: Cluster,
 ) -> None:
     control = own_cluster.node("pg1").control
@@ -60,7 +60,7 @@ def test_the_lag_is_unknown_when_commits_waited_for_no_replica_and_the_primary_s
     assert "data marked" not in done.output
 
 
-def test_a_survivor_that_missed_a_change_does_not_say_what_commits_waited_for(own_cluster: Cluster) -> None:
+def test_stale_sync_setting_on_a_surviving_replica_is_not_trusted(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     pg2.control.stop("fast")
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
@@ -75,7 +75,7 @@ def test_a_survivor_that_missed_a_change_does_not_say_what_commits_waited_for(ow
     done = on_own("failover", "--old", "pg1")
     assert done.exit_code == 2
     assert "quorum cannot" in done.stderr
-    assert "pg3 does not answer" in done.stderr
+    assert "pg3 does not respond" in done.stderr
     assert pg2.role() == "replica"
 
 
@@ -97,7 +97,7 @@ def test_a_survivor_that_hangs_after_the_loss_is_surveyed_as_unresponsive(own_cl
                 steps.decide()
 
 
-def test_one_replica_that_hangs_keeps_nothing_else_from_being_set_or_rejoined(make_cluster: MakeCluster) -> None:
+def test_hanging_replica_does_not_block_configuration_failover_or_rejoin(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=3)
     pg1, _, pg3, pg4 = cluster.nodes
     with paused(pg4):
@@ -115,23 +115,23 @@ def test_one_replica_that_hangs_keeps_nothing_else_from_being_set_or_rejoined(ma
         assert {row["application_name"] for row in sql.stat_replication(connection)} == {"pg1", pg3.name, "pg4"}
 
 
-def test_two_primaries_become_one_again_with_the_command_that_the_message_names(own_cluster: Cluster) -> None:
+def test_status_advises_a_rejoin_that_resolves_split_brain(own_cluster: Cluster) -> None:
     with own_cluster.node("pg2").session() as connection:
         connection.execute("SELECT pg_promote()")
-    said = on_own("status").output
-    assert "than one primary" in said
-    assert "`labkit rejoin pg1 --name own`" in said
+    message = on_own("status").output
+    assert "than one primary" in message
+    assert "`labkit rejoin pg1 --name own`" in message
     done = on_own("rejoin", "pg1")
     assert done.exit_code == 0, done.output
     assert own_cluster.primary().name == "pg2"
 
 
-def test_a_node_that_answers_is_not_failed_over_from_by_the_library_either(cluster: Cluster) -> None:
+def test_failover_steps_refuse_to_fail_over_from_a_responsive_node(cluster: Cluster) -> None:
     pids = {node.name: node.control.describe()["pid"] for node in cluster.nodes}
-    for name, said in (("pg1", "as the primary"), ("pg2", "is a replica")):
+    for name, message in (("pg1", "as the primary"), ("pg2", "is a replica")):
         with (
             contextlib.closing(FailoverSteps(cluster, cluster.node(name))) as steps,
-            pytest.raises(ClusterError, match=said),
+            pytest.raises(ClusterError, match=message),
         ):
             steps.run()
     assert {node.name: node.control.describe()["pid"] for node in cluster.nodes} == pids
@@ -142,20 +142,20 @@ def test_a_second_rejoin_is_refused_while_one_runs(cluster: Cluster) -> None:
     with journal.failover_lock(cluster):
         done = invoke("rejoin", "pg2", "--name", cluster.name)
     assert done.exit_code == 2
-    assert "under way" in done.stderr
+    assert "in progress" in done.stderr
 
 
-def test_what_was_raised_by_a_rejoin_is_said(own_cluster: Cluster) -> None:
+def test_rejoin_reports_the_sync_setting_before_and_after_restoring_it(own_cluster: Cluster) -> None:
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     faults.inject(own_cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
     for node in ("pg2", "pg3"):
-        tell(own_cluster.node(node), synchronous_standby_names="", synchronous_commit="local")
+        configure(own_cluster.node(node), synchronous_standby_names="", synchronous_commit="local")
     assert re.search("is ANY 1, on.*was async, local", on_own("rejoin", "pg1").output)
 
 
-def test_up_starts_as_many_as_there_are(make_cluster: MakeCluster) -> None:
-    """Not the two replicas of a new cluster."""
+def test_up_keeps_the_replica_count_of_an_existing_cluster(make_cluster: MakeCluster) -> None:
+    """`up` does not apply the default of two replicas."""
     cluster = make_cluster(replicas=1)
     assert on_own("down").exit_code == 0
     assert "`labkit up --name own` starts it" in on_own("status").output
@@ -176,30 +176,30 @@ def to_pg3(own_cluster: Cluster) -> Iterator[FailoverSteps]:
 
 
 @contextlib.contextmanager
-def impatient(seconds: float) -> Iterator[None]:
-    """Steps give up on a connection after so long."""
+def step_timeout(seconds: float) -> Iterator[None]:
+    """Make failover steps time out on a connection after `seconds`."""
     with mock.patch("labkit.ha.failover.steps._STEP_GRACE_S", seconds - Policy.deadline_s):
         yield
 
 
-def test_a_step_that_is_slow_for_another_reason_keeps_its_connections(to_pg3: FailoverSteps) -> None:
-    """As a fence is on a busy Docker engine."""
-    with impatient(0.5), mock.patch("labkit.ha.failover.fencing.kill_server", side_effect=lambda _: time.sleep(1)):
+def test_slow_fence_does_not_time_out_healthy_connections(to_pg3: FailoverSteps) -> None:
+    """Fencing can be this slow on a busy Docker engine."""
+    with step_timeout(0.5), mock.patch("labkit.ha.failover.fencing.kill_server", side_effect=lambda _: time.sleep(1)):
         to_pg3.fence()
     assert to_pg3.promote().role() == "primary"
 
 
-def test_a_new_primary_that_hangs_is_named_though_a_replica_died_before(to_pg3: FailoverSteps) -> None:
+def test_timeout_names_the_hanging_new_primary_and_not_a_dead_replica(to_pg3: FailoverSteps) -> None:
     to_pg3.fence()
     faults.inject(to_pg3.cluster.node("pg2"), "kill")
-    with paused(to_pg3.promote()), impatient(1), pytest.raises(WaitTimeout, match="pg3: timed out after 1 s"):
+    with paused(to_pg3.promote()), step_timeout(1), pytest.raises(WaitTimeout, match="pg3: timed out after 1 s"):
         to_pg3.repair()
 
 
-def test_no_replica_is_blamed_for_a_new_primary_that_hangs(to_pg3: FailoverSteps) -> None:
+def test_hanging_new_primary_does_not_mark_replicas_as_left_behind(to_pg3: FailoverSteps) -> None:
     to_pg3.fence()
     new = to_pg3.promote()
     to_pg3.repair()
-    with paused(new), impatient(4), pytest.raises(WaitTimeout, match="pg3: timed out after 4 s"):
+    with paused(new), step_timeout(4), pytest.raises(WaitTimeout, match="pg3: timed out after 4 s"):
         to_pg3.repoint()
     assert to_pg3.left_behind == {}

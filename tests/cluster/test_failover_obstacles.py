@@ -73,7 +73,7 @@ def test_commits_made_while_a_setting_was_lowered_are_reported_as_lost(pair, nam
     assert name in result["unproven"]
 
 
-def test_a_watched_primary_is_not_trusted_for_its_last_setting_either(pair):
+def test_loss_after_a_lowered_setting_is_reported_with_a_failure_detector_too(pair):
     pg1, pg2 = pair.nodes
     commit_while_lowered(pair)
     with FailureDetector(pg1) as watch:
@@ -85,7 +85,7 @@ def test_a_watched_primary_is_not_trusted_for_its_last_setting_either(pair):
     assert steps.decision.loss.commits == 5
 
 
-def test_an_interrupted_failover_still_reports_these_commits(pair):
+def test_resumed_failover_reports_commits_lost_under_a_lowered_setting(pair):
     pg1, pg2 = pair.nodes
     commit_while_lowered(pair)
     pg1.kill()
@@ -96,7 +96,7 @@ def test_an_interrupted_failover_still_reports_these_commits(pair):
     assert as_json("failover")["lost"]["commits"] == 5
 
 
-def test_a_setting_that_was_changed_during_a_restart_does_not_cover_earlier_commits(pair):
+def test_commits_made_before_a_restart_enabled_sync_replication_count_as_lost(pair):
     pg1, pg2 = pair.nodes
     pg2.stop()
     for value, rows_to_commit in (("", 5), ("ANY 1 (pg2)", 0)):
@@ -156,7 +156,7 @@ def test_a_commit_that_still_waited_for_its_replica_is_not_reported_as_lost(pair
     assert (result["lost"], result["unconfirmed"]["commits"]) == (None, 1)
 
 
-def test_a_statement_that_keeps_the_lower_level_gets_a_warning(own_cluster, caplog):
+def test_enabling_sync_replication_warns_of_statements_still_at_the_lower_level(own_cluster, caplog):
     primary = own_cluster.primary()
     configure(primary, "synchronous_commit", "off")
     with contextlib.closing(primary.connect()) as slow:
@@ -187,7 +187,7 @@ def blocking_reader(cluster, replica, fault="kill"):
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-def test_the_replica_that_has_replayed_more_is_promoted_and_commits_do_not_wait_for_the_blocked_one(own_cluster, fault):
+def test_failover_prefers_the_replica_whose_replay_is_not_blocked(own_cluster, fault):
     own_cluster.synchronous("ANY 1")
     with blocking_reader(own_cluster, own_cluster.node("pg2"), fault) as pid:
         result = as_json("failover")
@@ -197,7 +197,7 @@ def test_the_replica_that_has_replayed_more_is_promoted_and_commits_do_not_wait_
     own_cluster.node("pg2").repoint(own_cluster.node("pg3"))
 
 
-def test_the_choice_stands_when_the_other_replica_catches_up_before_the_fence(own_cluster):
+def test_candidate_is_kept_when_the_other_replica_catches_up_before_the_fence(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     with contextlib.ExitStack() as stack:
         with blocking_reader(own_cluster, pg2, "pause"):
@@ -273,7 +273,7 @@ def test_a_candidate_that_crashed_stays_a_replica_and_can_rejoin(own_cluster):
     assert {lag.name: lag.state for lag in own_cluster.lag()}["pg2"] == "streaming"
 
 
-def test_a_failover_that_is_interrupted_after_the_crash_goes_on_with_the_next_replica(own_cluster):
+def test_failover_interrupted_after_a_candidate_crash_resumes_with_the_next_replica(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     break_promotion(pg2)
     pg1.stop()
@@ -290,7 +290,7 @@ def test_a_switchover_warns_of_a_candidate_that_crashed(own_cluster, caplog):
     assert "pg2: the promotion failed" in caplog.text
 
 
-def test_after_a_crash_no_replica_is_promoted_that_would_lose_commits(own_cluster):
+def test_failover_after_a_candidate_crash_refuses_a_replica_that_would_lose_commits(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY 1")
     faults.stop_receiving(pg3)
@@ -324,7 +324,7 @@ def test_status_counts_the_commits_that_only_each_of_two_primaries_has(own_clust
     assert rows(own_cluster.primary(), "acknowledged") == 3
 
 
-def test_status_says_that_commits_hang_after_a_manual_promotion(own_cluster):
+def test_status_reports_hanging_commits_after_a_manual_promotion(own_cluster):
     own_cluster.synchronous("ANY 1")
     own_cluster.node("pg1").stop()
     own_cluster.node("pg2").promote()
@@ -342,7 +342,7 @@ def test_status_advises_no_failover_for_a_replica_that_lost_its_data(pair):
     assert "labkit failover" not in as_json("status")[0]["problem"]
 
 
-def test_a_cascading_replica_is_streaming(own_cluster):
+def test_cascading_replica_is_reported_as_streaming(own_cluster):
     _, pg2, pg3 = own_cluster.nodes
     with pg2.session() as source, pg3.session() as connection:
         pg3.follow(pg2, connection, source)
