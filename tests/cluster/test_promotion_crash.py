@@ -1,4 +1,4 @@
-"""The promotion that crashes, on real servers: every set-up with its message, its reason, the warning, the repair."""
+"""Promotion crashes on real servers: for each cause, the error, the preflight warning and the repair."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ ORIGINAL = [
 
 
 @pytest.mark.timeout(240)
-def test_every_set_up_is_foreseen_crashes_is_explained_and_repaired(each_provider: Provider) -> None:
-    """All of them on plain processes; in containers the bind mount, which is made while one runs and repaired after."""
+def test_each_promotion_crash_cause_is_predicted_reproduced_and_repaired(each_provider: Provider) -> None:
+    """Embedded servers try every cause. Containers try only the bind mount, made live and repaired afterwards."""
     causes = CAUSES if each_provider.name == "embedded" else ("mounted",)
     asked = {"provider": each_provider.name, "cluster": "crash-test", "causes": ",".join(causes)}
     run = promotion_crash(PromotionCrash.build(asked))

@@ -1,4 +1,4 @@
-"""Other projects' pytest with labkit's plugin, and what a temporary cluster leaves behind: nothing."""
+"""labkit's pytest plugin as other projects use it, and the cleanup of temporary clusters."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from labkit.clusters.system import external_commands, processes
 from labkit.clusters.waiting import wait_until
 from labkit.ha import leases
 
-# Of the plugins that lie around, only xdist and labkit's are wanted.
+# Of the installed plugins, only xdist and labkit's are wanted.
 UNWANTED = ("schemathesis", "faker", "locust", "anyio", "hypothesispytest", "platformdirs")
 PYTEST = [sys.executable, "-m", "pytest", "-q", *(f"-pno:{name}" for name in UNWANTED)]
 FAILING = """
 import logging, os, sys, warnings, freezegun, labkit, psycopg, pytest
 
-def test_little_is_loaded(postgres_cluster):
+def test_heavy_modules_are_not_imported(postgres_cluster):
     assert not {"pandas", "matplotlib"} & sys.modules.keys()
     assert len(postgres_cluster.nodes) == 1
     assert postgres_cluster.primary().settings(["work_mem"]) == {"work_mem": "5MB"}
@@ -40,7 +40,7 @@ def test_deadlines_pass_while_time_is_frozen(postgres_cluster):
         postgres_cluster.primary().wait_ready(0.05, database="missing")
     assert "pandas" not in sys.modules
 
-def test_the_application_tells_its_url(postgres_cluster):
+def test_the_application_logs_its_url(postgres_cluster):
     warnings.warn(f"no {postgres_cluster.url}")
     logging.warning("no %s", postgres_cluster.url)
     pytest.xfail(f"no {postgres_cluster.url}")
@@ -59,14 +59,14 @@ def seeded(postgres_session_cluster):
     tables(postgres_session_cluster, "of_the_class")
 
 class TestSnapshots:
-    def test_one_of_its_own(self, seeded, postgres_cluster):
+    def test_takes_its_own_snapshot(self, seeded, postgres_cluster):
         assert tables(postgres_cluster, "of_a_test") == {"of_the_class"}
 
-    def test_that_has_ended(self, seeded, postgres_session_cluster):
+    def test_previous_test_snapshot_is_dropped(self, seeded, postgres_session_cluster):
         assert tables(postgres_session_cluster) == {"of_the_class"}
         postgres_session_cluster.primary().kill()
 
-def test_that_of_the_class_has_ended(postgres_session_cluster):
+def test_class_snapshot_is_dropped(postgres_session_cluster):
     assert tables(postgres_session_cluster) == set()
 
 def test_a_driver_fails(postgres_cluster):
@@ -101,7 +101,7 @@ with labkit.cluster(replicas=0) as cluster:
 
 
 def left_in(data: Path) -> list[object]:
-    """The servers that run in a data folder, and all that lies among its clusters."""
+    """Return the processes running in a data folder, and the files left in its `clusters` folder."""
     return [*processes.find_in_folder(data), *(data / "clusters").iterdir()]
 
 
@@ -120,27 +120,27 @@ def run_pytest(folder: Path, *arguments: str) -> str:
     return subprocess.run([*PYTEST, *arguments], cwd=folder, capture_output=True, text=True, timeout=200).stdout
 
 
-def test_a_project_that_uses_no_fixture_loads_nothing_of_labkit(tmp_path: Path) -> None:
+def test_plugin_imports_labkit_lazily_and_reports_invalid_options(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "import sys\ndef test_it():\n"
         "    assert {'pytest_labkit', 'labkit', 'psycopg', 'pandas'} & sys.modules.keys() == {'pytest_labkit'}\n"
         "def test_options(postgres_cluster): pass\n"
     )
-    said = run_pytest(tmp_path, "-o", "labkit_replicas=two", "-o", "labkit_settings=work_mem")
-    assert "1 passed, 1 error" in said, said
-    assert "whole number" in said
-    assert "NAME = VALUE" in said
+    output = run_pytest(tmp_path, "-o", "labkit_replicas=two", "-o", "labkit_settings=work_mem")
+    assert "1 passed, 1 error" in output, output
+    assert "whole number" in output
+    assert "NAME = VALUE" in output
 
 
-def test_failures_show_no_password_and_nothing_stays(tmp_path: Path, empty_data: Path) -> None:
+def test_failure_reports_hide_passwords_and_no_cluster_remains(tmp_path: Path, empty_data: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILING)
     options = ["-o", "labkit_replicas=0", "-o", "labkit_settings=work_mem = '5MB'"]
-    said = run_pytest(tmp_path, *options, "--showlocals", "--junitxml=report.xml", "-rx", "--log-cli-level=WARNING")
-    assert "2 failed, 6 passed, 1 xfailed" in said, said
-    assert "labkit_app:***@" in said
-    said += (tmp_path / "report.xml").read_text()
+    output = run_pytest(tmp_path, *options, "--showlocals", "--junitxml=report.xml", "-rx", "--log-cli-level=WARNING")
+    assert "2 failed, 6 passed, 1 xfailed" in output, output
+    assert "labkit_app:***@" in output
+    output += (tmp_path / "report.xml").read_text()
     for password in (tmp_path / "passwords").read_text().split():
-        assert not re.search(f"{password[:8]}|{password[-8:]}", said)
+        assert not re.search(f"{password[:8]}|{password[-8:]}", output)
     assert left_in(empty_data) == []
     assert not (tmp_path / "clusters").exists()
 
@@ -148,33 +148,37 @@ def test_failures_show_no_password_and_nothing_stays(tmp_path: Path, empty_data:
 @pytest.mark.long
 def test_the_example_project_passes(tmp_path: Path, empty_data: Path) -> None:
     """Under xdist; the other tests of this file run pytest without it."""
-    said = run_pytest(shutil.copytree(paths.home() / "examples" / "shop", tmp_path / "shop"), "-n", "2")
-    assert re.search(r"^5 passed in", said, re.MULTILINE), said
+    output = run_pytest(shutil.copytree(paths.home() / "examples" / "shop", tmp_path / "shop"), "-n", "2")
+    assert re.search(r"^5 passed in", output, re.MULTILINE), output
     assert left_in(empty_data) == []
 
 
-@pytest.mark.parametrize("with_its_guard", [False, True])
-def test_nothing_stays_of_a_process_that_is_killed(empty_data: Path, with_its_guard: bool) -> None:
+@pytest.mark.parametrize("kill_guard", [False, True])
+def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: Path, kill_guard: bool) -> None:
     with subprocess.Popen([sys.executable, "-c", WAITING], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as user:
         assert user.stdout is not None
         segment = int(user.stdout.readline())
         assert segment in shared_memory_segments()
         started = psutil.Process(user.pid).children()
-        with leases.reserve_temporary("embedded", leases.unique_name()):  # one beside it takes nothing away
+        with leases.reserve_temporary(
+            "embedded", leases.unique_name()
+        ):  # a concurrent lease must not remove the cluster
             assert all(process.is_running() for process in started)
-        if with_its_guard:
+        if kill_guard:
             (guard,) = (process for process in started if "labkit-guard" in process.cmdline())
             os.kill(guard.pid, signal.SIGKILL)
         user.kill()
         user.wait()
-        if with_its_guard:
-            with leases.reserve_temporary("embedded", leases.unique_name()):  # the next one clears it away
+        if kill_guard:
+            with leases.reserve_temporary(
+                "embedded", leases.unique_name()
+            ):  # the next lease removes the orphaned cluster
                 pass
         wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")
         wait_until(lambda: segment not in shared_memory_segments(), 30, "its shared memory to be freed")
 
 
-def test_bad_input_is_said_at_once_and_nothing_is_made(empty_data: Path) -> None:
+def test_invalid_arguments_are_reported_together_and_create_nothing(empty_data: Path) -> None:
     with pytest.raises(labkit.BadInput) as raised, labkit.cluster(9, settings={"port": "1"}):
         pass
     assert len(raised.value.problems) == 2

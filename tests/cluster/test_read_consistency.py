@@ -1,4 +1,4 @@
-"""What users see, on real servers: every anomaly is found where a policy allows it, and none where it rules it out."""
+"""Read consistency on real servers: each anomaly appears under the policies that allow it, and only there."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from labkit.results.store import Run
 NAME = "what-users-see"
 QUICK = {"cluster": NAME, "sessions": 8, "registers": 4, "rounds": 1, "warmup_s": 0.1, "block_s": 0.5}
 QUICK |= {"think_s": 0.01, "bound_ms": 60_000, "timeout_s": 60}  # a busy machine may take seconds to catch up
-CURED: tuple[ReadPolicy, ...] = ("primary-only", "token-skip", "token-wait", "remote-apply")
+CONSISTENT_POLICIES: tuple[ReadPolicy, ...] = ("primary-only", "token-skip", "token-wait", "remote-apply")
 
 
 @contextlib.contextmanager
@@ -79,7 +79,7 @@ def sessions_that_progress(cluster: Cluster, run: Run, generators: GeneratorPool
 def steady_sessions(generators: GeneratorPool) -> Iterator[None]:
     """The runs of this file share a generator, and their blocks outlast a stall of the machine."""
     with mock.patch.multiple(
-        drive, Generators=lambda: contextlib.nullcontext(generators), sessions=sessions_that_progress
+        drive, GeneratorPool=lambda: contextlib.nullcontext(generators), background_sessions=sessions_that_progress
     ):
         yield
 
@@ -94,9 +94,9 @@ def servers(lab_data: Path) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def behind(servers: Cluster) -> Run:
-    """Every policy while a replica receives nothing."""
+    """Run every policy while one replica receives no WAL."""
     del servers
-    policies = ",".join((*CURED, "round-robin", "sticky-replica", "token-any"))
+    policies = ",".join((*CONSISTENT_POLICIES, "round-robin", "sticky-replica", "token-any"))
     return read_consistency(ReadConsistency.build(QUICK | {"scenarios": "replica-behind", "policies": policies}))
 
 
@@ -107,13 +107,13 @@ def seen(run: Run, policy: ReadPolicy) -> set[Anomaly]:
     return {found.anomaly for block in blocks for found in block.found if found.count} - {"long-fork"}
 
 
-def test_who_reads_anywhere_sees_the_past(behind: Run) -> None:
+def test_policies_without_a_guarantee_show_stale_reads_from_a_lagging_replica(behind: Run) -> None:
     assert {"stale-own-write", "older-than-before"} <= seen(behind, "round-robin")
     assert "stale-own-write" in seen(behind, "token-any")  # one replica had replayed the write, another had not
     assert seen(behind, "sticky-replica") == {"stale-own-write"}
 
 
-def test_the_single_requests_give_the_figures_of_the_report(behind: Run) -> None:
+def test_report_percentiles_match_the_per_request_data(behind: Run) -> None:
     right = behind.requests().query("outcome == 'ok'")
     p99_ms = right.groupby(["workload", "arm"], observed=True)["latency_ms"].quantile(0.99)
     for row in behind.table().itertuples():
@@ -123,8 +123,8 @@ def test_the_single_requests_give_the_figures_of_the_report(behind: Run) -> None
     assert set(behind.per_second()["arm"]) == set(behind.table()["arm"])
 
 
-@pytest.mark.parametrize("policy", CURED)
-def test_a_remedy_shows_nothing_that_it_rules_out(behind: Run, policy: ReadPolicy) -> None:
+@pytest.mark.parametrize("policy", CONSISTENT_POLICIES)
+def test_policy_shows_no_anomaly_that_it_rules_out(behind: Run, policy: ReadPolicy) -> None:
     (block,) = (block for block in behind.blocks_of(ConsistencyBlock) if block.policy == policy)
     assert "stale-own-write" in ruled_out_anomalies(block)
     assert not seen(behind, policy) & ruled_out_anomalies(block)
@@ -134,7 +134,7 @@ def test_a_remedy_shows_nothing_that_it_rules_out(behind: Run, policy: ReadPolic
     assert policy != "primary-only" or block.on_primary == 1
 
 
-def test_commits_that_wait_for_every_replica_stand_still_while_one_is_behind(behind: Run) -> None:
+def test_remote_apply_commits_stall_while_a_replica_lags(behind: Run) -> None:
     (block,) = (block for block in behind.blocks_of(ConsistencyBlock) if block.policy == "remote-apply")
     (disturbance,) = block.disturbances
     writes = behind.table("sessions", block=block.block)
@@ -144,7 +144,7 @@ def test_commits_that_wait_for_every_replica_stand_still_while_one_is_behind(beh
     assert pause[ended > disturbance.from_ns].max() > 300_000_000  # the time in which the replica receives nothing
 
 
-def test_a_token_holds_through_every_other_scenario(servers: Cluster) -> None:
+def test_lsn_token_prevents_anomalies_in_replay_pause_replica_crash_and_failover(servers: Cluster) -> None:
     del servers
     kinds = ("replay-held", "replica-dies", "failover")
     values = {"scenarios": ",".join(kinds), "policies": "primary-only,token-skip", "sessions": 4, "registers": 2}
@@ -162,7 +162,7 @@ def test_a_token_holds_through_every_other_scenario(servers: Cluster) -> None:
     assert up_down.find(NAME) is not None
 
 
-def test_policies_are_priced_with_queries_of_ones_own(servers: Cluster, tmp_path: Path) -> None:
+def test_policies_are_measured_with_user_scripts(servers: Cluster, tmp_path: Path) -> None:
     (tmp_path / "tables.sql").write_text("DROP TABLE IF EXISTS notes; CREATE TABLE notes (session int);")
     (tmp_path / "look.sql").write_text("SELECT count(*) FROM notes;\n-- expect rows=1\n\\sleep 20 ms\n")
     (tmp_path / "note.sql").write_text("INSERT INTO notes VALUES (:client_id);\n")
@@ -186,26 +186,28 @@ def test_policies_are_priced_with_queries_of_ones_own(servers: Cluster, tmp_path
         found = connection.execute("SELECT session, count(*) FROM notes GROUP BY session").fetchall()
     acknowledged = run.table("sessions")
     acknowledged = acknowledged[(acknowledged["op"] == "write") & (acknowledged["outcome"] == "ok")]
-    assert dict(found) == pytest.approx(acknowledged["session"].value_counts().to_dict(), abs=2)  # one cut off a block
+    assert dict(found) == pytest.approx(
+        acknowledged["session"].value_counts().to_dict(), abs=2
+    )  # one interrupted per block
 
 
-def test_a_script_that_goes_wrong_is_told_with_its_line(servers: Cluster, tmp_path: Path) -> None:
+def test_script_errors_are_reported_with_their_line_number(servers: Cluster, tmp_path: Path) -> None:
     (tmp_path / "none.sql").write_text("SELECT 1 WHERE :client_id = 0;\n-- expect rows=1\n")
     values = QUICK | {"scenarios": "steady", "policies": "primary-only", "workload": str(tmp_path / "none.sql")}
     run = read_consistency(ReadConsistency.build(values))
     (block,) = run.blocks_of(ConsistencyBlock)
     (wrong,) = block.problems.values()
     assert re.fullmatch(rf"{servers.primary().name}: none\.sql:1: rows = 1 .* 0", wrong)
-    assert block.reads, "of the one session that is answered rightly"
-    (told,) = findings.validity(run)
-    assert "round 1" in told
-    assert told.endswith(wrong)
+    assert block.reads, "the one session with correct responses has reads"
+    (warning,) = findings.validity(run)
+    assert "round 1" in warning
+    assert warning.endswith(wrong)
     (tmp_path / "note.sql").write_text("CREATE TABLE notes ();\n")
     with pytest.raises(BadInput, match=r"note\.sql:1: cannot execute CREATE TABLE"):
         read_consistency(ReadConsistency.build(values | {"workload": str(tmp_path / "note.sql")}))
 
 
-def test_what_the_servers_cannot_do_is_refused_before_there_is_a_run(servers: Cluster) -> None:
+def test_wait_for_lsn_is_rejected_before_postgres_19_without_creating_a_run(servers: Cluster) -> None:
     del servers
     before = list(paths.runs().glob("*/*"))
     with pytest.raises(BadInput, match=r"wait-for-lsn.*PostgreSQL 19"):
@@ -213,17 +215,17 @@ def test_what_the_servers_cannot_do_is_refused_before_there_is_a_run(servers: Cl
     assert list(paths.runs().glob("*/*")) == before
 
 
-def servers_of(cluster: Cluster, folder: Path, user: User = "admin") -> Path:
-    """The file in which LABKIT_ATTACH finds them."""
+def write_attach_file(cluster: Cluster, folder: Path, user: User = "admin") -> Path:
+    """Write the cluster's connection strings to a file for LABKIT_ATTACH, and return its path."""
     names = folder / "servers.yaml"
     names.write_text("".join(f"{node.name}: {node.conninfo(user)}\n" for node in cluster.nodes), encoding="utf-8")
     return names
 
 
-def test_servers_of_others_are_read_and_left_as_they_were(
+def test_attached_servers_are_measured_and_left_unchanged(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("LABKIT_ATTACH", str(servers_of(cluster, tmp_path)))
+    monkeypatch.setenv("LABKIT_ATTACH", str(write_attach_file(cluster, tmp_path)))
     theirs = {"provider": "attach", "scenarios": "steady", "policies": "primary-only,token-wait"}
     run = read_consistency(ReadConsistency.build(QUICK | theirs))
     assert registers.TABLE in capsys.readouterr().out
@@ -239,7 +241,7 @@ def test_servers_of_others_are_read_and_left_as_they_were(
         before = list(paths.runs().glob("*/*"))
         theirs["policies"] = "primary-only,remote-apply"
         try:
-            with pytest.raises(BadInput, match="did not make"):
+            with pytest.raises(BadInput, match="did not create"):
                 read_consistency(ReadConsistency.build(QUICK | theirs))
         finally:
             connection.execute(f"DROP TABLE {registers.TABLE}")
@@ -248,10 +250,10 @@ def test_servers_of_others_are_read_and_left_as_they_were(
         assert list(paths.runs().glob("*/*")) == before
 
 
-def test_registers_that_another_user_left_are_not_replaced(
+def test_register_table_owned_by_another_user_is_not_replaced(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("LABKIT_ATTACH", str(servers_of(cluster, tmp_path, "app")))
+    monkeypatch.setenv("LABKIT_ATTACH", str(write_attach_file(cluster, tmp_path, "app")))
     theirs = AttachProvider().find("theirs")
     assert theirs is not None
     with cluster.primary().session() as connection:

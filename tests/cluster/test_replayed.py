@@ -1,4 +1,4 @@
-"""Positions are recorded through real failovers, and their replay is held against the audit."""
+"""WAL positions are recorded during real failovers, and their replay is compared with the audit."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SMALL = {"cluster": "replayed", "writers": 4, "before_s": 0.6, "behind_s": 0.4, 
 @pytest.mark.long
 @pytest.mark.usefixtures("provider")
 @pytest.mark.parametrize(("mode", "fault"), [("async", "kill-all-behind"), ("ANY 1", "kill-one-behind")])
-def test_the_price_at_the_promotion_is_what_the_audit_finds(mode: str, fault: str) -> None:
+def test_replayed_potential_loss_at_promotion_matches_the_audit(mode: str, fault: str) -> None:
     run = labkit.run_failover(labkit.Failover.build(SMALL | {"mode": mode, "fault": fault, "accept_data_loss": True}))
     assert run.damaged() == []
     (trial,), (shown,) = run.blocks_of(TrialBlock), replay(run).reels
@@ -36,14 +36,16 @@ def test_the_price_at_the_promotion_is_what_the_audit_finds(mode: str, fault: st
         node: PotentialLoss(rows) for node, rows in audited.items()
     }
 
-    of = run_reader.read_failover(run, trial)
-    assert of is not None
-    unaudited = LossEstimator(dataclasses.replace(of, missed={}, lost=None)).potential_losses(trial.times["survey_ns"])
+    record = run_reader.read_failover(run, trial)
+    assert record is not None
+    unaudited = LossEstimator(dataclasses.replace(record, missed={}, lost=None)).potential_losses(
+        trial.times["survey_ns"]
+    )
     for node, rows in audited.items():
         least, most = unaudited[node].least, unaudited[node].most
         assert most is not None
-        assert least <= rows <= most < of.confirmed[trial.old].count_until(trial.promoted_ns), (
-            "positions and ledger alone"
+        assert least <= rows <= most < record.confirmed[trial.old].count_until(trial.promoted_ns), (
+            "bounds from WAL positions and the ledger, without the audit"
         )
 
     if mode == "ANY 1":
@@ -53,20 +55,20 @@ def test_the_price_at_the_promotion_is_what_the_audit_finds(mode: str, fault: st
         assert all(PotentialLoss(0) in prices for prices in both)
 
 
-def test_a_frozen_node_holds_up_neither_the_others_nor_the_end(cluster: Cluster, tmp_path: Path) -> None:
+def test_frozen_node_blocks_neither_position_sampling_nor_recorder_exit(cluster: Cluster, tmp_path: Path) -> None:
     run, frozen = RunStore(tmp_path).create("failover", {}), server(cluster, "pg2")
     recorder = WalPositionRecorder(cluster.nodes, run, 0)
 
-    def wait_for_answers(more: int) -> None:
+    def wait_for_samples(more: int) -> None:
         wanted = recorder.rows + more
-        wait_until(lambda: recorder.rows >= wanted, 30, "more answers")
+        wait_until(lambda: recorder.rows >= wanted, 30, "more samples")
 
     try:
         with recorder:
-            wait_for_answers(30)
+            wait_for_samples(30)
             frozen.pause()
             frozen_ns = run.now_ns()
-            wait_for_answers(20)
+            wait_for_samples(20)
     finally:
         frozen.resume()
     rows = run.table("positions")

@@ -1,4 +1,4 @@
-"""Clusters that repmgr runs: killed in parts and as a whole, switched, rejoined; whom it promotes. One for all."""
+"""Clusters managed by repmgr: failover, rejoin and the choice of candidate. All tests share one cluster."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NAME = "watched"
 SPEC = ManagedSpec(NAME, replicas=3, preset=FASTEST_PRESET)
 MANAGER = RepmgrManager()
 FAILOVER_S = 60.0
-"""At these timings two seconds on an idle machine."""
+"""The deadline. With these timings, a failover takes two seconds on an idle machine."""
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +49,7 @@ def plain(lab_data: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(plain: Cluster) -> RepmgrCluster:
-    """The same, which repmgr took over: whole, whatever the test before did to it."""
+    """The same cluster under repmgr, restored to health after the previous test."""
     assert plain.name == NAME
     return MANAGER.up(SPEC)
 
@@ -58,7 +58,7 @@ def primaries(cluster: RepmgrCluster) -> list[str]:
     return [name for name, role in cluster.roles().items() if role == "primary"]
 
 
-def test_a_killed_server_is_replaced_and_stays_away_until_it_is_rejoined(cluster: RepmgrCluster) -> None:
+def test_killed_primary_is_replaced_and_stays_down_until_rejoined(cluster: RepmgrCluster) -> None:
     assert "before" in seen(cluster.primary())
     cluster.synchronous("ANY", 1, "on")
     old = cluster.primary()
@@ -67,13 +67,17 @@ def test_a_killed_server_is_replaced_and_stays_away_until_it_is_rejoined(cluster
     cluster.inject(ManagedFault.parse("postgres-killed"), old)
     new = another_than(cluster, old.name)
     assert "acknowledged" in seen(new)
-    put(new, "after")  # it waits for a replica, which repmgrd has follow first
+    put(new, "after")  # the commit waits until repmgrd has repointed a replica
 
-    told = cluster.read_failover_log(began_s)
-    assert {said.phase: said.node for said in told} == {"detected": old.name, "elected": new.name, "promoted": new.name}
-    assert [said.at_s for said in told] == sorted(said.at_s for said in told)
-    assert told[-1].at_s - began_s < FAILOVER_S
-    with pytest.raises(WaitTimeout, match=f"{old.name} does not answer"):
+    log = cluster.read_failover_log(began_s)
+    assert {entry.phase: entry.node for entry in log} == {
+        "detected": old.name,
+        "elected": new.name,
+        "promoted": new.name,
+    }
+    assert [entry.at_s for entry in log] == sorted(entry.at_s for entry in log)
+    assert log[-1].at_s - began_s < FAILOVER_S
+    with pytest.raises(WaitTimeout, match=f"{old.name} does not respond"):
         cluster.wait_healthy(1.0)
 
     cluster.rejoin(old.name)
@@ -85,10 +89,10 @@ def test_a_killed_server_is_replaced_and_stays_away_until_it_is_rejoined(cluster
     cluster.synchronous("off")
 
 
-def test_nothing_keeps_an_old_primary_from_coming_back_as_a_second_one(cluster: RepmgrCluster) -> None:
+def test_restarted_old_primary_causes_split_brain_until_rejoined(cluster: RepmgrCluster) -> None:
     old, last = cluster.primary(), cluster.replicas()[-1]
     fault = ManagedFault.parse("node-killed")
-    cluster.agents[last.name].pause()  # nobody tells it to follow the new primary
+    cluster.agents[last.name].pause()  # so that this replica is not repointed to the new primary
     cluster.inject(fault, old)
     new = another_than(cluster, old.name)
     old.control.start()
@@ -106,17 +110,17 @@ def test_nothing_keeps_an_old_primary_from_coming_back_as_a_second_one(cluster: 
 
 
 class TestContract(ManagedContract):
-    """What every manager guarantees."""
+    """The guarantees that all managers share."""
 
 
-def test_it_promotes_whom_the_rule_names(cluster: RepmgrCluster) -> None:
-    """One was held back, one has its replay paused, one the priority 0: the latter two have all WAL.
+def test_repmgr_promotes_the_replica_that_labkit_predicts(cluster: RepmgrCluster) -> None:
+    """One replica lags, one has paused replay, and one has priority 0. The last two have received all WAL.
 
-    `up` brings the old primary back, though that cannot be rewound.
+    `up` brings the old primary back, although it cannot be rewound.
     """
     old = cluster.primary()
     behind, paused, never = cluster.replicas()
-    prefer(cluster, never, 0)
+    set_priority(cluster, never, 0)
     stop_receiving(behind)
     assert cluster.switchover(old.name) == old.name, "it is primary already"
     with pytest.raises(ClusterError, match=r"switchover failed: .*not attached"):
@@ -129,36 +133,36 @@ def test_it_promotes_whom_the_rule_names(cluster: RepmgrCluster) -> None:
     for node in (paused, never):
         wait_until(lambda node=node: (node.lsn().received or 0) >= last, 10, "all WAL to arrive", node)
 
-    found = look(cluster, old, {never.name: 0})
+    found = survey_replicas(cluster, old, {never.name: 0})
     cluster.inject(ManagedFault.parse("node-killed"), old)
     new = another_than(cluster, old.name)
     assert new is paused
     assert decide(found, Replication("off"), last).choices["repmgr"] == new.name
     assert "late" in seen(new), "repmgr resumes the replay"
     assert isinstance(old.control, Repairable)
-    old.control.put("global/pg_control", "")  # it cannot be rewound then, and is copied
+    old.control.put("global/pg_control", "")  # pg_rewind now fails, which forces a base backup
     again = MANAGER.up(SPEC)
     assert again.leader() == new.name
     assert "late" in seen(again.node(old.name))
-    prefer(again, never, 100)
+    set_priority(again, never, 100)
 
 
-def test_it_promotes_nobody_if_most_replicas_are_gone(cluster: RepmgrCluster) -> None:
+def test_repmgr_does_not_promote_without_a_majority_of_replicas(cluster: RepmgrCluster) -> None:
     old = cluster.primary()
     left, *others = cluster.replicas()
     before = len(cluster.agents[left.name].log.read_text())
     for node in (*others, old):
         cluster.inject(ManagedFault.parse("node-killed"), node)
-    found = look(cluster, old, {})
+    found = survey_replicas(cluster, old, {})
     assert decide(found, Replication("off")).choices["repmgr"] is None
-    said = cluster.agents[left.name].log
+    log = cluster.agents[left.name].log
     wait_until(
-        lambda: "unable to reach a qualified majority" in said.read_text()[before:], FAILOVER_S, "repmgrd to give up"
+        lambda: "unable to reach a qualified majority" in log.read_text()[before:], FAILOVER_S, "repmgrd to give up"
     )
     assert left.role() == "replica"
 
 
-def prefer(cluster: RepmgrCluster, node: Node, priority: int) -> None:
+def set_priority(cluster: RepmgrCluster, node: Node, priority: int) -> None:
     with cluster.primary().session(dbname=DATABASE) as connection:
         connection.execute("UPDATE repmgr.nodes SET priority = %s WHERE node_name = %s", (priority, node.name))
     cluster.wait_for_catchup()
@@ -167,8 +171,8 @@ def prefer(cluster: RepmgrCluster, node: Node, priority: int) -> None:
     cluster.wait_healthy(FAILOVER_S)
 
 
-def look(cluster: RepmgrCluster, old: Node, priorities: dict[str, int]) -> list[SurveyedReplica]:
-    """What the replicas have, as labkit's own failover sees it."""
+def survey_replicas(cluster: RepmgrCluster, old: Node, priorities: dict[str, int]) -> list[SurveyedReplica]:
+    """Survey the replicas as the built-in failover does."""
     replicas = [node for node in cluster.nodes if node is not old]
     sessions: survivors.Sessions = {}
     survivors.connect(replicas, sessions)
@@ -180,7 +184,7 @@ def look(cluster: RepmgrCluster, old: Node, priorities: dict[str, int]) -> list[
 
 
 @pytest.mark.usefixtures("plain")
-def test_what_cannot_be_is_refused_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_spec_or_missing_extension_is_rejected_before_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     for wrong, why in (
         (replace(SPEC, timings={"monitor_interval_secs": 0}), "1 or more"),
         (replace(SPEC, timings={"ttl": 5}), "not a timing"),

@@ -42,8 +42,8 @@ QUICK = {"trials": 1, "rate": 20, "before_s": 0.5, "trouble_s": 2, "behind_s": 0
 
 
 @pytest.fixture
-def watch_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A round begins when the watch has noticed a lagging replica, and a stall does not change its route."""
+def wait_for_watcher(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start a round only after the watcher has noticed the lagging replica, and keep stalls from changing routes."""
     watching = mock.Mock(side_effect=replica_watcher.watch_replicas)
 
     @contextlib.contextmanager
@@ -62,8 +62,8 @@ def watch_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def failures_outlasted(steady: SteadyGenerator, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loads of a trial go on until the failure is over and every route serves again."""
+def loads_outlast_failures(steady: SteadyGenerator, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Extend a trial's loads until the failure is over and every route serves again."""
 
     def trial(*arguments: Any) -> None:
         steady.hold_blocks.touch()
@@ -85,9 +85,9 @@ def failures_outlasted(steady: SteadyGenerator, monkeypatch: pytest.MonkeyPatch)
 
 
 @needs("patroni", "haproxy")
-@pytest.mark.usefixtures("lab_data", "watch_awaited", "failures_outlasted")
-def test_every_route_in_normal_operation_and_through_each_failure(steady: SteadyGenerator) -> None:
-    """What costs least, or fails least, is not judged here: a busy machine decides that."""
+@pytest.mark.usefixtures("lab_data", "wait_for_watcher", "loads_outlast_failures")
+def test_every_route_is_measured_in_steady_state_and_under_each_failure(steady: SteadyGenerator) -> None:
+    """The routes are not ranked by cost or errors here: on a busy machine the ranking is noise."""
     steady.set_terms(saturated_responses=200)
     routes = ["round-robin", "least-in-flight-watched", "libpq", "haproxy-leastconn"]
     run = routing(Routing.build(SMALL | SHORT | QUICK | {"routes": ",".join(routes), "conditions": "alike,behind"}))
@@ -105,15 +105,15 @@ def test_every_route_in_normal_operation_and_through_each_failure(steady: Steady
     }
     for failover in failovers:
         writes = every[every["trouble"] == f"{failover}-writes"]
-        assert list(writes["route"]) == routes[2:], "those that lead to the primary"
+        assert list(writes["route"]) == routes[2:], "only these routes reach the primary"
         stopped_s = writes[["bad_s", "longest_s"]].max(axis="columns")
         assert (stopped_s > 0.09).all(), "until a replica is promoted there is no primary: writes fail, or wait"
         assert (writes["misled"] == 0).all(), "a server that was killed takes no write for a replica"
-    assert trouble["errors"]["killed", "round-robin"] > 10  # it goes on asking the dead one in its turn
+    assert trouble["errors"]["killed", "round-robin"] > 10  # round-robin keeps trying the dead replica
     assert trouble["errors"]["killed", "least-in-flight-watched"] < trouble["errors"]["killed", "round-robin"]
     assert trouble["misled"]["behind", "round-robin"] > 0.3
-    by_own_steps = every[every["trouble"] == "failover-writes"]
-    assert (by_own_steps["errors"] < by_own_steps["requests"]).all(), "there is a primary again"
+    builtin_failover = every[every["trouble"] == "failover-writes"]
+    assert (builtin_failover["errors"] < builtin_failover["requests"]).all(), "there is a primary again"
     for draw in (figures.price, figures.peace, figures.through):
         assert draw(run).svg().startswith("<?xml")
     assert "failed or hung" in run.answer.adds
@@ -123,7 +123,7 @@ def test_every_route_in_normal_operation_and_through_each_failure(steady: Steady
 
 
 @needs("patroni")
-def test_the_cluster_for_patroni_takes_the_place_of_none_of_yours(lab_data: Path, prepared: ClusterTemplate) -> None:
+def test_patroni_trials_are_skipped_if_their_cluster_name_is_taken(lab_data: Path, prepared: ClusterTemplate) -> None:
     assert paths.clusters().is_relative_to(lab_data)
     assert patroni_cluster.check_requirements(Routing.build({"cluster": "mine"})) == []
     prepared.copy(paths.clusters(), "mine-patroni")
@@ -132,7 +132,7 @@ def test_the_cluster_for_patroni_takes_the_place_of_none_of_yours(lab_data: Path
     EmbeddedProvider().down("mine-patroni", purge=True)
 
 
-def test_what_cannot_be_compared_is_refused_at_once() -> None:
+def test_docker_provider_and_a_single_route_are_rejected() -> None:
     with pytest.raises(BadInput) as refused:
         Routing.build({"routes": "libpq", "provider": "docker"})
     assert [problem.split(":")[0] for problem in refused.value.problems] == ["provider", "routes"]

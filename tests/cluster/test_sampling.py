@@ -1,4 +1,4 @@
-"""The samples against what is known to happen on real servers."""
+"""The sampler's metrics, checked against known activity on real servers."""
 
 import contextlib
 
@@ -12,7 +12,7 @@ from labkit.metrics import sampler as sampler_module
 from labkit.results.store import RunStore
 
 MB = 1_000_000
-ANSWER_S = 20.0  # the deadline of every wait
+DEADLINE_S = 20.0  # the deadline of every wait
 
 USAGE = {"cpu_seconds_total", "memory_bytes", "read_bytes_total", "written_bytes_total"}
 NOT_BY_PROCESS = {
@@ -29,7 +29,7 @@ LAG = {"lag_bytes", "lag_s"}
 
 @pytest.fixture(scope="module")
 def lab_data(disk_data):
-    return disk_data  # for what is said of bytes written
+    return disk_data  # the checks of written bytes need a real disk
 
 
 @pytest.fixture(scope="module")
@@ -55,16 +55,16 @@ def replica(cluster):
     node = cluster.replicas()[-1]
     yield node
     node.control.start()
-    node.wait_ready(ANSWER_S)
+    node.wait_ready(DEADLINE_S)
     streaming = lambda: node.name in [row["application_name"] for row in cluster.replication()]  # noqa: E731
-    wait_until(streaming, ANSWER_S, "streaming", node)
-    cluster.wait_for_catchup(ANSWER_S)
+    wait_until(streaming, DEADLINE_S, "streaming", node)
+    cluster.wait_for_catchup(DEADLINE_S)
 
 
-def ticks(sampler, more):
+def wait_for_ticks(sampler, more):
     """Wait until `more` ticks have begun: what happened before is sampled by then."""
     until = sampler.ticks + more
-    wait_until(lambda: sampler.ticks >= until, ANSWER_S, f"tick {until}")
+    wait_until(lambda: sampler.ticks >= until, DEADLINE_S, f"tick {until}")
 
 
 def series(run, node, metric):
@@ -81,7 +81,7 @@ def wait_for_samples(run, node, metric, count=2):
     """Wait for new samples. The first may have been in flight; the second was read after this call began."""
     since_ns = run.now_ns()
     are_stored = lambda: (series(run, node, metric).index > since_ns).sum() >= count  # noqa: E731
-    wait_until(are_stored, ANSWER_S, f"{count} samples of {metric}", node, interval_s=0.1)
+    wait_until(are_stored, DEADLINE_S, f"{count} samples of {metric}", node, interval_s=0.1)
 
 
 def rise(run, node, metric):
@@ -89,9 +89,9 @@ def rise(run, node, metric):
     return values.iloc[-1] - values.iloc[0]
 
 
-def test_every_metric_is_there_or_named_as_not_measured(cluster, run, primary):
+def test_every_metric_is_sampled_or_listed_as_not_measured(cluster, run, primary):
     with Sampler(cluster.nodes, run, 0.2) as sampler:
-        ticks(sampler, 3)
+        wait_for_ticks(sampler, 3)
     samples = run.table("samples")
     for node in cluster.nodes:
         measured = set(samples[samples.node == node.name].metric)
@@ -102,14 +102,14 @@ def test_every_metric_is_there_or_named_as_not_measured(cluster, run, primary):
     assert run.events().empty
 
 
-def test_a_second_of_cpu_on_the_primary_is_a_second_more_there_and_nowhere_else(cluster, run, primary):
+def test_cpu_time_used_on_the_primary_is_attributed_only_to_the_primary(cluster, run, primary):
     burn = "DO $$ BEGIN PERFORM count(*) FROM generate_series(1, 500000); END $$"
     with Sampler(cluster.nodes, run, 0.2) as sampler, primary.connect() as connection:
-        ticks(sampler, 1)  # the first sample is taken before any CPU is used
+        wait_for_ticks(sampler, 1)  # the first sample is taken before any CPU is used
         backend = psutil.Process(connection.info.backend_pid)
         while (burnt_s := sum(backend.cpu_times()[:2])) < 1.0:
             connection.execute(burn)
-        ticks(sampler, 2)
+        wait_for_ticks(sampler, 2)
     # Ended backends are counted too, so nothing is lost when the connection closes before the last sample.
     assert rise(run, primary, "cpu_seconds_total") == pytest.approx(burnt_s, abs=0.4)
     for node in cluster.nodes:
@@ -118,7 +118,7 @@ def test_a_second_of_cpu_on_the_primary_is_a_second_more_there_and_nowhere_else(
             assert rise(run, node, "cpu_seconds_total") < 0.4
 
 
-def test_twenty_megabytes_written_show_up_on_every_node(cluster, run, primary):
+def test_written_bytes_rise_on_every_node_after_a_20_mb_write(cluster, run, primary):
     # Half of it uncompressible, so that neither TOAST nor the file system makes it smaller.
     write = "CREATE TABLE twenty AS SELECT i, md5(i::text) || md5((-i)::text) FROM generate_series(1, 240000) i"
     with primary.connect() as connection:
@@ -128,7 +128,7 @@ def test_twenty_megabytes_written_show_up_on_every_node(cluster, run, primary):
             with Sampler(cluster.nodes, run, 0.2):
                 connection.execute(write)
                 connection.execute("CHECKPOINT")
-                cluster.wait_for_catchup(ANSWER_S)
+                cluster.wait_for_catchup(DEADLINE_S)
                 size = connection.execute("SELECT pg_table_size('twenty')").fetchone()[0]
                 assert size > 20 * MB
             wal = connection.execute("SELECT sum(size) FROM pg_ls_waldir()").fetchone()[0]
@@ -145,15 +145,15 @@ def test_twenty_megabytes_written_show_up_on_every_node(cluster, run, primary):
 
 
 def sleeps(connection, pid):
-    """In a transaction the view stays as it was first read, unless it is told to forget that."""
+    """Return whether the backend is in pg_sleep. A transaction caches pg_stat_activity, so clear that first."""
     connection.execute("SELECT pg_stat_clear_snapshot()")
     row = connection.execute("SELECT wait_event FROM pg_stat_activity WHERE pid = %s", (pid,)).fetchone()
     return row == ("PgSleep",)
 
 
-def test_connections_are_counted_by_state_without_the_samplers_own(cluster, run, replica):
+def test_connections_are_counted_by_state_excluding_the_sampler(cluster, run, replica):
     with Sampler(cluster.nodes, run, 0.2) as sampler:
-        ticks(sampler, 2)
+        wait_for_ticks(sampler, 2)
         opened = [replica.connect("app") for _ in range(7)]
         opened[0].execute("BEGIN")
         opened[0].execute("SELECT 1")
@@ -177,7 +177,7 @@ def test_lag_grows_while_replay_is_paused_and_goes_back_to_zero(cluster, run, pr
         with replica.connect() as connection:
             connection.execute("SELECT pg_wal_replay_pause()")
             is_paused = lambda: connection.execute("SELECT pg_get_wal_replay_pause_state()").fetchone() == ("paused",)  # noqa: E731
-            wait_until(is_paused, ANSWER_S, "replay to pause", replica)
+            wait_until(is_paused, DEADLINE_S, "replay to pause", replica)
             try:
                 with primary.connect() as writing:
                     for _ in range(5):
@@ -185,10 +185,10 @@ def test_lag_grows_while_replay_is_paused_and_goes_back_to_zero(cluster, run, pr
                 wait_for_samples(run, replica, "lag_bytes", 4)
             finally:
                 connection.execute("SELECT pg_wal_replay_resume()")
-        cluster.wait_for_catchup(ANSWER_S)
+        cluster.wait_for_catchup(DEADLINE_S)
         # A replica reports its position at least every wal_receiver_status_interval, and when it has replayed.
         caught_up = lambda: cluster.lag()[-1].lag_bytes == 0  # noqa: E731
-        wait_until(caught_up, ANSWER_S, "the primary to know", replica)
+        wait_until(caught_up, DEADLINE_S, "the primary to know", replica)
         wait_for_samples(run, replica, "lag_bytes")
     lag_bytes, lag_s = series(run, replica, "lag_bytes"), series(run, replica, "lag_s")
     assert 5 * MB <= lag_bytes.max() < 7 * MB
@@ -198,21 +198,21 @@ def test_lag_grows_while_replay_is_paused_and_goes_back_to_zero(cluster, run, pr
     assert lag_s.max() > 0.1
 
 
-def test_a_stopped_replica_is_absent_values_and_one_event_a_probe_until_it_is_back(cluster, run, primary, replica):
+def test_stopped_replica_leaves_a_gap_and_one_failure_and_recovery_event_per_probe(cluster, run, primary, replica):
     metrics = ("cpu_seconds_total", "connections_idle", "lag_bytes")
     with Sampler(cluster.nodes, run, 0.2):
         wait_for_samples(run, replica, "lag_bytes", 1)
         replica.control.stop()
         noted = lambda: set(run.events().get("probe", ())) == {"server", "usage"}  # noqa: E731
-        wait_until(noted, ANSWER_S, "both probes to fail")
+        wait_until(noted, DEADLINE_S, "both probes to fail")
         wait_for_samples(run, primary, "connections_idle")  # the primary reports the lag, maybe from before the stop
         stopped_ns = run.now_ns()
         wait_for_samples(run, primary, "connections_idle", 3)
         starting_ns = run.now_ns()
         replica.control.start()
-        replica.wait_ready(ANSWER_S)
+        replica.wait_ready(DEADLINE_S)
         streaming = lambda: cluster.lag()[-1].lag_bytes is not None  # noqa: E731
-        wait_until(streaming, ANSWER_S, "streaming", replica)
+        wait_until(streaming, DEADLINE_S, "streaming", replica)
         for metric in metrics:
             wait_for_samples(run, replica, metric, 1)
     events = run.events()
@@ -228,14 +228,14 @@ def test_a_stopped_replica_is_absent_values_and_one_event_a_probe_until_it_is_ba
         assert (times > starting_ns).any(), metric
 
 
-def test_a_server_that_hangs_keeps_only_its_own_probe_waiting(cluster, run, primary, replica, monkeypatch):
+def test_hung_server_blocks_only_its_own_probe(cluster, run, primary, replica, monkeypatch):
     def wait_for_event(kind):
-        wait_until(lambda: (run.events().kind == kind).any(), ANSWER_S, kind, interval_s=0.1)
+        wait_until(lambda: (run.events().kind == kind).any(), DEADLINE_S, kind, interval_s=0.1)
 
     with contextlib.ExitStack() as until_the_end, Sampler(cluster.nodes, run, 0.2) as sampler:
         with monkeypatch.context() as patch, contextlib.ExitStack() as hanging:
             patch.setattr(
-                sampler_module, "PROBE_TIMEOUT_S", 3 * ANSWER_S
+                sampler_module, "PROBE_TIMEOUT_S", 3 * DEADLINE_S
             )  # a sampler that waited would miss the deadline
             hanging.enter_context(paused(replica))
             wait_for_samples(run, primary, "connections_idle", 3)
@@ -243,7 +243,7 @@ def test_a_server_that_hangs_keeps_only_its_own_probe_waiting(cluster, run, prim
             wait_for_event("probe_failed")
         wait_for_event("probe_recovered")
         until_the_end.enter_context(paused(replica))  # the sampler must exit while the replica hangs
-        ticks(sampler, 2)
+        wait_for_ticks(sampler, 2)
     failure = run.events().query("kind == 'probe_failed'").iloc[0]
     assert (failure.node, failure.probe) == (replica.name, "server")
     assert "2 s" in failure.reason

@@ -1,4 +1,4 @@
-"""What a student does to live servers in a lesson has the consequence that the lesson tells of."""
+"""The lessons' interactive demos on real servers: each action has the effect that the lesson describes."""
 
 from __future__ import annotations
 
@@ -24,44 +24,46 @@ class Student:
         self.sight: DemoView | None = None
         self.why, self.over = "", threading.Event()
 
-    def waits(self, doing: str) -> None:
+    def on_busy(self, doing: str) -> None:
         del doing
 
-    def sees(self, sight: DemoView, refusal: str) -> None:
-        self.sight, self.why = sight, refusal
+    def on_view(self, view: DemoView, refusal: str) -> None:
+        self.sight, self.why = view, refusal
 
-    def ended(self, why: str) -> None:
+    def on_stopped(self, why: str) -> None:
         self.why = why
         self.over.set()
 
 
-def test_users_beyond_the_pool_wait_and_a_scene_that_is_left_alone_ends() -> None:
-    scene, student, before = FillThePool(), Student(), set(paths.clusters().glob("*"))
-    playing = DemoRunner(scene, student)
+def test_users_beyond_the_pool_size_queue_and_an_idle_demo_stops() -> None:
+    demo, student, before = FillThePool(), Student(), set(paths.clusters().glob("*"))
+    runner = DemoRunner(demo, student)
 
     def users_queue() -> bool:
-        step = scene.steps.get((16, 4)) if student.sight else None
+        step = demo.steps.get((16, 4)) if student.sight else None
         return step is not None and step.wait_ms > 2 * step.query_ms
 
     try:
         for _ in range(3):
-            playing.press("Double the users")
+            runner.press("Double the users")
         wait_until(users_queue, 90, "16 users to wait twice as long as their queries take", interval_s=0.1)
-        playing._idle_s = 0.1
+        runner._idle_s = 0.1
         assert student.over.wait(90)
     finally:
-        playing.stop()
-        playing.wait()
+        runner.stop()
+        runner.wait()
     assert "no button" in student.why
     assert set(paths.clusters().glob("*")) <= before
 
 
-def test_only_the_route_that_does_not_look_keeps_failing_at_a_dead_replica() -> None:
-    scene = StopAReplica()
-    with scene.running():
-        scene.current_view().press("Kill pg3")
-        wait_until(lambda: scene.failed_reads()[ROUND_ROBIN] > scene.failed()[HEALTH_CHECKED] + 20, 30, "reads to fail")
-        assert [button.words for button in scene.current_view().verbs] == ["Start pg3 again"]
+def test_round_robin_fails_more_reads_than_health_checks_after_a_replica_dies() -> None:
+    demo = StopAReplica()
+    with demo.running():
+        demo.current_view().press("Kill pg3")
+        wait_until(
+            lambda: demo.failed_reads()[ROUND_ROBIN] > demo.failed_reads()[HEALTH_CHECKED] + 20, 30, "reads to fail"
+        )
+        assert [button.words for button in demo.current_view().verbs] == ["Start pg3 again"]
 
 
 def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,19 +72,19 @@ def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypa
         return explain(*arguments, **named | {"seconds": 0.3})
 
     monkeypatch.setattr("labkit.course.demos.read_scaling.explain", explain_briefly)
-    scene = ExplainOnBoth()
-    with scene.running():
-        scene.current_view().press(EXPLAIN)
-        assert scene.found is not None
-        primary, replica = scene.found.measured.primary, scene.found.measured.replica
+    demo = ExplainOnBoth()
+    with demo.running():
+        demo.current_view().press(EXPLAIN)
+        assert demo.found is not None
+        primary, replica = demo.found.measured.primary, demo.found.measured.replica
         assert primary.plan == replica.plan == ("Aggregate", "  Seq Scan on orders")
         assert primary.hit + primary.read == replica.hit + replica.read > 1000
         assert primary.all_visible_rows == 300_000
         for writes in ("DELETE FROM orders", "CREATE TABLE more AS SELECT 1", "SELECT 1; DROP TABLE orders"):
-            scene.typed = writes
+            demo.typed = writes
             with pytest.raises(BadInput, match="pg2 refuses"):
-                scene.current_view().press(EXPLAIN)
-        scene.typed = ExplainOnBoth.typed
-        scene.current_view().press("Add an index on region")
-        assert "Index Only Scan" in scene.found.measured.replica.plan[-1]
-        assert scene.found.measured.primary.all_visible_rows == 0
+                demo.current_view().press(EXPLAIN)
+        demo.typed = ExplainOnBoth.typed
+        demo.current_view().press("Add an index on region")
+        assert "Index Only Scan" in demo.found.measured.replica.plan[-1]
+        assert demo.found.measured.primary.all_visible_rows == 0

@@ -1,4 +1,4 @@
-"""labkit's reading of pgbench's expressions, held against a real pgbench's: values, errors, and distributions."""
+"""labkit's evaluation of pgbench expressions, compared with real pgbench: values, errors and distributions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KNOWN = {"scale": 3, "half": 0.5, "default_seed": 77, "nothing": "null", "word":
 Pgbench = Callable[..., str]
 ONE_ARGUMENT = ["int", "double", "sqrt", "ln", "exp", "hash", "hash_fnv1a"]
 GENERATED = {"deadline": None, "phases": [Phase.generate], "database": None, "suppress_health_check": list(HealthCheck)}
-"""Each example is a run of pgbench with many expressions: too slow to be made smaller."""
+"""Shrinking is off: each example runs pgbench with many expressions, which is too slow for it."""
 
 numbers = st.one_of(
     st.integers(0, 40).map(str),
@@ -60,7 +60,7 @@ expressions = st.recursive(st.one_of(numbers, numbers, truths), _deeper, max_lea
 
 @pytest.fixture(scope="module")
 def pgbench(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Pgbench:
-    """Runs a script once for each of so many clients, and gives what it wrote."""
+    """Return a function that runs a script in pgbench and returns its stderr."""
     script = tmp_path_factory.mktemp("pgbench") / "script.sql"
 
     def run(text: str, clients: int = 1, transactions: int = 1) -> str:
@@ -73,8 +73,8 @@ def pgbench(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Pgben
     return run
 
 
-def _mine(text: str) -> str | None:
-    """The value as pgbench's debug() shows it; None if there is none."""
+def _evaluate(text: str) -> str | None:
+    """Evaluate an expression and format it as pgbench's debug() does. Return None on an error."""
     try:
         value = ExpressionCompiler(Random(0), KNOWN).compile_expression(parse_expression(text, 0, len(text)))({})
     except ScriptError:
@@ -85,8 +85,8 @@ def _mine(text: str) -> str | None:
 
 @settings(max_examples=3, **GENERATED)
 @given(st.lists(expressions, min_size=120, max_size=120))
-def test_an_expression_has_the_value_that_pgbench_gives_it(pgbench: Pgbench, texts: list[str]) -> None:
-    mine = {text: value for text in texts if _is_expression(text) and (value := _mine(text)) is not None}
+def test_expressions_evaluate_to_the_same_values_as_in_pgbench(pgbench: Pgbench, texts: list[str]) -> None:
+    mine = {text: value for text in texts if _is_expression(text) and (value := _evaluate(text)) is not None}
     wrote = pgbench("".join(f"\\set x debug({text})\n" for text in mine))
     theirs = re.findall(r"^debug\(.*\): (.*)$", wrote, re.MULTILINE)
     different = [each for each in zip(mine.items(), theirs, strict=False) if each[0][1] != each[1]]
@@ -96,8 +96,8 @@ def test_an_expression_has_the_value_that_pgbench_gives_it(pgbench: Pgbench, tex
 
 @settings(max_examples=2, **GENERATED)
 @given(st.lists(expressions, min_size=150, max_size=150))
-def test_where_there_is_no_value_pgbench_finds_none_either(pgbench: Pgbench, texts: list[str]) -> None:
-    without = [text for text in texts if _is_expression(text) and _mine(text) is None][:30]
+def test_expressions_that_fail_in_labkit_also_abort_pgbench(pgbench: Pgbench, texts: list[str]) -> None:
+    without = [text for text in texts if _is_expression(text) and _evaluate(text) is None][:30]
     branches = (f"\\if :client_id = {i}\n\\set x {text}\n\\endif\n" for i, text in enumerate(without))
     wrote = pgbench("".join(branches), clients=max(1, len(without)))
     aborted = {int(client) for client in re.findall(r"client (\d+) aborted", wrote)}
@@ -113,18 +113,18 @@ def test_where_there_is_no_value_pgbench_finds_none_either(pgbench: Pgbench, tex
         "random_zipfian(1, 1000, 1.07)",
     ],
 )
-def test_random_numbers_are_distributed_as_those_of_pgbench(pgbench: Pgbench, text: str) -> None:
+def test_random_functions_have_the_same_distributions_as_in_pgbench(pgbench: Pgbench, text: str) -> None:
     wrote = pgbench(f"\\set x debug({text})\n" * 50, transactions=200)
     theirs = [int(found) for found in re.findall(r": int (-?\d+)$", wrote, re.MULTILINE)]
     draw = ExpressionCompiler(Random(5), {}).compile_expression(parse_expression(text, 0, len(text)))
     mine = [draw({}) for _ in theirs]
     assert len(theirs) == 10_000
-    # Of samples as large as these from one distribution, one pair in 100,000 is so far apart.
+    # If the distributions are equal, this Kolmogorov-Smirnov test fails once in 100,000 runs.
     assert stats.ks_2samp(np.array(mine, float), np.array(theirs, float)).pvalue > 1e-5
 
 
 def _is_expression(text: str) -> bool:
-    """Whether it is one: comparisons do not chain. Whether pgbench agrees is the next test's question."""
+    """Return whether the text parses. Some generated texts do not, because comparisons do not chain."""
     try:
         parse_expression(text, 0, len(text))
     except ParseError:

@@ -1,4 +1,4 @@
-"""Scripts as a load on real servers: what runs, what is checked, and what becomes of trouble."""
+"""Script workloads on real servers: execution, result checks and error handling."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def accounts(cluster: Cluster) -> Iterator[Node]:
 
 
 def load(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> LoadSpec:
-    """Four users run the scripts for half a second."""
+    """Build a spec in which four users run the scripts for half a second."""
     scripts = tuple(parse_script(text, f"{i}.sql", KNOWN) for i, text in enumerate(texts, 1))
     mix = ScriptWorkload("mine", scripts, weights, tuple(KNOWN.items()), writing=(True,) * len(scripts))
     return a_spec(mix, targets([node]), ClosedLoop(4, think_s=0.002), tmp_path / "run", duration_s=0.4, warmup_s=0.1)
@@ -58,15 +58,15 @@ def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)
     return drive_until(load(tmp_path, node, *texts, weights=weights), 60)
 
 
-def noted(node: Node) -> list[tuple[int, str, int]]:
-    """What scripts wrote: client, text, how often. It is gone afterwards."""
+def take_noted_rows(node: Node) -> list[tuple[int, str, int]]:
+    """Return the rows that scripts wrote as (client, text, count), and empty the table."""
     with node.session() as connection:
         found = connection.execute("SELECT client, what, count(*) FROM noted GROUP BY 1, 2 ORDER BY 1, 2").fetchall()
         connection.execute("TRUNCATE noted")
     return found
 
 
-def test_a_run_of_a_script_is_one_request(accounts: Node, tmp_path: Path) -> None:
+def test_one_script_execution_counts_as_one_request(accounts: Node, tmp_path: Path) -> None:
     text = r"""\set n random(1, :most - 1)
 BEGIN;
 SELECT id AS found, balance FROM account WHERE id = :n \gset
@@ -80,7 +80,7 @@ INSERT INTO noted VALUES (:client_id, 'wrong');
 END;
 """
     result, ops = run(tmp_path, accounts, text)
-    written = noted(accounts)
+    written = take_noted_rows(accounts)
     assert not result.problems
     assert {client for client, _, _ in written} == {0, 1, 2, 3}
     assert {what for _, what, _ in written} == {"right"}
@@ -93,10 +93,8 @@ END;
     ["SELECT 1;", "SELECT 1 + :client_id;", "SELECT 1;\nSELECT 1 WHERE false;"],
     ids=["drawn", "lookups", "scripts"],
 )
-def test_scripts_are_chosen_by_weight_and_each_request_says_which_it_was(
-    accounts: Node, tmp_path: Path, one_row: str
-) -> None:
-    """Whoever looks after the connections; also of requests that fail."""
+def test_scripts_are_chosen_by_weight_and_recorded_per_request(accounts: Node, tmp_path: Path, one_row: str) -> None:
+    """Covers each of the generator's execution paths, and failed requests too."""
     spec = load(tmp_path, accounts, one_row, "SELECT 1 UNION ALL SELECT 2;", "SELECT 1 / 0;", weights=(5, 2, 1))
     result, ops = drive_until(replace(spec, beside=tmp_path / "run" / "scripts" / "part.parquet"), 400)
     scripts = Tables(tmp_path / "run").table("scripts")
@@ -131,15 +129,17 @@ format('user-%s', :nine); date '2026-01-01' + :ten; '["a", "b"]'::jsonb -> :clie
 (ARRAY[1, 2, 3])[1:cardinality(ARRAY[1, 2])]; (ARRAY[1, 2, 3])[:client_id : :nine]; ARRAY[:nine, :ten]"""
 
 
-def test_statements_answer_as_they_do_for_plain_pgbench(accounts: Node, cluster: Cluster, tmp_path: Path) -> None:
-    """Which writes values into their text. Some are of another type for each client."""
+def test_variables_give_the_same_results_as_in_pgbench_simple_mode(
+    accounts: Node, cluster: Cluster, tmp_path: Path
+) -> None:
+    """pgbench substitutes values into the SQL text. Some values have a different type for each client."""
     asked = EXPRESSIONS.replace("\n", "; ").split("; ")
     note = "INSERT INTO noted SELECT :client_id, concat({}, ' is ', {});\n"
     text = AS_PGBENCH + "".join(note.format(number, each) for number, each in enumerate(asked))
     (file := tmp_path / "1.sql").write_text(text, encoding="utf-8")
     options = ["-n", "-c4", "-t1", "-Dlow=9", "-Dshare=0.5", "-f", str(file), accounts.conninfo("app")]
     subprocess.run([Path(cluster.binaries) / "pgbench", *options], check=True, timeout=60)
-    theirs = {row[:2] for row in noted(accounts)}
+    theirs = {row[:2] for row in take_noted_rows(accounts)}
 
     defined = parse_variable_definitions("low=9,share=0.5")
     found = validation.validate_scripts([parse_script(text, "1.sql", defined)], [accounts], defined, 5.0)
@@ -147,13 +147,13 @@ def test_statements_answer_as_they_do_for_plain_pgbench(accounts: Node, cluster:
     spec = load(tmp_path, accounts, "SELECT 1")
     result, _ = drive(replace(spec, workload=workload, arrivals=ClosedLoop(4), duration_s=0.1, timeout_s=30))
     assert not result.problems
-    wait_until(lambda: not active(accounts, "INSERT INTO noted%"), 20, "the last statements")
-    assert {row[:2] for row in noted(accounts)} == theirs
+    wait_until(lambda: not count_active(accounts, "INSERT INTO noted%"), 20, "the last statements")
+    assert {row[:2] for row in take_noted_rows(accounts)} == theirs
     assert len(theirs) == 4 * len(asked) + 1
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("SELECT 'Riga' AS town \\gset\nSELECT ':town';", "2:9: .* write :town instead of ':town'"),
         ("SELECT 2 AS hi \\gset\nSELECT (ARRAY[1])[1:hi];", "2:20: .* write `: :hi`"),
@@ -165,13 +165,13 @@ def test_statements_answer_as_they_do_for_plain_pgbench(accounts: Node, cluster:
         ("SELECT format('%s', :by);", "1: .* parameter :by; give it a type, as in :by::text"),
     ],
 )
-def test_what_would_answer_otherwise_than_for_pgbench_is_refused(accounts: Node, text: str, said: str) -> None:
+def test_variable_use_that_would_differ_from_pgbench_is_rejected(accounts: Node, text: str, message: str) -> None:
     defined = parse_variable_definitions("by=balance,n=2")
-    with pytest.raises(BadInput, match=rf"1\.sql:{said}"):
+    with pytest.raises(BadInput, match=rf"1\.sql:{message}"):
         validation.validate_scripts([parse_script(text, "1.sql", defined)], [accounts], defined, 5.0)
 
 
-def test_what_only_runs_as_a_prepared_statement_runs_too(accounts: Node, tmp_path: Path) -> None:
+def test_scripts_that_need_bound_parameters_run_without_errors(accounts: Node, tmp_path: Path) -> None:
     text = r"""-- values code, part from SELECT i::text, 1.1::real FROM generate_series(1, 3) AS i
 \set n 7
 SELECT '7'::text AS seven, 'Riga' AS town, '007' AS bond \gset
@@ -188,7 +188,7 @@ AND :code > '09' AND :part = 1.1::real;
     assert len(ops)
 
 
-def test_a_pipeline_is_answered_as_a_whole(accounts: Node, tmp_path: Path) -> None:
+def test_pipeline_counts_the_rows_of_all_its_statements(accounts: Node, tmp_path: Path) -> None:
     text = r"""\startpipeline
 SELECT 1;
 \set n random(1, 3)
@@ -203,7 +203,7 @@ SELECT 1;
     assert set(ops["rows"]) == {4, 5, 6}
 
 
-def test_a_script_sleeps_without_keeping_others_from_their_work(accounts: Node, tmp_path: Path) -> None:
+def test_sleep_in_one_client_does_not_block_other_clients(accounts: Node, tmp_path: Path) -> None:
     text = r"""\if :client_id = 0
 \sleep 200 ms
 \endif
@@ -211,13 +211,13 @@ INSERT INTO noted VALUES (:client_id, 'awake');
 """
     # Users who do not think keep their connection, and so their client_id.
     _, ops = drive_until(replace(load(tmp_path, accounts, text), arrivals=ClosedLoop(4)), 200)
-    written = {client: count for client, _, count in noted(accounts)}
+    written = {client: count for client, _, count in take_noted_rows(accounts)}
     assert min(written[client] for client in (1, 2, 3)) > 2 * written[0] > 0
     assert (ops["latency_ns"] > 200e6).sum() >= written[0]  # on a busy machine others take as long at times
 
 
 @pytest.mark.parametrize(
-    ("text", "state", "said"),
+    ("text", "state", "message"),
     [
         ("SELECT 1;\nSELECT 1 / (:most - 10);", "22012", "1.sql:2: division by zero"),
         (
@@ -245,18 +245,18 @@ INSERT INTO noted VALUES (:client_id, 'awake');
         ("SELECT 1;\nBEGIN;", records.SCRIPT_ERROR, "1.sql ends within a transaction; end it with END"),
     ],
 )
-def test_trouble_fails_one_request_and_undoes_its_transaction(
-    accounts: Node, tmp_path: Path, text: str, state: str, said: str
+def test_script_error_fails_the_request_and_rolls_back_its_transaction(
+    accounts: Node, tmp_path: Path, text: str, state: str, message: str
 ) -> None:
     begun = f"BEGIN;INSERT INTO noted VALUES (0, 'undone');{text}"
     result, ops = run(tmp_path, accounts, begun)
-    assert not noted(accounts)
-    assert result.problems == {state: f"{accounts.name}: {said}"}
+    assert not take_noted_rows(accounts)
+    assert result.problems == {state: f"{accounts.name}: {message}"}
     assert (ops["outcome"] == "fail").all()
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("\\if false\nSELECT 1;\n\\endif", {}),
         ("\\set x 1 / (:client_id * 0)\nSELECT 1;", {records.SCRIPT_ERROR: "1.sql:1: division by zero"}),
@@ -265,54 +265,56 @@ def test_trouble_fails_one_request_and_undoes_its_transaction(
         ("SELECT 1;\n-- expect rows>1", {records.WRONG_ANSWER: "1.sql:1: rows > 1 is expected, there are 1"}),
     ],
 )
-def test_a_script_that_sends_nothing_ends_too(accounts: Node, tmp_path: Path, text: str, said: dict[str, str]) -> None:
-    """And so do those whose only statement the engine looks after."""
+def test_scripts_with_at_most_one_statement_finish_and_report_errors(
+    accounts: Node, tmp_path: Path, text: str, message: dict[str, str]
+) -> None:
+    """Includes single-statement scripts, which the engine executes directly."""
     result, _ = run(tmp_path, accounts, text)
-    assert result.problems == {state: f"{accounts.name}: {words}" for state, words in said.items()}
+    assert result.problems == {state: f"{accounts.name}: {words}" for state, words in message.items()}
 
 
-def test_a_server_that_refuses_a_statement_says_so_before_the_load(accounts: Node, tmp_path: Path) -> None:
+def test_statement_rejected_by_the_server_fails_before_the_load_starts(accounts: Node, tmp_path: Path) -> None:
     with pytest.raises(LoadError, match="relation"):
         run(tmp_path, accounts, "SELECT * FROM nowhere;")
 
 
-def active(node: Node, like: str) -> int:
-    """How many connections run such a statement."""
+def count_active(node: Node, like: str) -> int:
+    """Count the active backends whose query matches the LIKE pattern."""
     with node.session() as connection:
         found = connection.execute("SELECT 1 FROM pg_stat_activity WHERE state = 'active' AND query LIKE %s", [like])
         return found.rowcount
 
 
-def asleep(node: Node) -> int:
-    return active(node, "SELECT pg_sleep(60)")
+def count_sleeping(node: Node) -> int:
+    return count_active(node, "SELECT pg_sleep(60)")
 
 
-def test_a_load_that_is_stopped_leaves_no_statement_behind(accounts: Node, tmp_path: Path) -> None:
+def test_stopping_a_load_ends_its_running_statements(accounts: Node, tmp_path: Path) -> None:
     spec = load(tmp_path, accounts, "SELECT pg_sleep(60);")
     protected = replace(spec.workload, first=user_scripts.safety_statements(accounts, 60.0, writes=False))
     stop = tmp_path / "stop"
     ended = in_background(replace(spec, workload=protected, duration_s=60, timeout_s=60, stop_file=stop))
 
-    wait_until(lambda: asleep(accounts) == 4, 20, "four statements")
+    wait_until(lambda: count_sleeping(accounts) == 4, 20, "four statements")
     stop.touch()
-    wait_until(lambda: asleep(accounts) == 0, 20, "the end of all statements")
+    wait_until(lambda: count_sleeping(accounts) == 0, 20, "the end of all statements")
     ended()
 
 
-def test_what_an_earlier_statement_sets_is_not_missed_before_a_load(accounts: Node) -> None:
-    """As with rows of tenants: each statement is tried by itself, and so without what the one before it has set."""
+def test_validation_allows_a_setting_made_by_an_earlier_statement(accounts: Node) -> None:
+    """Validation tries each statement alone, so a setting such as a tenant id is not set yet."""
     tenant = "SELECT set_config('app.tenant', '7', false);\nSELECT current_setting('app.tenant')::int;"
     assert validation.validate_scripts([parse_script(tenant, "1.sql")], [accounts], {}, 5.0).writes == (False,)
     with pytest.raises(BadInput, match=r'1\.sql:1:8: invalid input syntax for type integer: ""'):
         validation.validate_scripts([parse_script("SELECT ''::int;", "1.sql")], [accounts], {}, 5.0)
 
 
-def test_ctrl_c_ends_what_a_server_is_asked_before_a_load(accounts: Node) -> None:
-    """Every statement runs once there, on a server that others may need. It is cancelled, or ends as its client has."""
+def test_ctrl_c_during_validation_ends_the_running_statement(accounts: Node) -> None:
+    """Validation runs each statement on a possibly shared server, so it must be cancelled or end with its client."""
     pressed = []
 
     def press() -> None:
-        wait_until(lambda: asleep(accounts) == 1, 20, "the statement")
+        wait_until(lambda: count_sleeping(accounts) == 1, 20, "the statement")
         pressed.append(time.monotonic())
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
@@ -320,14 +322,16 @@ def test_ctrl_c_ends_what_a_server_is_asked_before_a_load(accounts: Node) -> Non
     thread.start()
     with pytest.raises(KeyboardInterrupt):
         validation.validate_scripts([parse_script("SELECT pg_sleep(60);", "1.sql")], [accounts], {}, 120.0)
-    wait_until(lambda: asleep(accounts) == 0, 20, "its end")
+    wait_until(lambda: count_sleeping(accounts) == 0, 20, "its end")
     assert time.monotonic() - pressed[0] < 30  # the statement would take 60 s
     thread.join()
 
 
 @pytest.mark.parametrize(("encoding", "known"), [("LATIN1", "'Z\u00fcrich'"), ("SQL_ASCII", "E'Z\\xfcrich'")])
-def test_texts_come_and_go_as_a_database_has_them(accounts: Node, tmp_path: Path, encoding: str, known: str) -> None:
-    """Whatever its encoding; a database without one may hold what is no text in any."""
+def test_text_round_trips_in_latin1_and_sql_ascii_databases(
+    accounts: Node, tmp_path: Path, encoding: str, known: str
+) -> None:
+    """A SQL_ASCII database may hold bytes that are not valid text in any encoding."""
     script = f"""-- values town from SELECT name FROM towns
 SELECT name FROM towns WHERE name = :town \\gset
 SELECT 1 FROM towns WHERE name = :name AND name = {known};

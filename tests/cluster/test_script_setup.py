@@ -1,4 +1,4 @@
-"""Files that make tables, on real servers."""
+"""Setup files that create tables, on real servers."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ CREATE FUNCTION shop.largest() RETURNS int BEGIN ATOMIC SELECT max(total) FROM s
 """
 
 
-def test_a_file_makes_tables_that_a_load_may_use_at_once(cluster: Cluster, tmp_path: Path) -> None:
-    """Whatever their schema; and they have statistics, which autovacuum would collect in the middle of the load."""
+def test_setup_creates_usable_analyzed_tables_and_reports_errors_by_line(cluster: Cluster, tmp_path: Path) -> None:
+    """Tables in any schema are usable, and are analyzed so that autovacuum does not do that during the load."""
     (file := tmp_path / "shop.sql").write_text(SHOP, encoding="utf-8")
     primary = cluster.primary()
     others = AttachedCluster("others", "attach", [AttachedNode("pg1", primary.conninfo())], binaries="", version="")
@@ -69,7 +69,7 @@ CREATE INDEX by_id ON public."Rivers" USING btree (id);
 """
 
 
-def test_a_dump_runs_again_and_again_and_what_was_made_by_hand_stays(cluster: Cluster, tmp_path: Path) -> None:
+def test_dump_can_be_rerun_and_keeps_manually_created_tables(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "dump.sql"
     with cluster.primary().session() as connection:
         connection.execute("CREATE TABLE lakes AS SELECT 1 AS id")
@@ -85,7 +85,7 @@ def test_a_dump_runs_again_and_again_and_what_was_made_by_hand_stays(cluster: Cl
     assert found == [(2, "it's :here; -- /*"), (4, None)]
 
 
-def test_a_replica_that_lacks_a_table_is_named_with_its_lag(cluster: Cluster) -> None:
+def test_missing_table_on_a_replica_is_reported_with_the_replica_lag(cluster: Cluster) -> None:
     primary, (first, last) = cluster.primary(), cluster.replicas()
     with primary.session() as connection, last.session() as there:
         there.execute("SELECT pg_wal_replay_pause()")
@@ -106,7 +106,7 @@ def test_a_replica_that_lacks_a_table_is_named_with_its_lag(cluster: Cluster) ->
     assert f"behind {primary.name}" in why
 
 
-def test_commits_that_would_wait_for_nobody_are_refused_at_once(cluster: Cluster, tmp_path: Path) -> None:
+def test_setup_is_refused_if_no_synchronous_standby_can_acknowledge(cluster: Cluster, tmp_path: Path) -> None:
     (file := tmp_path / "a.sql").write_text("SET statement_timeout = 1; SELECT pg_sleep(1);", encoding="utf-8")
     primary, waiting = cluster.primary(), {"synchronous_standby_names": "nobody", "synchronous_commit": "on"}
     before = primary.settings(waiting)
@@ -120,7 +120,7 @@ def test_commits_that_would_wait_for_nobody_are_refused_at_once(cluster: Cluster
         wait_until(lambda: primary.settings(waiting) == before, 20, "the old settings")
 
 
-def test_what_was_made_by_hand_does_not_go_with_what_a_setup_replaces(cluster: Cluster, tmp_path: Path) -> None:
+def test_setup_refuses_to_drop_manually_created_dependent_objects(cluster: Cluster, tmp_path: Path) -> None:
     (file := tmp_path / "shop.sql").write_text(SHOP + "CREATE TYPE mood AS ENUM ('a');", encoding="utf-8")
     user_scripts.create_tables(str(file), cluster)
     with cluster.primary().session() as connection:
@@ -138,7 +138,9 @@ def test_what_was_made_by_hand_does_not_go_with_what_a_setup_replaces(cluster: C
         connection.execute("DROP SCHEMA shop CASCADE; DROP TABLE diary; DROP TYPE mood")
 
 
-def test_a_kept_table_is_reported(cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_kept_by_if_not_exists_is_reported(
+    cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (file := tmp_path / "kept.sql").write_text("CREATE TABLE IF NOT EXISTS guests (id int);" * 2, encoding="utf-8")
     for notices in (0, 1):
         user_scripts.create_tables(str(file), cluster)

@@ -1,4 +1,4 @@
-"""What the HTTP service answers: each endpoint, each error, and what its headers and metrics say of it."""
+"""The HTTP service's responses: endpoints, errors, headers and metrics."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from labkit.loadgen.service import Service
 from labkit.metrics import Sampler, ServiceProbe
 from labkit.results.store import RunStore
 
-SOMEBODY = uuid.UUID(bytes=dataset.generate_ids(DATA)[:16])
+USER_ID = uuid.UUID(bytes=dataset.generate_ids(DATA)[:16])
 POOL = {"size": 4, "in_use": 0, "idle": 4, "waiting": 0, "opened_total": 4}
 COLUMNS = ("id", "first_name", "second_name", "birthdate", "biography", "city")
 
 
 def row(cluster: Cluster, user: uuid.UUID) -> dict[str, str]:
-    """What the primary has of a user, as text."""
+    """Read a user's row from the primary, with all values as text."""
     with cluster.primary().connect() as connection:
         found = connection.execute(f"SELECT {', '.join(COLUMNS)} FROM users WHERE id = %s", (user,)).fetchone()
     assert found is not None
@@ -31,34 +31,34 @@ def row(cluster: Cluster, user: uuid.UUID) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("path", ["/user/get", "/v1/user"])
-def test_a_user_by_id(served: Cluster, client: httpx.Client, path: str) -> None:
-    answer = client.get(f"{path}/{SOMEBODY}")
-    assert answer.status_code == 200
-    assert answer.json() == row(served, SOMEBODY)
+def test_get_user_returns_the_row_with_that_id(served: Cluster, client: httpx.Client, path: str) -> None:
+    response = client.get(f"{path}/{USER_ID}")
+    assert response.status_code == 200
+    assert response.json() == row(served, USER_ID)
 
 
 @pytest.mark.parametrize("path", ["/user/search", "/v1/user/search"])
-def test_a_search_gives_every_user_whose_names_begin_so(served: Cluster, client: httpx.Client, path: str) -> None:
-    somebody = row(served, SOMEBODY)
-    asked = {"first_name": somebody["first_name"][:2], "last_name": somebody["second_name"][:2]}
-    answer = client.get(path, params=asked)
+def test_search_returns_every_user_matching_both_prefixes(served: Cluster, client: httpx.Client, path: str) -> None:
+    known_user = row(served, USER_ID)
+    asked = {"first_name": known_user["first_name"][:2], "last_name": known_user["second_name"][:2]}
+    response = client.get(path, params=asked)
     with served.primary().connect() as connection:
         query = "SELECT id::text FROM users WHERE starts_with(first_name, %s) AND starts_with(second_name, %s)"
         expected = {name for (name,) in connection.execute(query, (*asked.values(),))}
-    assert {user["id"] for user in answer.json()} == expected
-    assert somebody in answer.json()
-    assert (answer.headers["x-limit"], answer.headers["x-truncated"]) == ("100", "false")
+    assert {user["id"] for user in response.json()} == expected
+    assert known_user in response.json()
+    assert (response.headers["x-limit"], response.headers["x-truncated"]) == ("100", "false")
 
 
-def test_a_limit_that_cuts_off_says_so(served: Cluster, client: httpx.Client) -> None:
-    first = row(served, SOMEBODY)["first_name"][:1]
+def test_truncated_search_sets_the_x_truncated_header(served: Cluster, client: httpx.Client) -> None:
+    first = row(served, USER_ID)["first_name"][:1]
     with served.primary().connect() as connection:
         users = "SELECT left(second_name, 1) FROM users WHERE starts_with(first_name, %s)"
         found = connection.execute(f"{users} GROUP BY 1 HAVING count(*) > 3", (first,)).fetchone()
     assert found is not None
-    answer = client.get("/user/search", params={"first_name": first, "last_name": found[0], "limit": 3})
-    assert len(answer.json()) == 3
-    assert (answer.headers["x-limit"], answer.headers["x-truncated"]) == ("3", "true")
+    response = client.get("/user/search", params={"first_name": first, "last_name": found[0], "limit": 3})
+    assert len(response.json()) == 3
+    assert (response.headers["x-limit"], response.headers["x-truncated"]) == ("3", "true")
 
 
 @pytest.mark.parametrize(
@@ -75,26 +75,28 @@ def test_a_limit_that_cuts_off_says_so(served: Cluster, client: httpx.Client) ->
         ("/health/", 404, "Not Found"),  # no redirect to the host that the request names
     ],
 )
-def test_each_error_is_one_message(client: httpx.Client, path: str, status: int, message: str) -> None:
-    answer = client.get(path)
-    assert answer.status_code == status
-    assert answer.json()["message"].startswith(message)
+def test_invalid_requests_get_an_error_status_and_message(
+    client: httpx.Client, path: str, status: int, message: str
+) -> None:
+    response = client.get(path)
+    assert response.status_code == status
+    assert response.json()["message"].startswith(message)
 
 
 @pytest.mark.parametrize("prefix", ["%", "_", "\\", "'; DROP TABLE users; --", "%' OR '1'='1"])
-def test_what_sql_would_take_for_its_own_is_a_letter_like_any_other(client: httpx.Client, prefix: str) -> None:
-    answer = client.get("/user/search", params={"first_name": prefix, "last_name": prefix})
-    assert (answer.status_code, answer.json()) == (200, [])
+def test_sql_metacharacters_in_a_search_are_treated_as_literals(client: httpx.Client, prefix: str) -> None:
+    response = client.get("/user/search", params={"first_name": prefix, "last_name": prefix})
+    assert (response.status_code, response.json()) == (200, [])
 
 
-def test_headers_say_when_the_service_had_the_request_and_where_its_time_went(client: httpx.Client) -> None:
+def test_timing_headers_report_timestamps_and_a_latency_breakdown(client: httpx.Client) -> None:
     before_ns = time.monotonic_ns()
-    answer = client.get(f"/user/get/{SOMEBODY}")
+    response = client.get(f"/user/get/{USER_ID}")
     after_ns = time.monotonic_ns()
-    began_ns, ended_ns = map(int, answer.headers["x-monotonic-ns"].split())
+    began_ns, ended_ns = map(int, response.headers["x-monotonic-ns"].split())
     assert before_ns < began_ns < ended_ns < after_ns
     spent = {
-        name: float(ms) for name, ms in (part.split(";dur=") for part in answer.headers["server-timing"].split(", "))
+        name: float(ms) for name, ms in (part.split(";dur=") for part in response.headers["server-timing"].split(", "))
     }
     assert list(spent) == ["pool", "query", "app"]
     assert spent["app"] * 1e6 == pytest.approx(ended_ns - began_ns, abs=1)
@@ -112,7 +114,7 @@ def test_metrics_count_every_request_query_and_connection(served: Cluster, clien
 
     before = counts()
     for _ in range(10):
-        client.get(f"/user/get/{SOMEBODY}")
+        client.get(f"/user/get/{USER_ID}")
     assert [after - was for after, was in zip(counts(), before, strict=True)] == [10, 10, 10]
     for node in served.replicas():
         assert metric(client, "labkit_pool_size", node=node.name) == 4
@@ -121,18 +123,18 @@ def test_metrics_count_every_request_query_and_connection(served: Cluster, clien
 
 
 @pytest.mark.parametrize("version", ["1.0.0", "x", ""])
-def test_metrics_for_whoever_asks_in_whatever_version(client: httpx.Client, version: str) -> None:
-    answer = client.get("/metrics", headers={"Accept": f"application/openmetrics-text; version={version}"})
-    assert answer.status_code == 200
-    assert "labkit_pool_size{" in answer.text
+def test_metrics_are_served_for_any_requested_openmetrics_version(client: httpx.Client, version: str) -> None:
+    response = client.get("/metrics", headers={"Accept": f"application/openmetrics-text; version={version}"})
+    assert response.status_code == 200
+    assert "labkit_pool_size{" in response.text
 
 
-def test_health_and_readiness(served: Cluster, client: httpx.Client) -> None:
+def test_health_and_ready_endpoints_report_a_healthy_service(served: Cluster, client: httpx.Client) -> None:
     assert client.get("/health").json() == {"status": "alive"}
     assert client.get("/ready").json() == {"nodes": {node.name: "ready" for node in served.replicas()}}
 
 
-def test_a_sampler_reads_the_pools_of_the_service_that_there_is(
+def test_service_probe_samples_pool_metrics_from_the_current_url(
     served: Cluster, service: Service, client: httpx.Client, tmp_path: Path
 ) -> None:
     url = ""
@@ -142,7 +144,7 @@ def test_a_sampler_reads_the_pools_of_the_service_that_there_is(
         url = service.url
         sampler.sample_now()
         for _ in range(10):
-            client.get(f"/user/get/{SOMEBODY}")
+            client.get(f"/user/get/{USER_ID}")
         sampler.sample_now()
         url = "http://127.0.0.1:1"
         sampler.sample_now()

@@ -1,4 +1,4 @@
-"""Clients that ask too much of the HTTP service, and the command that starts one."""
+"""The HTTP service's limits on misbehaving clients, and the `labkit service` command."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
 from labkit.loadgen.service import Service, run_service
 
-ANSWER_S = 20.0
+DEADLINE_S = 20.0
 CLIENTS = 40
 SEARCH = b"GET /user/search?first_name=%D0%90&last_name=%D0%9A&limit=1000 HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
 @pytest.fixture(scope="module")
 def strict(served: Cluster) -> Iterator[Service]:
-    """A service that has little patience."""
+    """A service with a short client timeout and a low client limit."""
     with run_service(spec_for([served.primary()], client_timeout_s=1.0, max_clients=CLIENTS)) as started:
         yield started
 
@@ -42,24 +42,24 @@ def process(strict: Service) -> psutil.Process:
     return psutil.Process(strict.pid)
 
 
-def connect(service: Service, *, receives: int | None = None) -> socket.socket:
-    """A bare connection; one that `receives` no more than so many bytes before it is read."""
+def connect(service: Service, *, receive_buffer: int | None = None) -> socket.socket:
+    """Open a raw socket to the service, optionally with a receive buffer of `receive_buffer` bytes."""
     client = socket.socket()
-    if receives is not None:
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receives)
-    client.settimeout(ANSWER_S)
+    if receive_buffer is not None:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
+    client.settimeout(DEADLINE_S)
     place = urlsplit(service.url)
     client.connect((place.hostname, place.port))
     return client
 
 
-def everything(client: socket.socket) -> bytes:
-    """What the service says until it hangs up."""
-    said = b""
+def read_until_closed(client: socket.socket) -> bytes:
+    """Read from the socket until the service closes the connection."""
+    received = b""
     with contextlib.suppress(ConnectionResetError):
         while part := client.recv(65536):
-            said += part
-    return said
+            received += part
+    return received
 
 
 @pytest.mark.parametrize(
@@ -74,18 +74,18 @@ def everything(client: socket.socket) -> bytes:
 )
 def test_headers_that_are_too_large_are_refused(strict: Service, head: bytes) -> None:
     with connect(strict) as client:
-        with contextlib.suppress(ConnectionError):  # it hangs up before all is sent
+        with contextlib.suppress(ConnectionError):  # the service may close the connection first
             client.sendall(head)
-        said = everything(client)
-    assert not said or said.startswith(b"HTTP/1.1 431 "), said
+        received = read_until_closed(client)
+    assert not received or received.startswith(b"HTTP/1.1 431 "), received
 
 
-def test_headers_of_a_common_size_are_taken(strict: Service) -> None:
-    answer = httpx.get(f"{strict.url}/health", headers={"Cookie": "x" * 16_000}, trust_env=False)
-    assert answer.status_code == 200
+def test_headers_of_16_kb_are_accepted(strict: Service) -> None:
+    response = httpx.get(f"{strict.url}/health", headers={"Cookie": "x" * 16_000}, trust_env=False)
+    assert response.status_code == 200
 
 
-def test_an_answer_comes_in_one_piece(strict: Service) -> None:
+def test_headers_and_body_arrive_in_a_single_read(strict: Service) -> None:
     with connect(strict) as client:
         for _ in range(20):
             client.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -95,10 +95,10 @@ def test_an_answer_comes_in_one_piece(strict: Service) -> None:
 
 
 @pytest.mark.parametrize("begun", [b"", b"GET /health HT", b"GET /health HTTP/1.1\r\nHost: x\r\n"])
-def test_a_client_that_does_not_finish_its_request_is_left(strict: Service, begun: bytes) -> None:
+def test_client_with_an_incomplete_request_is_disconnected(strict: Service, begun: bytes) -> None:
     with connect(strict) as client:
         client.sendall(begun)
-        assert everything(client) == b""
+        assert read_until_closed(client) == b""
 
 
 @pytest.mark.parametrize(
@@ -106,31 +106,29 @@ def test_a_client_that_does_not_finish_its_request_is_left(strict: Service, begu
     [(b"GET /health HTTP/1.1\r\n\r\n", b"\r\n"), (b"POST /health HTTP/1.1\r\nContent-Length: 9\r\n\r\n", b"x")],
     ids=["line", "body"],
 )
-def test_a_client_that_has_its_answer_and_sends_no_request_is_left(
-    strict: Service, asked: bytes, afterwards: bytes
-) -> None:
+def test_client_that_stalls_after_a_response_is_disconnected(strict: Service, asked: bytes, afterwards: bytes) -> None:
     with connect(strict) as client:
         client.sendall(asked)
-        said = b""
-        while not said.endswith(b"}") and (more := client.recv(65536)):  # the body may come by itself
-            said += more
-        assert said.startswith(b"HTTP/1.1 ")
+        received = b""
+        while not received.endswith(b"}") and (more := client.recv(65536)):  # the body may come by itself
+            received += more
+        assert received.startswith(b"HTTP/1.1 ")
         client.sendall(afterwards)
-        assert everything(client) == b""
+        assert read_until_closed(client) == b""
 
 
-def test_clients_that_go_away_between_their_answers_leave_no_traceback(served: Cluster, tmp_path: Path) -> None:
+def test_disconnect_between_pipelined_responses_logs_no_traceback(served: Cluster, tmp_path: Path) -> None:
     log = tmp_path / "service.log"
     with run_service(spec_for([served.primary()]), log) as service:
         for _ in range(5):
             with connect(service) as client:
                 client.sendall(3 * SEARCH)
                 client.shutdown(socket.SHUT_WR)
-                everything(client)
+                read_until_closed(client)
     assert "Traceback" not in log.read_text()
 
 
-def test_clients_that_do_not_read_and_that_go_away_leave_nothing(strict: Service, process: psutil.Process) -> None:
+def test_stalled_and_disconnected_clients_leak_no_connections(strict: Service, process: psutil.Process) -> None:
     with httpx.Client(base_url=strict.url, trust_env=False) as watching:
         metric(watching, "labkit_pool_in_use")
         clients = lambda: len(process.net_connections("tcp"))  # noqa: E731
@@ -138,27 +136,27 @@ def test_clients_that_do_not_read_and_that_go_away_leave_nothing(strict: Service
         for _ in range(2):
             with contextlib.ExitStack() as stack:
                 for _ in range(CLIENTS // 2):
-                    client = stack.enter_context(connect(strict, receives=4096))
+                    client = stack.enter_context(connect(strict, receive_buffer=4096))
                     client.sendall(20 * SEARCH)
-        wait_until(lambda: clients() <= before, ANSWER_S, "those that went away to be forgotten")
-        held = [connect(strict, receives=4096) for _ in range(CLIENTS // 2)]
+        wait_until(lambda: clients() <= before, DEADLINE_S, "the sockets of disconnected clients to be closed")
+        held = [connect(strict, receive_buffer=4096) for _ in range(CLIENTS // 2)]
         for client in held:
             client.sendall(100 * SEARCH)
-        wait_until(lambda: clients() <= before, ANSWER_S, "those that do not read to be left")
+        wait_until(lambda: clients() <= before, DEADLINE_S, "stalled clients to be disconnected")
         for client in held:
             client.close()
-        wait_until(lambda: metric(watching, "labkit_pool_in_use") == 0, ANSWER_S, "every connection to be given back")
+        wait_until(lambda: metric(watching, "labkit_pool_in_use") == 0, DEADLINE_S, "every connection to be given back")
 
 
-def test_too_many_clients_are_told_so(strict: Service) -> None:
+def test_clients_beyond_max_clients_get_503(strict: Service) -> None:
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(connect(strict)) for _ in range(CLIENTS + 1)]
-        said = everything(clients[-1])
-    assert said.startswith(b"HTTP/1.1 503 ")
-    assert b"retry-after: 1" in said
+        received = read_until_closed(clients[-1])
+    assert received.startswith(b"HTTP/1.1 503 ")
+    assert b"retry-after: 1" in received
 
 
-def test_a_wrong_password_is_one_message_and_no_service(served: Cluster) -> None:
+def test_wrong_password_fails_startup_with_one_message(served: Cluster) -> None:
     spec = spec_for(served.replicas())
     wrong = replace(spec.nodes[0], conninfo=make_conninfo(spec.nodes[0].conninfo, password="wrong"))
     with pytest.raises(LabkitError) as raised, run_service(replace(spec, nodes=(wrong, spec.nodes[1]))):
@@ -167,7 +165,7 @@ def test_a_wrong_password_is_one_message_and_no_service(served: Cluster) -> None
     assert raised.value.exit_code == 2
 
 
-def test_the_command_says_what_to_try_and_ends_with_ctrl_c(served: Cluster) -> None:
+def test_service_command_prints_working_examples_and_exits_on_ctrl_c(served: Cluster) -> None:
     command = subprocess.Popen(
         [LABKIT, "service", "--name", served.name, "--port", "0"],
         stdout=subprocess.PIPE,
@@ -181,7 +179,7 @@ def test_the_command_says_what_to_try_and_ends_with_ctrl_c(served: Cluster) -> N
     assert httpx.get(examples[1].split()[1].strip("'"), trust_env=False).status_code == 200
     assert "<form" in httpx.get(f"{url}/docs", trust_env=False).text
     command.send_signal(signal.SIGINT)
-    last, warned = command.communicate(timeout=ANSWER_S)
+    last, warned = command.communicate(timeout=DEADLINE_S)
     assert "ended" in last
     assert "every user" in warned
     assert command.returncode == 0
@@ -189,7 +187,7 @@ def test_the_command_says_what_to_try_and_ends_with_ctrl_c(served: Cluster) -> N
         httpx.get(url, trust_env=False)
 
 
-def test_the_command_on_a_port_that_is_taken_is_one_message(served: Cluster) -> None:
+def test_service_command_reports_a_port_in_use_once(served: Cluster) -> None:
     with taken_port() as port:
         done = invoke("service", "--name", served.name, "--port", str(port))
     assert (done.exit_code, done.stdout) == (2, "")
@@ -206,14 +204,16 @@ def test_the_command_on_a_port_that_is_taken_is_one_message(served: Cluster) -> 
         (("--connections", "1"), "connections: 1, .*2 nodes"),
     ],
 )
-def test_what_the_command_cannot_do_is_one_message(served: Cluster, words: tuple[str, ...], message: str) -> None:
+def test_service_command_rejects_invalid_options_with_one_line(
+    served: Cluster, words: tuple[str, ...], message: str
+) -> None:
     done = invoke("service", "--name", served.name, "--port", "0", *words)
     assert (done.exit_code, done.stdout) == (2, "")
     assert re.match(f"Error: {message}", done.stderr)
     assert done.stderr.count("\n") == 1
 
 
-def test_servers_that_take_no_password_are_not_said_to_lack_replicas(
+def test_authentication_failure_is_not_reported_as_missing_replicas(
     served: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     servers = " ".join(f"postgresql://labkit_app:wrong@{n.host}:{n.port}/labkit" for n in served.nodes)

@@ -1,4 +1,4 @@
-"""The HTTP service while something is wrong: with a node, with its queue, with a client, with whoever started it."""
+"""The HTTP service under faults: failed nodes, a full queue, SIGTERM and a killed parent."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from labkit.loadgen.service import Service, run_service
 
 RAW = dataset.generate_ids(DATA)
 PATHS = [f"/user/get/{uuid.UUID(bytes=RAW[16 * i : 16 * i + 16])}" for i in range(100)]
-ANSWER_S = 20.0  # the deadline of every wait
+DEADLINE_S = 20.0  # the deadline of every wait
 
 
 def connect(service: Service, timeout_s: float = 30) -> httpx.Client:
@@ -41,13 +41,13 @@ def replica(served: Cluster) -> Iterator[Node]:
     node = served.replicas()[-1]
     yield node
     node.control.start()
-    node.wait_ready(ANSWER_S)
-    served.wait_streaming(ANSWER_S)
+    node.wait_ready(DEADLINE_S)
+    served.wait_streaming(DEADLINE_S)
 
 
 @contextlib.contextmanager
 def readers(service: Service, number: int = 4) -> Iterator[list[int]]:
-    """So many clients that read users one after the other; the statuses of their answers."""
+    """Run `number` clients that read users in a loop, and yield the growing list of response statuses."""
     statuses: list[int] = []
     done = threading.Event()
 
@@ -56,7 +56,7 @@ def readers(service: Service, number: int = 4) -> Iterator[list[int]]:
             while not done.is_set():
                 for path in PATHS[:10]:
                     statuses.append(client.get(path).status_code)
-                    done.wait(0.01)  # answers are what is looked at, and not how many there are
+                    done.wait(0.01)  # only the statuses matter, not the throughput
 
     with ThreadPoolExecutor(number) as executor:
         reading = [executor.submit(read) for _ in range(number)]
@@ -68,42 +68,40 @@ def readers(service: Service, number: int = 4) -> Iterator[list[int]]:
             future.result()
 
 
-def answers_more(statuses: list[int], more: int = 40) -> None:
+def wait_for_responses(statuses: list[int], more: int = 40) -> None:
     until = len(statuses) + more
-    wait_until(lambda: len(statuses) >= until, ANSWER_S, f"{more} more answers")
+    wait_until(lambda: len(statuses) >= until, DEADLINE_S, f"{more} more responses")
 
 
-def test_a_replica_dies_and_comes_back_without_a_failed_answer(
+def test_replica_crash_and_restart_fail_no_request(
     served: Cluster, replica: Node, service: Service, client: httpx.Client
 ) -> None:
     assert isinstance(replica.control, Killable)
     states = lambda: client.get("/ready").json()["nodes"]  # noqa: E731
     queries = lambda: metric(client, "labkit_query_seconds_count", node=replica.name)  # noqa: E731
     with readers(service) as statuses:
-        answers_more(statuses)
+        wait_for_responses(statuses)
         replica.control.kill()
-        wait_until(lambda: states()[replica.name] != "ready", ANSWER_S, "the service to notice")
-        answers_more(statuses)
+        wait_until(lambda: states()[replica.name] != "ready", DEADLINE_S, "the service to notice")
+        wait_for_responses(statuses)
         without = queries()
-        answers_more(statuses)
+        wait_for_responses(statuses)
         assert queries() == without
         replica.control.start()
-        wait_until(lambda: states()[replica.name] == "ready", ANSWER_S, "the service to find it again")
-        wait_until(lambda: queries() >= without + 20, ANSWER_S, "its share of the reads")
+        wait_until(lambda: states()[replica.name] == "ready", DEADLINE_S, "the service to find it again")
+        wait_until(lambda: queries() >= without + 20, DEADLINE_S, "its share of the reads")
     assert set(statuses) == {200}
     assert states() == {node.name: "ready" for node in served.replicas()}
 
 
-def test_a_replica_that_hangs_is_left_before_its_queries_time_out_and_fails_none(
-    served: Cluster, replica: Node
-) -> None:
-    spec = spec_for(served.replicas(), query_timeout_s=3 * ANSWER_S)
+def test_hung_replica_is_excluded_before_its_queries_time_out(served: Cluster, replica: Node) -> None:
+    spec = spec_for(served.replicas(), query_timeout_s=3 * DEADLINE_S)
     with run_service(spec) as service, connect(service) as client, readers(service) as statuses:
-        answers_more(statuses)
+        wait_for_responses(statuses)
         with paused(replica):
             is_away = lambda: client.get("/ready").json()["nodes"][replica.name] != "ready"  # noqa: E731
-            wait_until(is_away, ANSWER_S, "the service to notice")
-            answers_more(statuses)
+            wait_until(is_away, DEADLINE_S, "the service to notice")
+            wait_for_responses(statuses)
     assert set(statuses) == {200}
 
 
@@ -115,28 +113,28 @@ def test_a_replica_that_is_behind_gets_no_reads_until_it_has_caught_up(served: C
             connection.execute("SELECT pg_wal_replay_pause()")
         try:
             write_wal(served.primary(), 1000)
-            wait_until(lambda: state().endswith(" behind"), ANSWER_S, "the service to notice")
-            answers_more(statuses)  # a read that was under way there is counted when it ends
+            wait_until(lambda: state().endswith(" behind"), DEADLINE_S, "the service to notice")
+            wait_for_responses(statuses)  # a read that was in flight there is counted when it ends
             before = metric(client, "labkit_query_seconds_count", node=replica.name)
-            answers_more(statuses)
+            wait_for_responses(statuses)
             assert metric(client, "labkit_query_seconds_count", node=replica.name) == before
         finally:
             with replica.session() as connection:
                 connection.execute("SELECT pg_wal_replay_resume()")
-        wait_until(lambda: state() == "ready", ANSWER_S, "the replica to catch up")
+        wait_until(lambda: state() == "ready", DEADLINE_S, "the replica to catch up")
     assert set(statuses) == {200}
 
 
-def test_no_node_answers_and_then_one_does(replica: Node) -> None:
+def test_service_returns_503_while_no_node_is_up_and_then_recovers(replica: Node) -> None:
     with run_service(spec_for([replica])) as service, connect(service) as client:
         replica.control.stop()
-        wait_until(lambda: client.get("/ready").status_code == 503, ANSWER_S, "the service to notice")
-        answer = client.get(PATHS[0])
-        assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
-        assert answer.json() == {"message": "no node answers"}
+        wait_until(lambda: client.get("/ready").status_code == 503, DEADLINE_S, "the service to notice")
+        response = client.get(PATHS[0])
+        assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+        assert response.json() == {"message": "no node answers"}
         assert client.get("/health").status_code == 200
         replica.control.start()
-        wait_until(lambda: client.get(PATHS[0]).status_code == 200, ANSWER_S, "an answer")
+        wait_until(lambda: client.get(PATHS[0]).status_code == 200, DEADLINE_S, "a response")
 
 
 def test_a_service_that_starts_without_a_replica_finds_it_later(served: Cluster, replica: Node) -> None:
@@ -147,10 +145,10 @@ def test_a_service_that_starts_without_a_replica_finds_it_later(served: Cluster,
         assert [name for name, state in states().items() if state != "ready"] == [replica.name]
         assert client.get(PATHS[0]).status_code == 200
         replica.control.start()
-        wait_until(lambda: states()[replica.name] == "ready", ANSWER_S, "the service to find it")
+        wait_until(lambda: states()[replica.name] == "ready", DEADLINE_S, "the service to find it")
 
 
-def test_a_node_that_takes_no_more_connections_serves_with_those_there_are(served: Cluster) -> None:
+def test_node_at_its_connection_limit_serves_over_existing_connections(served: Cluster) -> None:
     replica, role = served.replicas()[0], USERS["app"]
     with (
         run_service(spec_for([replica])) as service,
@@ -160,7 +158,7 @@ def test_a_node_that_takes_no_more_connections_serves_with_those_there_are(serve
     ):
         on_primary.execute(f"ALTER ROLE {role} CONNECTION LIMIT 1")
         try:
-            served.wait_for_catchup(ANSWER_S)
+            served.wait_for_catchup(DEADLINE_S)
             mine = "SELECT pid FROM pg_stat_activity WHERE usename = %s"
             pids = [pid for (pid,) in session.execute(mine, (role,))]
             session.execute("SELECT pg_terminate_backend(%s)", (pids[0],))
@@ -173,12 +171,12 @@ def test_a_node_that_takes_no_more_connections_serves_with_those_there_are(serve
                 assert client.get("/ready").json() == {"nodes": {replica.name: "ready"}}
                 return refused_twice
 
-            wait_until(serves_after_two_refusals, ANSWER_S, "the service to try to reconnect", interval_s=0.05)
+            wait_until(serves_after_two_refusals, DEADLINE_S, "the service to try to reconnect", interval_s=0.05)
         finally:
             on_primary.execute(f"ALTER ROLE {role} CONNECTION LIMIT -1")
 
 
-def test_a_full_queue_is_refused_at_once_and_those_in_it_are_served(served: Cluster) -> None:
+def test_full_queue_rejects_new_requests_and_serves_queued_ones(served: Cluster) -> None:
     primary = served.primary()
     with (
         run_service(spec_for([primary], connections=1, max_waiting=1)) as service,
@@ -189,7 +187,7 @@ def test_a_full_queue_is_refused_at_once_and_those_in_it_are_served(served: Clus
         locking.execute("BEGIN")
         locking.execute("LOCK TABLE users")
         served_later = [executor.submit(connect(service).get, path) for path in PATHS[:2]]
-        wait_until(lambda: metric(client, "labkit_pool_waiting") == 1, ANSWER_S, "a full queue")
+        wait_until(lambda: metric(client, "labkit_pool_waiting") == 1, DEADLINE_S, "a full queue")
         assert metric(client, "labkit_pool_in_use") == 1
         refused = client.get(PATHS[2])
         locking.execute("COMMIT")
@@ -198,14 +196,14 @@ def test_a_full_queue_is_refused_at_once_and_those_in_it_are_served(served: Clus
     assert "1 requests wait" in refused.json()["message"]
 
 
-def test_sigterm_lets_requests_end_and_takes_no_more(served: Cluster) -> None:
+def test_sigterm_drains_in_flight_requests_and_refuses_new_ones(served: Cluster) -> None:
     primary = served.primary()
     with run_service(spec_for([primary])) as service:
         with primary.connect() as locking, connect(service) as client, ThreadPoolExecutor(1) as executor:
             locking.execute("BEGIN")
             locking.execute("LOCK TABLE users")
-            under_way = executor.submit(connect(service).get, PATHS[0])
-            wait_until(lambda: metric(client, "labkit_pool_in_use") == 1, ANSWER_S, "a request under way")
+            in_flight = executor.submit(connect(service).get, PATHS[0])
+            wait_until(lambda: metric(client, "labkit_pool_in_use") == 1, DEADLINE_S, "a request in flight")
             os.kill(service.pid, signal.SIGTERM)
 
             def refuses() -> bool:
@@ -214,22 +212,22 @@ def test_sigterm_lets_requests_end_and_takes_no_more(served: Cluster) -> None:
                     return False
                 return True
 
-            wait_until(refuses, ANSWER_S, "the service to refuse")
+            wait_until(refuses, DEADLINE_S, "the service to refuse")
             locking.execute("COMMIT")
-            assert under_way.result().status_code == 200
-        assert service.process.wait(ANSWER_S) == 0
+            assert in_flight.result().status_code == 200
+        assert service.process.wait(DEADLINE_S) == 0
 
 
 _PARENT = """
 import sys, time
-from labkit.loadgen.service import ServiceSpec, run_service as running
-with running(ServiceSpec.from_json(sys.stdin.readline())) as service:
+from labkit.loadgen.service import ServiceSpec, run_service
+with run_service(ServiceSpec.from_json(sys.stdin.readline())) as service:
     print(service.pid, flush=True)
     time.sleep(600)
 """
 
 
-def test_the_service_ends_with_a_parent_that_is_killed(served: Cluster) -> None:
+def test_service_exits_when_its_parent_is_killed(served: Cluster) -> None:
     parent = subprocess.Popen([sys.executable, "-c", _PARENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert parent.stdin is not None
     assert parent.stdout is not None
@@ -239,4 +237,4 @@ def test_the_service_ends_with_a_parent_that_is_killed(served: Cluster) -> None:
     parent.kill()
     parent.communicate()
     gone = lambda: not service.is_running() or service.status() == psutil.STATUS_ZOMBIE  # noqa: E731
-    wait_until(gone, ANSWER_S, "the service to end")
+    wait_until(gone, DEADLINE_S, "the service to end")

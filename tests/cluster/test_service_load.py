@@ -1,4 +1,4 @@
-"""The load generator on the real service: every answer is right in all that is known of it."""
+"""The load generator against the real HTTP service, with every response checked."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from labkit.loadgen.workloads.search_users import SearchUsers
 from labkit.results.parquet import Tables
 
 
-def test_two_processes_ask_the_service_and_compare_every_answer(service: Service, tmp_path: Path) -> None:
+def test_two_generator_processes_get_correct_responses_and_consistent_timings(service: Service, tmp_path: Path) -> None:
     spec = load_on(service.url, GetUser(DATA), tmp_path, users=8, checked_share=1)
     search = replace(
         spec, workload=SearchUsers(DATA, hit_ratio=0.5), part=tmp_path / "ops" / "searches.parquet", beside=None
@@ -28,4 +28,4 @@ def test_two_processes_ask_the_service_and_compare_every_answer(service: Service
     parts = timings[["wait_ns", "way_in_ns", "handler_ns", "pool_ns", "query_ns", "way_out_ns"]]
     assert (parts >= 0).all(axis=None)
     assert (parts.sum(axis=1) == timings["latency_ns"]).all()
-    assert timings["query_ns"].median() > 10_000  # the way to PostgreSQL and back
+    assert timings["query_ns"].median() > 10_000  # the round trip to PostgreSQL

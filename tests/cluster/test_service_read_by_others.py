@@ -1,4 +1,4 @@
-"""What other programs make of the service: schemathesis of its OpenAPI document, Prometheus of its metrics."""
+"""The service checked by third-party tools: schemathesis for OpenAPI, and Prometheus for the metrics."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen.service import Service
 
-ANSWER_S = 20.0
+DEADLINE_S = 20.0
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +30,7 @@ def document(service: Service) -> schemathesis.BaseSchema:
 
 @schemathesis.pytest.from_fixture("document").parametrize()
 @hypothesis.settings(max_examples=8, suppress_health_check=list(hypothesis.HealthCheck))
-def test_every_answer_is_what_the_openapi_document_says(case: schemathesis.Case) -> None:
+def test_responses_conform_to_the_openapi_document(case: schemathesis.Case) -> None:
     case.call_and_validate()
 
 
@@ -42,17 +42,17 @@ def prometheus() -> str:
 
 
 @needs("prometheus")
-def test_promtool_is_content_with_the_metrics(prometheus: str, client: httpx.Client) -> None:
+def test_metrics_pass_promtool_check(prometheus: str, client: httpx.Client) -> None:
     promtool = str(Path(prometheus).with_name("promtool"))
-    said = subprocess.run(
+    checked = subprocess.run(
         [promtool, "check", "metrics"], input=client.get("/metrics").text, capture_output=True, text=True, check=False
     )
-    assert (said.returncode, said.stdout, said.stderr) == (0, "", "")
+    assert (checked.returncode, checked.stdout, checked.stderr) == (0, "", "")
 
 
 @pytest.fixture
 def scraping(prometheus: str, service: Service, tmp_path: Path) -> Iterator[httpx.Client]:
-    """A Prometheus that reads the service's metrics twice a second."""
+    """Start a Prometheus that scrapes the service every 200 ms."""
     target = {"job_name": "labkit", "static_configs": [{"targets": [service.url.removeprefix("http://")]}]}
     config = tmp_path / "prometheus.yml"
     config.write_text(
@@ -68,18 +68,18 @@ def scraping(prometheus: str, service: Service, tmp_path: Path) -> Iterator[http
             yield client
     finally:
         process.terminate()
-        process.wait(ANSWER_S)
+        process.wait(DEADLINE_S)
 
 
 @needs("prometheus")
 def test_a_real_prometheus_scrapes_every_pool(served: Cluster, client: httpx.Client, scraping: httpx.Client) -> None:
     def sizes() -> dict[str, str]:
         try:
-            answer = scraping.get("/api/v1/query", params={"query": "labkit_pool_size"})
-        except httpx.TransportError:  # it starts
+            response = scraping.get("/api/v1/query", params={"query": "labkit_pool_size"})
+        except httpx.TransportError:  # Prometheus is still starting
             return {}
-        rows = answer.json()["data"]["result"] if answer.status_code == 200 else []
+        rows = response.json()["data"]["result"] if response.status_code == 200 else []
         return {row["metric"]["node"]: row["value"][1] for row in rows}
 
     expected = {node.name: f"{metric(client, 'labkit_pool_size', node=node.name):g}" for node in served.replicas()}
-    wait_until(lambda: sizes() == expected, ANSWER_S, "Prometheus to have read the service")
+    wait_until(lambda: sizes() == expected, DEADLINE_S, "Prometheus to have read the service")

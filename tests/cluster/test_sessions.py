@@ -1,4 +1,4 @@
-"""Sessions on real servers: everything that they do is recorded, and a token keeps what it promises."""
+"""Sessions on real servers: every operation is recorded, and LSN tokens give read-your-writes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from labkit.loadgen.generator.sessions.background import background_sessions
 from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.results.store import Run, RunStore
 
-ASKED = SessionWorkload.from_parameters(
+WORKLOAD = SessionWorkload.from_parameters(
     ReadConsistency(sessions=6, registers=3, levels="on,off", warmup_s=0), seed=1, scripts=None
 )
 
@@ -27,12 +27,14 @@ def run(tmp_path: Path) -> Run:
     return RunStore(tmp_path).create("read-consistency", {})
 
 
-def drive(cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPolicy, block: int = 0) -> pd.DataFrame:
+def run_sessions(
+    cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPolicy, block: int = 0
+) -> pd.DataFrame:
     """Run sessions until 100 writes are committed, and return their operations in the order in which they began."""
-    registers.create_table(cluster, ASKED.registers + ASKED.sessions)
+    registers.create_table(cluster, WORKLOAD.registers + WORKLOAD.sessions)
     with (
         background_sessions(
-            cluster, run, generators, policy, ASKED, block, [node.name for node in cluster.nodes]
+            cluster, run, generators, policy, WORKLOAD, block, [node.name for node in cluster.nodes]
         ) as load,
         cluster.primary().session() as connection,
     ):
@@ -46,7 +48,7 @@ def drive(cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPol
 def test_versions_count_up_and_every_operation_is_recorded(
     cluster: Cluster, run: Run, generators: GeneratorPool
 ) -> None:
-    done = drive(cluster, run, generators, "round-robin")
+    done = run_sessions(cluster, run, generators, "round-robin")
     assert (done["end_ns"] > done["start_ns"]).all()
     assert set(done["node"]) == {"pg1", "pg2", "pg3"}
     writes = done[done["op"] == "write"]
@@ -57,15 +59,15 @@ def test_versions_count_up_and_every_operation_is_recorded(
         rows = dict(connection.execute(f"SELECT key, version FROM {registers.TABLE}").fetchall())
     assert {key: rows[key] for key in writes["key"]} == writes.groupby("key")["version"].max().to_dict()
     snapshots = run.table("snapshots", block=0)
-    assert {len(versions) for versions in snapshots["versions"]} == {ASKED.registers}
+    assert {len(versions) for versions in snapshots["versions"]} == {WORKLOAD.registers}
     registers.drop_table(cluster)
 
 
 @pytest.mark.parametrize("policy", ["primary-only", "token-skip", "token-wait"])
-def test_who_reads_by_a_token_sees_what_it_wrote(
+def test_primary_and_token_policies_give_read_your_writes(
     cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPolicy
 ) -> None:
-    done = drive(cluster, run, generators, policy)
-    for _, own in done[done["key"] >= ASKED.registers].groupby("session"):
+    done = run_sessions(cluster, run, generators, policy)
+    for _, own in done[done["key"] >= WORKLOAD.registers].groupby("session"):
         assert list(own["version"]) == sorted(own["version"])
     registers.drop_table(cluster)

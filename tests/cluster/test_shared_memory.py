@@ -72,7 +72,7 @@ def system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
     if request.param == "as-macos":
         monkeypatch.setattr(procfs, "AVAILABLE", False)
         monkeypatch.setattr(shared_memory, "sys", SimpleNamespace(platform="darwin"))
-        monkeypatch.setattr(shared_memory, "external_commands", SimpleNamespace(ask=darwin_ipcs))
+        monkeypatch.setattr(shared_memory, "external_commands", SimpleNamespace(run_and_capture=darwin_ipcs))
         monkeypatch.setattr(shared_memory._LIBC, "shmctl", darwin_shmctl)
 
 
@@ -154,7 +154,7 @@ def test_purge_frees_a_running_server_whose_data_directory_was_deleted(make_clus
 
 
 @pytest.mark.usefixtures("lab_data")
-def test_a_temporary_cluster_frees_its_segment_at_reset_and_at_its_end() -> None:
+def test_temporary_cluster_frees_its_segment_on_reset_and_exit() -> None:
     """The pytest plugin's fixtures are such clusters."""
     with labkit.cluster(replicas=0) as cluster:
         cluster.snapshot()

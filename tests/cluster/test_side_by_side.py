@@ -1,4 +1,4 @@
-"""Managed clusters that are tried side by side: all of their trials count, and SIGTERM ends all of them."""
+"""Managed failover trials on parallel clusters: every trial is recorded, and SIGTERM stops all clusters."""
 
 from __future__ import annotations
 
@@ -29,33 +29,33 @@ SMALL = {
     "after_s": 0.2,
     "cluster": "beside",
 }
-DRIVE = "import labkit; labkit.managed_failover(labkit.ManagedFailover.build({}))"
+PROGRAM = "import labkit; labkit.managed_failover(labkit.ManagedFailover.build({}))"
 
 
 @pytest.mark.long
-def test_cut_off_after_the_first_trial_nothing_is_left_and_the_run_goes_on(provider: EmbeddedProvider) -> None:
+def test_sigterm_removes_parallel_clusters_and_the_run_can_be_resumed(provider: EmbeddedProvider) -> None:
     runs = RunStore(paths.runs())
     before = runs.ids("managed-failover")
-    driving = _drive(SMALL)
+    process = _start_run(SMALL)
 
     def one_is_done() -> bool:
-        assert driving.poll() is None, "it ended by itself"
+        assert process.poll() is None, "the run exited before SIGTERM"
         return bool(runs.ids("managed-failover") != before and runs.latest("managed-failover").blocks)
 
     wait_until(one_is_done, 120, "the first trial of two clusters")
-    driving.send_signal(signal.SIGTERM)
-    assert driving.wait(60) == -signal.SIGTERM
-    cut_off = runs.latest("managed-failover")
-    assert (cut_off.status, cut_off.problem) == ("failed", "interrupted by SIGTERM")
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(60) == -signal.SIGTERM
+    interrupted = runs.latest("managed-failover")
+    assert (interrupted.status, interrupted.problem) == ("failed", "interrupted by SIGTERM")
     assert [name for name in provider.names() if name.startswith("beside")] == []
     assert [each for each in processes.find_in_folder(paths.clusters()) if "beside" in each.cwd()] == []
 
-    run = labkit.managed_failover(labkit.ManagedFailover.build({"resume": str(cut_off.path)}))
+    run = labkit.managed_failover(labkit.ManagedFailover.build({"resume": str(interrupted.path)}))
 
-    assert (run.id, run.status, sorted(block.block for block in run.blocks)) == (cut_off.id, "complete", [0, 1, 2])
-    assert all(block in run.blocks for block in cut_off.blocks), "a finished trial is not driven again"
+    assert (run.id, run.status, sorted(block.block for block in run.blocks)) == (interrupted.id, "complete", [0, 1, 2])
+    assert all(block in run.blocks for block in interrupted.blocks), "a finished trial is not repeated"
     assert run.damaged() == []
 
 
-def _drive(parameters: dict[str, Any]) -> subprocess.Popen[bytes]:
-    return subprocess.Popen([sys.executable, "-c", DRIVE.format(parameters)])
+def _start_run(parameters: dict[str, Any]) -> subprocess.Popen[bytes]:
+    return subprocess.Popen([sys.executable, "-c", PROGRAM.format(parameters)])

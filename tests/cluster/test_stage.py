@@ -1,4 +1,4 @@
-"""The playground's stage, played as its page does. The stories share one stage, and each leaves it whole."""
+"""The playground's engine, used as its page uses it. The tests share one engine, and each leaves it healthy."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def stage() -> Iterator[PlaygroundEngine]:
     with folder_for_servers(in_memory()) as folder, data_in(folder):
         with PlaygroundEngine(Settings.from_options(QUESTS)) as live:
             yield live
-            live.act("kill", "pg2")  # the end comes in the middle of a verb
+            live.act("kill", "pg2")  # shut down while an action is in progress
         assert not live.machines.links.folder.exists()
         assert "not run" in live.act("start", "pg2")
 
 
 def missing_on(stage: PlaygroundEngine, name: str) -> set[int]:
-    """By the ledger's file and the table alone."""
+    """Return the acknowledged orders that a node lacks, using only the ledger file and the table."""
     written, _ = ledger.read(stage.machines.links.folder / "customers.ledger")
     present, _ = readback.read_primary_rows(stage.machines.cluster.node(name), orders.TABLE)
     return set(np.setdiff1d(written["key"][written["outcome"][0] == ledger.OK], present).tolist())
@@ -49,13 +49,13 @@ def follow_hints(stage: PlaygroundEngine, quest: str) -> Frame:
     raise AssertionError(f"the hints do not lead to {quest}: {stage.situation}")
 
 
-def test_a_promotion_loses_what_its_button_said(stage: PlaygroundEngine) -> None:
+def test_promotion_loses_as_many_orders_as_its_button_predicted(stage: PlaygroundEngine) -> None:
     assert buttons(idle(stage), urged=True) == [("unplug", "pg1")]
     click(stage, "cut", "pg3")
     until(stage, lambda frame: (shown(frame, "pg3").lacks or 0) > (shown(frame, "pg2").lacks or 0) + 30)
     click(stage, "unplug", "pg1")
     assert "dead" in stage.act("kill", "pg1")
-    assert "cut off" in stage.act("promote", "pg3")
+    assert "partitioned" in stage.act("promote", "pg3")
     assert "no such button" in stage.act("rm -rf", "pg1")
     assert "pg1, pg2, pg3" in stage.act("kill", "pg9")
     click(stage, "reconnect", "pg3")
@@ -68,12 +68,12 @@ def test_a_promotion_loses_what_its_button_said(stage: PlaygroundEngine) -> None
     (gone,) = frame.audit
     assert gone.count == len(missing) == price
     assert set(gone.rows) <= {orders.describe_order(key) for key in missing}
-    assert f"{price} confirmed order" in to_plain_text(frame.story)
+    assert f"{price} acknowledged order" in to_plain_text(frame.story)
     assert "lose" in done(frame)
     make_whole(stage)
 
 
-def test_the_hints_lead_through_the_quests_and_every_lost_order_is_told(stage: PlaygroundEngine) -> None:
+def test_hints_complete_the_quests_and_every_lost_order_is_reported(stage: PlaygroundEngine) -> None:
     before = missing_on(stage, stage.situation.primary.name)
     follow_hints(stage, "keep")
     assert missing_on(stage, stage.situation.primary.name) == before
@@ -92,42 +92,42 @@ def test_the_hints_lead_through_the_quests_and_every_lost_order_is_told(stage: P
     make_whole(stage)
 
 
-def test_while_orders_need_a_copy_none_is_confirmed_without_one(stage: PlaygroundEngine) -> None:
+def test_synchronous_mode_acknowledges_no_order_without_a_replica(stage: PlaygroundEngine) -> None:
     old, (ahead, behind) = stage.situation.primary.name, (each.name for each in stage.situation.replicas)
 
-    def confirmed(holds: str) -> int:
+    def acknowledged_once_stalled(story_text: str) -> int:
         frame = until(
-            stage, lambda each: holds in to_plain_text(each.story) and each.writers and not each.writers.per_s
+            stage, lambda each: story_text in to_plain_text(each.story) and each.writers and not each.writers.per_s
         )
         assert frame.writers is not None
         return frame.writers.confirmed
 
-    # The primary is away when the switch changes.
+    # The primary is frozen when synchronous replication is switched on.
     for step in (("confirm", "primary"), ("cut", behind)):
         click(stage, *step)
     until(stage, lambda frame: (shown(frame, behind).lacks or 0) > (shown(frame, ahead).lacks or 0) + 30)
     for step in (("cut", ahead), ("freeze", old), ("confirm", "any")):
         click(stage, *step)
-    before = confirmed("frozen")
+    before = acknowledged_once_stalled("frozen")
     click(stage, "thaw", old)
-    assert confirmed("Every customer waits") == before
+    assert acknowledged_once_stalled("Every customer waits") == before
 
-    # The other copy has come too far to follow: it must not answer for orders that it never gets.
+    # The other replica is too far ahead to follow, so it must not acknowledge orders that it never receives.
     for step in (("unplug", old), ("reconnect", ahead), ("reconnect", behind), ("promote", behind)):
         click(stage, *step)
     waiting_s = until(stage, lambda each: "Every customer waits" in to_plain_text(each.story)).time_s
     until(stage, lambda each: each.time_s > waiting_s + 1)  # it would have connected by now
-    assert confirmed("Every customer waits") == before
+    assert acknowledged_once_stalled("Every customer waits") == before
     click(stage, "distance", "room")
     make_whole(stage)
 
 
-def test_after_any_clicks_everything_comes_back(stage: PlaygroundEngine) -> None:
+def test_cluster_recovers_after_random_actions(stage: PlaygroundEngine) -> None:
     click(stage, "distance", "room")
     walk(stage, seed=3, steps=6)
 
 
-def test_the_tables_stay_small_also_while_a_copy_is_away(
+def test_orders_table_stays_bounded_while_a_replica_is_partitioned(
     stage: PlaygroundEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for switch, value in (("confirm", "primary"), ("distance", "room"), ("readers", "copies")):

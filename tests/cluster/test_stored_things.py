@@ -1,4 +1,4 @@
-"""What every release has stored is of use to today's labkit: its runs are read, its cluster comes up with its rows."""
+"""Data stored by earlier releases still works: their runs are readable, and their clusters start intact."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from labkit.experiments import catalogue
 from labkit.experiments.failover import figures, findings
 
 RELEASES = sorted(file.parent for file in lists.FOLDER.glob("*/cluster.tar.xz"))
-DRAWN: Mapping[str, Callable[[Run], Figure]] = {
+FIGURES: Mapping[str, Callable[[Run], Figure]] = {
     "read-scaling": lambda run: labkit.plots.headline(labkit.rounds(run), labkit.reference(run)),
     "failover": lambda run: figures.outage(findings.acknowledged(run), findings.steps(run)),
 }
@@ -32,14 +32,14 @@ RUNS = [run for release in RELEASES for run in sorted(release.glob("runs/*/*"))]
 
 
 @pytest.mark.parametrize("path", RUNS, ids=lambda path: f"{path.parents[2].name}-{path.parent.name}")
-def test_a_run_of_a_release_is_read(path: Path, tmp_path: Path) -> None:
+def test_run_stored_by_an_earlier_release_is_readable(path: Path, tmp_path: Path) -> None:
     run = labkit.open_run(str(shutil.copytree(path, tmp_path / path.parent.name / path.name)))
     tables = {part.parent.name for part in path.glob("*/*.parquet")}
     assert tables >= {"ops", "samples"}
     for table in tables:
         assert set(lists.read(path.parents[2])["fields"][table].split(", ")) <= set(run.table(table).columns)
     assert len(catalogue.get_experiment(run.experiment).findings.headline(run))
-    assert DRAWN[run.experiment](run).axes
+    assert FIGURES[run.experiment](run).axes
     if run.has("writes"):
         assert invoke("audit", str(run.path)).exit_code == 0
 
@@ -68,13 +68,13 @@ def clusters() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
-def test_a_cluster_of_a_release_comes_up_and_fails_over(release: Path, clusters: Path) -> None:
+def test_cluster_stored_by_an_earlier_release_starts_and_fails_over(release: Path, clusters: Path) -> None:
     unpack(release, clusters)
     cluster = labkit.up(storing.CLUSTER, 1)
     with cluster.primary().connect() as connection:
         assert connection.execute("SELECT count(*) FROM mine").fetchone() == (storing.ROWS,)
     seeded = labkit.seed(cluster, labkit.DatasetSpec(storing.USERS))
-    # Python 3.12 and later draw the rows with another numpy: they are made anew, as after every such change.
+    # Python 3.12 and later use another numpy, which generates different rows, so the table is seeded again.
     assert seeded.already_there or sys.version_info >= (3, 12)
     gone = list(lists.gone(lists.KINDS[lists.ON_A_CLUSTER], lists.read(release)[lists.ON_A_CLUSTER]))
     assert not gone, "\n".join(gone)

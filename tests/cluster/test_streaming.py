@@ -1,4 +1,4 @@
-"""The replication lesson, driven once on every provider."""
+"""The streaming replication experiment, run once on every provider."""
 
 from __future__ import annotations
 
@@ -38,23 +38,23 @@ def test_the_lesson_is_valid_and_every_replica_streams_afterwards(lesson: Run) -
 
 def test_with_remote_apply_the_synchronous_replica_shows_every_row_at_once(lesson: Run) -> None:
     found = replication.differences(lesson)
-    promised = found[(found["level"] == "remote_apply") & found["synchronous"]]
-    assert list(promised["visible_share"]) == [1.0]
+    synchronous = found[(found["level"] == "remote_apply") & found["synchronous"]]
+    assert list(synchronous["visible_share"]) == [1.0]
 
 
-def test_with_off_the_log_is_held_back(lesson: Run) -> None:
+def test_synchronous_commit_off_delays_visibility_on_replicas(lesson: Run) -> None:
     found = replication.differences(lesson)
     assert found.loc[found["level"] == "off", "p50_ms"].min() > 1.0
 
 
-def test_positions_come_in_the_order_in_which_wal_moves(lesson: Run) -> None:
+def test_sent_write_flush_and_replay_positions_are_ordered(lesson: Run) -> None:
     events = lesson.events()
     seen = events[events["kind"] == "position"]
     for earlier, later in (("sent", "write"), ("write", "flush"), ("flush", "replay")):
         assert (seen[f"{earlier}_behind_bytes"] <= seen[f"{later}_behind_bytes"]).all()
 
 
-def test_a_slot_keeps_what_it_may_and_is_lost(lesson: Run) -> None:
+def test_slot_is_lost_after_exceeding_max_slot_wal_keep_size(lesson: Run) -> None:
     steps = replication.slot_steps(lesson)
     assert steps["wal_status"].iloc[0] == "reserved"
     assert steps["wal_status"].iloc[-1] == "lost"
@@ -63,5 +63,5 @@ def test_a_slot_keeps_what_it_may_and_is_lost(lesson: Run) -> None:
     )
 
 
-def test_a_read_that_needs_removed_rows_is_cancelled(lesson: Run) -> None:
+def test_read_of_removed_rows_is_cancelled_by_a_recovery_conflict(lesson: Run) -> None:
     assert "conflict with recovery" in str(replication.conflict(lesson).loc["message", ""])

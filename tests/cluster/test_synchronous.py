@@ -1,4 +1,4 @@
-"""Replication on real servers: the primary does what is asked for."""
+"""`Cluster.synchronous` on real servers: the primary applies the requested replication setting."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def replicated(cluster: Cluster) -> Iterator[Cluster]:
         node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
 
 
-def test_modes_and_levels_follow_one_another_and_the_primary_shows_them(replicated: Cluster) -> None:
+def test_each_replication_mode_change_is_reflected_in_sync_state(replicated: Cluster) -> None:
     assert replicated.synchronous("FIRST", 1, "on", deadline_s=15) == {"pg2": "sync", "pg3": "potential"}
     assert "pg2" in logged_sync_standbys(replicated.primary())
     assert replicated.synchronous("ANY", 1, "remote_apply", deadline_s=15) == {"pg2": "quorum", "pg3": "quorum"}
@@ -35,12 +35,12 @@ def test_modes_and_levels_follow_one_another_and_the_primary_shows_them(replicat
 
 
 @pytest.mark.parametrize("k", [True, 1.5, "2"])
-def test_k_is_a_whole_number(replicated: Cluster, k: object) -> None:
+def test_number_of_synchronous_standbys_must_be_an_integer(replicated: Cluster, k: object) -> None:
     with pytest.raises(BadInput, match="whole number"):
         replicated.synchronous("ANY", k)  # type: ignore[arg-type]
 
 
-def test_a_stopped_replica_is_left_out_and_what_needs_it_is_refused(own_cluster: Cluster) -> None:
+def test_stopped_replica_is_not_counted_and_a_quorum_that_needs_it_is_refused(own_cluster: Cluster) -> None:
     cluster = own_cluster
     cluster.node("pg3").control.stop("fast")
     assert cluster.synchronous("ANY", 1, "on", deadline_s=15) == {"pg2": "quorum"}
@@ -55,7 +55,7 @@ def test_a_stopped_replica_is_left_out_and_what_needs_it_is_refused(own_cluster:
     assert cluster.synchronous("FIRST", 2, "on", deadline_s=15) == {"pg2": "sync", "pg3": "sync"}
 
 
-def test_where_a_replica_does_not_stream_nothing_is_left_waiting_for_it(own_cluster: Cluster) -> None:
+def test_setting_is_restored_if_a_required_replica_does_not_stream(own_cluster: Cluster) -> None:
     faults.stop_receiving(own_cluster.node("pg3"))
     with pytest.raises(WaitTimeout, match=r"sync_state.*restored"):
         own_cluster.synchronous("ANY", 2, "on", deadline_s=1)

@@ -1,4 +1,4 @@
-"""What lessons say of PostgreSQL, and no experiment shows."""
+"""Claims about PostgreSQL that the lessons make and that no experiment demonstrates."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from labkit.ha.failover import faults
 WAITING = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 
-def test_a_commit_that_waits_keeps_its_row_locked_after_its_client_has_left(make_cluster: MakeCluster) -> None:
+def test_commit_waiting_for_a_standby_keeps_its_lock_after_the_client_disconnects(make_cluster: MakeCluster) -> None:
     """Lesson 10. statement_timeout does not end the wait. A cancel does, and the row is committed without a replica."""
     cluster = make_cluster(replicas=1)
     primary, replica = cluster.nodes
@@ -37,7 +37,7 @@ def test_a_commit_that_waits_keeps_its_row_locked_after_its_client_has_left(make
         wait_until(lambda: other.execute("SELECT n FROM account").fetchone() == (2,), 20, "the commit to be seen")
 
 
-def test_a_restarted_replica_reports_too_little_and_a_paused_one_is_promoted(make_cluster: MakeCluster) -> None:
+def test_restarted_replica_underreports_received_lsn_and_is_promotable_while_paused(make_cluster: MakeCluster) -> None:
     """Lesson 11."""
     cluster = make_cluster(replicas=1)
     primary, replica = cluster.nodes
@@ -57,7 +57,7 @@ def test_a_restarted_replica_reports_too_little_and_a_paused_one_is_promoted(mak
         assert connection.execute("SELECT pg_promote(true, 30)").fetchone() == (True,)
 
 
-def test_a_replica_whose_wal_is_gone_gets_it_from_an_archive(make_cluster: MakeCluster) -> None:
+def test_replica_restores_removed_wal_from_an_archive(make_cluster: MakeCluster) -> None:
     """Lesson 06."""
     cluster = make_cluster(replicas=1)
     primary, replica = cluster.nodes
@@ -94,11 +94,11 @@ def test_a_replica_shows_a_commit_that_the_primary_still_hides(make_cluster: Mak
 
 
 def test_a_clean_stop_sends_everything_only_to_replicas_that_are_connected(own_cluster) -> None:
-    """The glossary's switchover, and how it tells the two cases apart."""
+    """The glossary's entry on switchover: the shutdown checkpoint's LSN distinguishes the two cases."""
     primary, connected, away = own_cluster.nodes
     faults.stop_receiving(away)
     insert(primary, 5)
     primary.control.stop("fast")
-    said = primary.control.program("pg_controldata", primary.control.data)
-    checkpoint = parse_lsn(re.search(r"Latest checkpoint location: +(\S+)", said)[1])
+    control_data = primary.control.program("pg_controldata", primary.control.data)
+    checkpoint = parse_lsn(re.search(r"Latest checkpoint location: +(\S+)", control_data)[1])
     assert away.lsn().furthest < checkpoint < connected.lsn().furthest

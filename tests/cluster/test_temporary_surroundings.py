@@ -1,4 +1,4 @@
-"""A temporary cluster beside the application's variables, and beside other programs that want its ports."""
+"""A temporary cluster's isolation from libpq environment variables and from programs that want its ports."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ VARIABLES = {
 }
 
 
-def test_a_dead_node_keeps_its_url_and_a_failover_heeds_no_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_node_keeps_its_ports_and_failover_ignores_libpq_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in VARIABLES.items():
         monkeypatch.setenv(name, value)
     with folder_for_servers(in_memory()) as folder, data_in(folder), labkit.cluster(replicas=1) as cluster:
@@ -29,7 +29,9 @@ def test_a_dead_node_keeps_its_url_and_a_failover_heeds_no_variable(monkeypatch:
         assert cluster.failover().settings(["transaction_read_only"]) == {"transaction_read_only": "off"}
 
 
-def test_the_load_heeds_pgoptions_and_the_administrator_does_not(cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pgoptions_applies_to_app_connections_but_not_admin_connections(
+    cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PGOPTIONS", "-c work_mem=77MB")
     for user in ("app", "admin"):
         with cluster.primary().connect(user) as connection:

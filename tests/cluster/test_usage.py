@@ -1,4 +1,4 @@
-"""What a node's processes use, against what the operating system says about the same work."""
+"""A node's reported CPU and memory usage, checked against known work."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc
 
 @pytest.fixture(scope="module")
 def lab_data(disk_data: Path) -> Path:
-    return disk_data  # for what is said of bytes written
+    return disk_data  # the checks of written bytes need a real disk
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def cluster(lab_data: Path) -> Iterator[Cluster]:
 
 
 def test_cpu_time_never_falls_while_backends_come_and_go(cluster: Cluster) -> None:
-    """Read in the moment when the postmaster collects one, it may be counted twice or not at all."""
+    """A backend could be counted twice, or not at all, while the postmaster reaps it."""
     server, done = control(cluster), threading.Event()
 
     def come_and_go() -> None:
@@ -59,7 +59,7 @@ def test_cpu_time_never_falls_while_backends_come_and_go(cluster: Cluster) -> No
 
 @linux
 def test_cpu_time_of_many_new_backends_is_counted_while_they_live(cluster: Cluster) -> None:
-    """Each has used less than a tick of the kernel's clock or two. What the postmaster says of them later is exact."""
+    """Each backend uses under two clock ticks. The postmaster's total after they exit is the exact reference."""
     server, node = control(cluster, "pg3"), cluster.node("pg3")
     before = server.usage().cpu_s or 0.0
     connections = [node.connect() for _ in range(60)]
@@ -72,7 +72,7 @@ def test_cpu_time_of_many_new_backends_is_counted_while_they_live(cluster: Clust
 
 
 @linux
-def test_shared_memory_counts_once(make_cluster: MakeCluster) -> None:
+def test_shared_memory_is_counted_once_across_backends(make_cluster: MakeCluster) -> None:
     made = make_cluster(replicas=0)
     server = control(made)
     node = made.primary()
@@ -84,7 +84,7 @@ def test_shared_memory_counts_once(make_cluster: MakeCluster) -> None:
         sessions[0].execute("CREATE TABLE filled AS SELECT repeat('x', 1000) AS text FROM generate_series(1, 40000)")
         for session in sessions:
             session.execute("SELECT count(text) FROM filled")
-        # Who is not root looks at shared memory now and then.
+        # Without root, shared memory is only measured periodically.
         wait_until(lambda: (server.usage().memory_bytes or 0) > empty + table / 4, 10, "the table to be counted")
         every = server.usage().memory_bytes or 0
     finally:
@@ -95,7 +95,7 @@ def test_shared_memory_counts_once(make_cluster: MakeCluster) -> None:
     assert every - empty < 3 * table
 
 
-def test_a_server_that_is_down_cannot_be_measured_and_one_started_again_can(make_cluster: MakeCluster) -> None:
+def test_usage_raises_for_a_stopped_server_and_works_after_a_restart(make_cluster: MakeCluster) -> None:
     made = make_cluster(replicas=0)
     server = control(made)
     first = server.usage()

@@ -1,4 +1,4 @@
-"""The same configuration and the same verbs on every PostgreSQL that this machine has besides the chosen one."""
+"""The same configuration and operations on every other PostgreSQL version installed on this machine."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from labkit.errors import ClusterError
 
 @pytest.fixture
 def make_cluster(initdb_cluster: MakeCluster) -> MakeCluster:
-    """No prepared one: how clusters are made is what these tests are about."""
+    """Use initdb instead of a prepared cluster, because these tests cover cluster creation."""
     return initdb_cluster
 
 
-def others() -> list[Path]:
+def system_installations() -> list[Path]:
     return [folder for folder, source in binaries._candidates() if source == "system folder"]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("folder", others(), ids=str)
-def test_a_cluster_of_that_version_streams_fails_over_and_is_not_mixed_up(
+@pytest.mark.parametrize("folder", system_installations(), ids=str)
+def test_each_installed_version_fails_over_and_rejects_binaries_of_another_major(
     folder: Path, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LABKIT_PG_BIN", str(folder))

@@ -1,4 +1,4 @@
-"""States that nobody thought of: random walks over clusters, with rules that hold after every step."""
+"""Random walks over cluster operations and faults, with invariants checked after every step."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ KNOWN = {
     "the first candidate crashes during its promotion": (
         "3 nodes; writers rest; pg2 cannot create a WAL segment; stop pg1; labkit failover"
     ),
-    "a failover is given up beside a dead replica": (
+    "a failover is aborted while a replica is dead": (
         "3 nodes; commits wait for ANY 2, on; stop pg1; labkit failover, ended before its side effect 4; labkit up; "
         "kill pg2"
     ),
 }
-"""States in which a rule was broken -> the shortest walk that leads there, as `make walks` prints it."""
+"""State that once violated an invariant -> the shortest walk that reaches it, as `make walks` prints it."""
 
 
-def take(*arguments: str) -> str:
-    """What the walks say; every rule must hold."""
+def run_walks(*arguments: str) -> str:
+    """Run the walks, assert that every invariant holds, and return their output."""
     command = [sys.executable, "-m", "walks", *arguments]
     taken = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
     assert taken.returncode == 0, taken.stdout + taken.stderr
@@ -57,13 +57,13 @@ def take(*arguments: str) -> str:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_the_walks_that_once_broke_a_rule_hold() -> None:
-    taken = take("--again", *KNOWN.values()).splitlines()
+def test_regression_walks_violate_no_invariant() -> None:
+    taken = run_walks("--again", *KNOWN.values()).splitlines()
     assert [state for state, walk in KNOWN.items() if walk not in taken] == [], "a step could not be taken"
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_no_walk_over_a_cluster_breaks_a_rule() -> None:
-    """One primary, no acknowledged row gone unsaid, commits that end, whatever happens to servers and to labkit."""
-    take(str(WALKS))
+def test_random_walk_violates_no_invariant() -> None:
+    """Under any fault: there is one primary, every loss of acknowledged rows is reported, and commits finish."""
+    run_walks(str(WALKS))

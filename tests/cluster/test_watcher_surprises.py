@@ -1,4 +1,4 @@
-"""The manager of labkit's own steps, driven turn by turn, so that things go wrong at the worst moment."""
+"""The built-in manager's watcher, run step by step so that faults occur at the worst moment."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ pytestmark = pytest.mark.usefixtures("small_clusters")
 TIMINGS = {"interval_ms": 20, "patience_ms": 1000}
 
 
-def promises(node: Node) -> int:
+def guaranteed_replicas(node: Node) -> int:
     with node.session() as connection:
         return sync_replication.read_setting(connection).guaranteed_replicas
 
 
-def watched(watcher: Watcher, primary: Node, between_two_looks: Callable[[], object]) -> Node:
+def watch_until_failover(watcher: Watcher, primary: Node, between_polls: Callable[[], object]) -> Node:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(watcher, "_look", lambda *_: between_two_looks())
+        patch.setattr(watcher, "_look", lambda *_: between_polls())
         return watcher._watch(primary)
 
 
-def found_primary(watcher: Watcher) -> Node:
+def find_primary(watcher: Watcher) -> Node:
     """Take up to four turns of `Watcher.run`, which continues after an error: a turn may only start a server."""
     for _ in range(3):
         with contextlib.suppress(ClusterError):
@@ -42,11 +42,11 @@ def found_primary(watcher: Watcher) -> Node:
     return watcher._find_primary()
 
 
-def test_the_watcher_counts_a_node_that_came_back_since_its_last_look(own_cluster: Cluster, tmp_path: Path) -> None:
+def test_watcher_counts_a_node_that_rejoined_since_its_last_poll(own_cluster: Cluster, tmp_path: Path) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     watcher = Watcher(own_cluster, TIMINGS, tmp_path)
-    assert watched(watcher, pg1, lambda: pg1.control.stop("fast")) is pg2
+    assert watch_until_failover(watcher, pg1, lambda: pg1.control.stop("fast")) is pg2
     insert(pg2)
 
     def comes_back_and_dies() -> None:
@@ -57,15 +57,15 @@ def test_the_watcher_counts_a_node_that_came_back_since_its_last_look(own_cluste
             faults.inject(node, "kill")
 
     with pytest.raises(Refused, match="quorum cannot"):
-        watched(watcher, pg2, comes_back_and_dies)
+        watch_until_failover(watcher, pg2, comes_back_and_dies)
 
 
-def test_the_watcher_ends_a_rejoin_that_was_cut_off(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_watcher_completes_an_interrupted_rejoin(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     first = Watcher(cluster, TIMINGS, tmp_path)
-    watched(first, pg1, lambda: pg1.control.stop("fast"))
+    watch_until_failover(first, pg1, lambda: pg1.control.stop("fast"))
 
     def ended(*_: object) -> None:
         raise SystemExit
@@ -73,13 +73,13 @@ def test_the_watcher_ends_a_rejoin_that_was_cut_off(make_cluster: MakeCluster, t
     with pytest.MonkeyPatch.context() as patch, contextlib.suppress(SystemExit):
         patch.setattr(rejoining, "restore_sync_replication", ended)
         first._bring_back(pg1, pg2)
-    assert promises(pg2) == 0
+    assert guaranteed_replicas(pg2) == 0
     second = Watcher(cluster, TIMINGS, tmp_path)
     with FailureDetector(pg2) as watch:
         second._look(watch, watch.streaming_replicas() or set())
     if second._returning is not None:
         second._returning.join(60)
-    wait_until(lambda: promises(pg2) == 1, 20, "commits to wait again")
+    wait_until(lambda: guaranteed_replicas(pg2) == 1, 20, "commits to wait again")
 
 
 def test_the_watcher_starts_a_new_primary_that_died_in_the_failover(own_cluster: Cluster, tmp_path: Path) -> None:
@@ -88,10 +88,10 @@ def test_the_watcher_starts_a_new_primary_that_died_in_the_failover(own_cluster:
     pg1.control.stop("fast")
     with contextlib.closing(FailoverSteps(own_cluster, pg1)) as steps, pytest.raises(ClusterError):
         steps.run(lambda new: faults.inject(new, "kill"))
-    assert commits(found_primary(Watcher(own_cluster, TIMINGS, tmp_path)))
+    assert commits(find_primary(Watcher(own_cluster, TIMINGS, tmp_path)))
 
 
-def test_the_watcher_replaces_a_primary_without_a_disk_once_it_may(own_cluster: Cluster, tmp_path: Path) -> None:
+def test_watcher_replaces_a_diskless_primary_once_the_quorum_is_back(own_cluster: Cluster, tmp_path: Path) -> None:
     pg1, _, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     watcher = Watcher(own_cluster, TIMINGS, tmp_path)
@@ -102,13 +102,13 @@ def test_the_watcher_replaces_a_primary_without_a_disk_once_it_may(own_cluster: 
         lose_disk(pg1)
 
     with pytest.raises(Refused):
-        watched(watcher, pg1, both_die)
+        watch_until_failover(watcher, pg1, both_die)
     pg3.control.start()
     pg3.wait_ready(30)
-    assert commits(found_primary(watcher))
+    assert commits(find_primary(watcher))
 
 
-def test_the_watcher_says_what_was_lost_between_decide_and_fence(
+def test_watcher_reports_commits_lost_between_decide_and_fence(
     make_cluster: MakeCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = make_cluster(replicas=1)
@@ -125,6 +125,6 @@ def test_the_watcher_says_what_was_lost_between_decide_and_fence(
         fence(steps)
 
     monkeypatch.setattr(FailoverSteps, "fence", served_meanwhile)
-    watched(Watcher(cluster, TIMINGS, tmp_path), pg1, lambda: faults.inject(pg1, "pause"))
+    watch_until_failover(Watcher(cluster, TIMINGS, tmp_path), pg1, lambda: faults.inject(pg1, "pause"))
     assert rows(pg2) == 1
     assert "20 commits" in capsys.readouterr().out

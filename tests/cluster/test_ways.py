@@ -1,4 +1,4 @@
-"""The ways that reads take to replicas, on real servers: policies, limits of health and lag, and libpq's own choice."""
+"""Routing of reads to real replicas: policies, health and lag checks, and libpq's load balancing."""
 
 from __future__ import annotations
 
@@ -22,28 +22,30 @@ from labkit.loadgen.routing.load_targets import WatchedNodes, replicas_via_libpq
 from labkit.loadgen.routing.replica_watcher import watch_replicas
 
 
-def test_by_every_policy_and_by_libpq_all_replicas_answer(load: LoadSpec, seeded: Cluster) -> None:
+def test_every_policy_and_libpq_spread_reads_over_all_replicas(load: LoadSpec, seeded: Cluster) -> None:
     replicas = seeded.replicas()
     short = replace(load, arrivals=ClosedLoop(20, think_s=0.01))
-    ways = [ServingNodes(replicas, 8, policy) for policy in get_args(Policy)]
-    for number, way in enumerate([*ways, replicas_via_libpq(replicas, 20)]):
-        spec = replace(short, targets=way.targets, part=load.part.with_name(f"{number}.parquet"))
-        result, ops = drive_until(way.apply_routing(spec), 300)
+    routes = [ServingNodes(replicas, 8, policy) for policy in get_args(Policy)]
+    for number, route in enumerate([*routes, replicas_via_libpq(replicas, 20)]):
+        spec = replace(short, targets=route.targets, part=load.part.with_name(f"{number}.parquet"))
+        result, ops = drive_until(route.apply_routing(spec), 300)
         mine = ops[ops["start_ns"] >= result.from_ns]
-        assert set(mine["node"]) == {"pg2", "pg3"}, way
+        assert set(mine["node"]) == {"pg2", "pg3"}, route
         assert (mine["outcome"] == "ok").all()
 
 
-def test_a_watched_replica_that_hangs_or_lags_is_asked_nothing_until_it_is_fit_again(
+def test_hung_or_lagging_replica_gets_no_reads_until_it_recovers(
     load: LoadSpec, own_cluster: Cluster, tmp_path: Path
 ) -> None:
     dataset.seed(own_cluster, DATA)
     own_cluster.wait_for_catchup(20)
     primary, replicas = own_cluster.primary(), own_cluster.replicas()
-    way = WatchedNodes(replicas, 8, route=tmp_path / "route")
+    route = WatchedNodes(replicas, 8, route=tmp_path / "route")
     lagging, hanging = replicas
 
-    spec = way.apply_routing(replace(load, arrivals=ClosedLoop(20, think_s=0.01), targets=way.targets, timeout_s=60))
+    spec = route.apply_routing(
+        replace(load, arrivals=ClosedLoop(20, think_s=0.01), targets=route.targets, timeout_s=60)
+    )
     with (
         watch_replicas(own_cluster.nodes, replicas, tmp_path / "route", max_lag_bytes=100_000),
         running_load(spec) as running,
@@ -52,11 +54,11 @@ def test_a_watched_replica_that_hangs_or_lags_is_asked_nothing_until_it_is_fit_a
         def wait_served_by(*nodes: Node) -> None:
             names, before = {node.name for node in nodes}, len(running.requests)
 
-            def is_so() -> bool:
+            def is_served_by_nodes() -> bool:
                 last = running.requests[before:][-100:]
                 return len(last) == 100 and {request.node for request in last} == names
 
-            wait_until(is_so, 30, f"100 requests in a row to be served by {sorted(names)}")
+            wait_until(is_served_by_nodes, 30, f"100 requests in a row to be served by {sorted(names)}")
 
         wait_served_by(lagging, hanging)
         lagging.sql("SELECT pg_wal_replay_pause()")

@@ -1,4 +1,4 @@
-"""Short reads go past libpq. Whatever else a server does is recorded as if libpq had done all the work."""
+"""Short reads bypass libpq. Any other server response is recorded exactly as it would be with libpq."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ CREATE FUNCTION odd(n int) RETURNS SETOF bytea LANGUAGE plpgsql AS $$ BEGIN
     WHEN 9 THEN PERFORM pg_sleep(60);
     ELSE NULL;
   END CASE;
-  RETURN NEXT '\x430000000d53454c4543542031005a0000000549';  -- the end of an answer
+  RETURN NEXT '\x430000000d53454c4543542031005a0000000549';  -- the end of a response
 END $$"""
 
 
@@ -62,15 +62,15 @@ def odd(cluster: Cluster) -> Iterator[Node]:
 
 
 @pytest.fixture(autouse=True)
-def handed_back(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Gets an entry whenever libpq has to catch up. Every request tries to go past it."""
+def fallbacks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Record each fallback to libpq, and make every request try the fast path first."""
     seen, stand_in = [], wire_protocol._fake_server
     monkeypatch.setattr(wire_protocol, "_LIBPQ_FALLBACK_REQUESTS", 0)
     monkeypatch.setattr(wire_protocol, "_fake_server", lambda fd: seen.append(fd) or stand_in(fd))
     return seen
 
 
-def asking(conninfo: str, first: int, last: int, when: Arrivals, folder: Path) -> LoadSpec:
+def odd_spec(conninfo: str, first: int, last: int, when: Arrivals, folder: Path) -> LoadSpec:
     script = parse_script(f"\\set n random({first}, {last})\nSELECT odd(:n);\n-- expect rows>0\n", "odd.sql")
     script = replace(script, steps=(script.steps[0], replace(script.steps[1], binary=True)))
     load = ScriptWorkload("odd", (script,), (1,), first=("LISTEN news",))
@@ -93,40 +93,40 @@ def endings(ops: pd.DataFrame) -> list[tuple[str, str, int]]:
 
 
 @pytest.mark.parametrize("when", [ClosedLoop(3), OpenLoop(1000)], ids=["closed", "open"])
-def test_errors_notices_and_large_answers_end_as_with_libpq(
-    odd: Node, tmp_path: Path, handed_back: list[int], when: Arrivals
+def test_errors_notices_and_large_results_have_the_same_outcome_as_with_libpq(
+    odd: Node, tmp_path: Path, fallbacks: list[int], when: Arrivals
 ) -> None:
-    spec = asking(odd.conninfo("app"), -5, 7, when, tmp_path / "run")
-    expected, by_it = by_libpq(spec, REQUESTS)
-    assert not handed_back
+    spec = odd_spec(odd.conninfo("app"), -5, 7, when, tmp_path / "run")
+    expected, libpq_ops = by_libpq(spec, REQUESTS)
+    assert not fallbacks
     result, ops = first_requests(spec, REQUESTS)
-    assert endings(ops) == endings(by_it)
+    assert endings(ops) == endings(libpq_ops)
     assert set(ops["sqlstate"]) == {"", "22012", records.WRONG_ANSWER}
     assert all(result.problems[state] == expected.problems[state] for state in ("22012", records.WRONG_ANSWER))
     assert set(ops["rows"]) == {0, 1, 2, 100}
-    assert REQUESTS / 3 < len(handed_back) < 0.65 * result.requests  # 6 kinds of 13
+    assert REQUESTS / 3 < len(fallbacks) < 0.65 * result.requests  # 6 kinds of 13
 
 
-def test_a_backend_that_dies_under_a_request_is_named_as_libpq_does(odd: Node, tmp_path: Path) -> None:
-    spec = asking(odd.conninfo("app"), 7, 8, ClosedLoop(1), tmp_path / "run")
-    (_, by_it), (result, ops) = by_libpq(spec, 8), first_requests(spec, 8)
-    assert endings(ops) == endings(by_it)
+def test_backend_terminated_during_a_request_is_reported_as_with_libpq(odd: Node, tmp_path: Path) -> None:
+    spec = odd_spec(odd.conninfo("app"), 7, 8, ClosedLoop(1), tmp_path / "run")
+    (_, libpq_ops), (result, ops) = by_libpq(spec, 8), first_requests(spec, 8)
+    assert endings(ops) == endings(libpq_ops)
     assert "administrator command" in result.problems[records.CONNECTION_LOST]
 
 
-def test_a_read_that_is_given_up_is_cancelled(odd: Node, tmp_path: Path, handed_back: list[int]) -> None:
-    spec = replace(asking(odd.conninfo("app"), 9, 9, ClosedLoop(1), tmp_path / "run"), timeout_s=0.3, duration_s=0.1)
+def test_timed_out_read_is_cancelled_on_the_server(odd: Node, tmp_path: Path, fallbacks: list[int]) -> None:
+    spec = replace(odd_spec(odd.conninfo("app"), 9, 9, ClosedLoop(1), tmp_path / "run"), timeout_s=0.3, duration_s=0.1)
     result, _ = drive(spec)
     assert result.sqlstates.keys() == {records.DEADLINE}
-    assert handed_back
+    assert fallbacks
     with odd.session() as connection:
         sleeping = "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
         wait_until(lambda: not connection.execute(sleeping).rowcount, 20, "the statement to be cancelled")
 
 
 @contextlib.contextmanager
-def in_pieces(node: Node) -> Iterator[str]:
-    """The way to a server for one connection, on which each answer is cut one byte later than the one before."""
+def splitting_relay(node: Node) -> Iterator[str]:
+    """Relay one connection to the server, splitting each response one byte later than the previous one."""
 
     def relay() -> None:
         client, _ = listener.accept()
@@ -151,14 +151,14 @@ def in_pieces(node: Node) -> Iterator[str]:
         thread.join(30)
 
 
-def test_an_answer_may_be_cut_anywhere(odd: Node, tmp_path: Path, handed_back: list[int]) -> None:
-    with in_pieces(odd) as conninfo:
-        result, ops = first_requests(asking(conninfo, 0, 0, ClosedLoop(1), tmp_path / "run"), REQUESTS)
+def test_response_split_at_any_byte_is_parsed_correctly(odd: Node, tmp_path: Path, fallbacks: list[int]) -> None:
+    with splitting_relay(odd) as conninfo:
+        result, ops = first_requests(odd_spec(conninfo, 0, 0, ClosedLoop(1), tmp_path / "run"), REQUESTS)
     assert (result.sqlstates, set(ops["rows"])) == ({}, {1})
-    assert handed_back
+    assert fallbacks
 
 
-def test_another_users_row_is_wrong_after_many_right_ones(load: LoadSpec, handed_back: list[int]) -> None:
+def test_wrong_row_is_detected_among_many_correct_responses(load: LoadSpec, fallbacks: list[int]) -> None:
     class Mistaken(GetUser):
         statement = (
             "SELECT CASE WHEN $1 < 'f0000000-0000-0000-0000-000000000000'::uuid THEN $1 ELSE gen_random_uuid() END"
@@ -168,18 +168,18 @@ def test_another_users_row_is_wrong_after_many_right_ones(load: LoadSpec, handed
     result, ops = first_requests(replace(load, workload=Mistaken(DATA), duration_s=60), 2000)
     assert result.sqlstates.keys() == {records.WRONG_ANSWER}
     assert (ops["outcome"] != "ok").mean() == pytest.approx(1 / 16, abs=0.025)
-    assert not handed_back
+    assert not fallbacks
 
 
 @pytest.mark.parametrize(("rate", "scripts", "used"), [(1000, 1, 32), (200, 1, 12), (200, 3, 4), (5, 1, 1)])
-def test_scripts_at_a_rate_take_turns_on_the_connections_that_the_warm_up_warms(
+def test_open_loop_scripts_rotate_over_only_the_warmed_up_connections(
     tmp_path: Path, rate: int, scripts: int, used: int
 ) -> None:
     load = ScriptWorkload("own", (parse_script("SELECT 1;", "own.sql"),) * scripts, (1,) * scripts)
     spec = a_spec(load, [Target("pg1", "", 32)], OpenLoop(rate), tmp_path, warmup_s=0.5)
-    speaking = create_transport(spec)
-    with contextlib.closing(speaking.poller()) as poller:
-        (pool,) = build_pools(spec, speaking, poller)
+    transport = create_transport(spec)
+    with contextlib.closing(transport.poller()) as poller:
+        (pool,) = build_pools(spec, transport, poller)
     pool.idle.extend(pool.slots)
     asked = set()
     for _ in range(100):
@@ -190,14 +190,14 @@ def test_scripts_at_a_rate_take_turns_on_the_connections_that_the_warm_up_warms(
 
 
 @needs("pgbouncer")
-def test_through_pgbouncer_all_is_answered(load: LoadSpec, seeded: Cluster, tmp_path: Path) -> None:
+def test_all_requests_succeed_through_pgbouncer(load: LoadSpec, seeded: Cluster, tmp_path: Path) -> None:
     with balancer("pgbouncer").start(seeded, tmp_path, "session") as running:
         result, ops = first_requests(replace(load, targets=(Target("pool", running.read(), 4),), duration_s=60), 1000)
     assert (result.sqlstates, set(ops["rows"])) == ({}, {1})
 
 
 @pytest.mark.parametrize("formats", [None, [1, 1]])
-def test_a_request_has_the_bytes_that_libpq_sends(odd: Node, formats: list[int] | None) -> None:
+def test_request_bytes_match_those_sent_by_libpq(odd: Node, formats: list[int] | None) -> None:
     statement = wire_protocol.PreparedStatement(b"100%b", formats, 1)
     requests = [[b"%" * 37, b""], [b"a", b"%b"]] if formats else [None, [b"1"], [b"12", b"3", b"4"]]
     for some in [requests, *([each] for each in requests)]:

@@ -1,4 +1,4 @@
-"""What a notebook makes of its parameter cell, of cells that are run too early, and of a run that it cannot trust."""
+"""How notebooks handle their parameter cell, cells run out of order, and invalid or disturbed runs."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ SAMPLE = "422c93"
 CHECK = "import labkit\np = labkit.Failover.from_notebook(globals())"
 
 
-def test_a_misspelt_name_in_the_parameter_cell_is_refused_until_it_is_mended(jupyter: Jupyter) -> None:
-    said = jupyter("writer = 'mine'", "run_id = ''\nwritrs = 8\nmode = 'ANY1'", "1 +", CHECK)
-    assert "2 problems" in said
-    assert "'writrs'" in said
-    assert "mean 'writers'" in said
-    assert "there are: async, " in said
+def test_misspelt_parameter_is_rejected_until_corrected(jupyter: Jupyter) -> None:
+    output = jupyter("writer = 'mine'", "run_id = ''\nwritrs = 8\nmode = 'ANY1'", "1 +", CHECK)
+    assert "2 problems" in output
+    assert "'writrs'" in output
+    assert "mean 'writers'" in output
+    assert "there are: async, " in output
     assert jupyter("run_id = ''\nn_writers = 4\nwriters = 2 * n_writers\nmode = 'ANY 1'", CHECK) == ""
     assert jupyter("print(p.writers)") == "8\n"
     assert jupyter("run_id = ''\ntitle = 'mine'", CHECK).startswith("`title` is not")
@@ -35,18 +35,18 @@ def test_a_misspelt_name_in_the_parameter_cell_is_refused_until_it_is_mended(jup
 
 
 @pytest.mark.parametrize("line", ["writrs = 8\nprint(writrs)", "writrs = [8]", "writrs, seed = 8, 2", "WRITERS = 8"])
-def test_a_near_miss_is_always_said(jupyter: Jupyter, line: str) -> None:
+def test_near_miss_of_a_parameter_name_always_gets_a_suggestion(jupyter: Jupyter, line: str) -> None:
     assert "mean 'writers'" in jupyter(f"run_id = ''\n{line}", CHECK).lower().replace("`", "'")
 
 
-def test_null_is_the_default_of_the_notebook_or_else_of_the_experiment(jupyter: Jupyter) -> None:
+def test_none_selects_the_notebook_default_or_else_the_experiment_default(jupyter: Jupyter) -> None:
     jupyter("run_id = ''\nwriters = 4", "# Parameters\nrun_id = None\nwriters = None\nmode = None", CHECK)
     assert jupyter("print(p == labkit.Failover.build({'writers': 4, 'seed': None}))") == "True\n"
     with pytest.raises(BadInput, match="unknown parameter 'writrs'"):
         labkit.Failover.build({"writrs": None})
 
 
-def test_what_a_recorded_run_would_ignore_is_refused(jupyter: Jupyter) -> None:
+def test_parameters_that_a_recorded_run_would_ignore_are_rejected(jupyter: Jupyter) -> None:
     with pytest.raises(BadInput, match=r"writers: 8 .*ignored.* 10"):
         labkit.Failover.build({"run_id": SAMPLE, "writers": 8})
     assert labkit.Failover.build({"run_id": SAMPLE, "writers": 10, "cluster": "job", "fail_if": "invalid"})
@@ -60,20 +60,20 @@ def test_what_a_recorded_run_would_ignore_is_refused(jupyter: Jupyter) -> None:
     assert "would never fail" in jupyter("# Parameters\nfail_if = 'invalid'", CHECK)
 
 
-def test_an_interrupt_and_a_cell_that_is_run_too_early_get_a_sentence(jupyter: Jupyter) -> None:
+def test_interrupt_and_out_of_order_cells_get_a_short_message(jupyter: Jupyter) -> None:
     assert "parameter cell" in jupyter(CHECK)
     assert "cells above" in jupyter("labkit.verdicts(run)")
     assert "name 'mine' is not defined" in jupyter("mine")
     waiting = "from labkit.clusters.waiting import wait_until\nimport signal"
-    said = jupyter(waiting, "wait_until(lambda: signal.raise_signal(signal.SIGINT), 5, 'Ctrl-C')")
-    assert [line.split(":")[0] for line in said.splitlines()] == ["line 1", "KeyboardInterrupt"]
+    output = jupyter(waiting, "wait_until(lambda: signal.raise_signal(signal.SIGINT), 5, 'Ctrl-C')")
+    assert [line.split(":")[0] for line in output.splitlines()] == ["line 1", "KeyboardInterrupt"]
 
 
-def test_a_folder_of_notebooks_is_one_table_with_those_that_failed(tmp_path: Path) -> None:
+def test_collect_tabulates_notebooks_including_failed_ones(tmp_path: Path) -> None:
     out, notebook = tmp_path / "out", paths.notebooks() / "15_your_own_queries.ipynb"
     wrong = build(tmp_path / "runs", Recipe(rounds=3, workloads=("get-user",), wrong=3))
     assert labkit.verdicts(wrong)
-    with pytest.raises(RunError, match=r"is not valid: .*3 answers were wrong") as failed:
+    with pytest.raises(RunError, match=r"is not valid: .*3 responses were wrong") as failed:
         headless.execute(notebook, {"run_id": wrong, "fail_if": "invalid"}, out / "a.ipynb")
     assert failed.value.exit_code == 1
     killed: dict[str, Any] = {"cells": [], "metadata": {"papermill": {"parameters": {"vus": 7}, "end_time": None}}}
@@ -84,12 +84,12 @@ def test_a_folder_of_notebooks_is_one_table_with_those_that_failed(tmp_path: Pat
     row, figure = wrong.answer.rows[0], table.iloc[0]
     assert (figure["run"], figure["valid"], figure["unit"]) == (wrong.id, False, "requests/s")
     assert list(figure[["value", "before", "change_low", "change_high"]]) == [row.value, row.before, row.low, row.high]
-    assert "3 answers were wrong" in figure["problem"]
+    assert "3 responses were wrong" in figure["problem"]
     assert ("killed" in table.loc["b.ipynb", "problem"], table.loc["b.ipynb", "vus"]) == (True, 7)
     assert "cannot be read" in table.loc["c.ipynb", "problem"]
 
 
-def test_a_disturbed_run_fails_only_if_that_is_asked() -> None:
+def test_disturbed_run_fails_only_with_fail_if_disturbed() -> None:
     disturbed = labkit.open_run("5679e8")
     assert labkit.verdicts(disturbed, "invalid")
     assert labkit.verdicts(labkit.open_run(SAMPLE), "disturbed")
@@ -97,7 +97,7 @@ def test_a_disturbed_run_fails_only_if_that_is_asked() -> None:
         labkit.verdicts(disturbed, "disturbed")
 
 
-def test_the_last_lesson_compares_the_newest_runs_that_can_be(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compare_lesson_defaults_to_the_newest_comparable_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     defaults = ({"runs_a": "previous", "runs_b": "latest"}, "runs_a", "runs_b")
     assert labkit.sides_of(*defaults)[1][0].path.is_relative_to(paths.sample_runs())

@@ -1,4 +1,4 @@
-"""`labkit run` from the outside: it drives real servers, and is interrupted while it does."""
+"""`labkit run` end to end on real servers, including SIGTERM and a full disk."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ SMALL = (
 
 
 @pytest.mark.timeout(RUN_S)
-def test_a_run_is_driven_reported_and_leaves_no_server_behind(data: Path) -> None:
+def test_run_command_writes_a_report_and_stops_its_servers(data: Path) -> None:
     asked = with_parameters(*SMALL, "workloads=search-users", "duration_s=1")
     done = invoke("run", "read-scaling", "--json", *asked)
     assert done.exit_code == 0, done.stderr
-    assert "rounds: 2 in place of 12" in done.stderr, "the drive has the parameters as the command has read them"
+    assert "rounds: 2 in place of 12" in done.stderr, "the run gets the parameters that the command parsed"
     summary = json.loads(done.stdout)
     assert summary["valid"]
     assert [(row["workload"], row["arm"]) for row in summary["headline"]] == [
@@ -60,8 +60,8 @@ def test_a_run_is_driven_reported_and_leaves_no_server_behind(data: Path) -> Non
     assert nodes_running() == [False, False, False]
 
 
-def everywhere_and_again(pid: int) -> None:
-    """SIGTERM as batch systems and `timeout` send it: to all that a command has started, and more than once."""
+def terminate_tree_repeatedly(pid: int) -> None:
+    """Send SIGTERM as batch systems and `timeout` do: to the command and its children, and more than once."""
     below = psutil.Process(pid).children(recursive=True)
     assert len([each for each in below if "spawn_main" in " ".join(each.cmdline())]) == 1, "the load generator"
     for each in [psutil.Process(pid), *(each for each in below if each.name() != "postgres")]:
@@ -69,16 +69,16 @@ def everywhere_and_again(pid: int) -> None:
     os.killpg(pid, signal.SIGTERM)
 
 
-def test_sigterm_keeps_what_was_measured_and_leaves_no_process(data: Path) -> None:
+def test_sigterm_keeps_measured_blocks_and_leaves_no_process(data: Path) -> None:
     words = command("run", "read-scaling", *with_parameters(*SMALL, "duration_s=600", "rounds=200"))
 
     def within_a_block(run: Run) -> bool:
         return bool(run.blocks) and 1.2e9 < run.now_ns() - run.blocks[-1].to_ns < 2.4e9
 
-    done, run = interrupted(words, within_a_block, BEGIN_S, END_S, everywhere_and_again)
+    done, run = interrupted(words, within_a_block, BEGIN_S, END_S, terminate_tree_repeatedly)
     assert done.returncode == 143, done.stderr
     assert done.stderr.splitlines()[-1].startswith("interrupted by SIGTERM")
-    assert re.search(r"(?m)^[^:]+: about \d+ min$", done.stderr), "progress, where there is no terminal"
+    assert re.search(r"(?m)^[^:]+: about \d+ min$", done.stderr), "progress is printed without a terminal"
     assert "Traceback" not in done.stderr
     assert (run.status, run.problem) == ("failed", "interrupted by SIGTERM")
     assert run.blocks[-1].interrupted, "the load generator has written what it had"
@@ -88,7 +88,7 @@ def test_sigterm_keeps_what_was_measured_and_leaves_no_process(data: Path) -> No
 
 
 def belongs_to(process: psutil.Process, data: Path) -> bool:
-    """Whether it works with that data folder."""
+    """Return whether the process uses that data folder."""
     with contextlib.suppress(psutil.Error):
         return str(data) in process.environ().get("LABKIT_DATA", "") or str(data) in " ".join(process.cmdline())
     return False

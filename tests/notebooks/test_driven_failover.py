@@ -1,4 +1,4 @@
-"""`labkit run failover` from the outside: its report, a refused promotion, and Ctrl-C."""
+"""`labkit run failover` end to end: its report, a refused promotion, and Ctrl-C."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def failover(*pairs: str) -> list[str]:
 
 
 @pytest.mark.timeout(RUN_S)
-def test_each_cell_shows_its_step(data: Path) -> None:
+def test_failover_notebook_shows_each_step_in_its_own_cell(data: Path) -> None:
     done = invoke(*failover("after_s=0.2"))
     assert done.exit_code == 0, done.stderr
     run = RunStore(data / "runs").latest()
@@ -35,7 +35,7 @@ def test_each_cell_shows_its_step(data: Path) -> None:
     shown = {cell.source: str(cell.outputs) for cell in executed.cells if cell.cell_type == "code"}
     assert "is the primary" in shown["drill.promote()"]
     assert "rows read back" in shown["drill.read_back()"]
-    assert "no note of it" not in str(shown)
+    assert "no record of it" not in str(shown)
     assert "between the cells" not in shown["labkit.verdicts(run)"]
     assert nodes_running() == [False, False, False]
 
@@ -58,7 +58,7 @@ def in_stop_writing(run: Run) -> bool:
 
 
 def ctrl_c(pid: int) -> None:
-    """A terminal sends it to the whole group of processes."""
+    """Send SIGINT to the process group, as a terminal does."""
     os.killpg(pid, signal.SIGINT)
 
 

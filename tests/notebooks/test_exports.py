@@ -1,4 +1,4 @@
-"""What students hand in: runs and lessons stay readable in every kind of HTML export."""
+"""Runs and lessons stay readable in every kind of HTML export that students may submit."""
 
 import base64
 import io
@@ -47,7 +47,7 @@ def execute(tmp_path_factory):
     run_sync(manager.shutdown_kernel)()
 
 
-def test_a_run_alone_in_a_cell_needs_no_styles_even_with_the_sanitizer_of_nbconvert(execute):
+def test_displayed_run_is_readable_in_exports_with_the_nbconvert_sanitizer(execute):
     samples = RunStore(paths.sample_runs())
     newest = [samples.root / samples.ids(experiment)[-1] for experiment in catalogue.EXPERIMENTS]
     sources = ["import labkit", *(f"labkit.open_run({str(path)!r})" for path in newest)]
@@ -67,7 +67,7 @@ def test_a_lesson_is_readable_in_every_export(number, sample, in_person, execute
     assert images_in_exports(execute(notebook, in_person=in_person)) >= 1
 
 
-def test_the_image_of_a_chart_has_bars_as_long_as_their_values():
+def test_bar_lengths_in_a_chart_image_are_proportional_to_their_values():
     chart = BarChart("$costs$ <b>", [Bar("one", 1.0, tone="blue"), Bar(r"$\three$", 3.0, tone="red")])
     (output,) = chart.outputs()
     pixels = imread(io.BytesIO(base64.b64decode(output.data["image/png"])))[..., :3]

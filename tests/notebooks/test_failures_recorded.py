@@ -1,4 +1,4 @@
-"""The notebooks about losing a primary, on the recorded runs that come with labkit: no server is driven."""
+"""The failover notebooks on the sample runs that ship with labkit. No server is started."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from labkit.experiments.failover import findings as recovery
 from labkit.results.store import Run, RunStore
 
 KILLS = ("20261226T123304Z-bfb4b9", "20261225T190339Z-d4942e", "20261221T114825Z-ca98a3")
-"""The runs of many kills: too large to be kept, every trial is in the reference."""
+"""Runs too large to ship. Each of their trials is in the reference table."""
 
 
 def samples(experiment: str) -> list[Run]:
@@ -37,7 +37,7 @@ def test_a_recorded_loss_is_shown_by_key_and_commit() -> None:
     assert len(recovery.ghosts(losing)) > 0
 
 
-def test_every_recorded_kill_is_a_row_of_the_reference() -> None:
+def test_reference_table_contains_every_recorded_failover_trial() -> None:
     rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz")
     for run in samples("durability-matrix"):
         mine = rows[rows["run"] == run.path.name]
@@ -46,7 +46,7 @@ def test_every_recorded_kill_is_a_row_of_the_reference() -> None:
     assert set(rows["run"]) == {*(run.path.name for run in samples("durability-matrix")), *KILLS}
 
 
-def test_the_matrix_loses_rows_only_where_commits_wait_for_no_replica() -> None:
+def test_durability_matrix_loses_rows_only_without_synchronous_replication() -> None:
     rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("run not in @KILLS")
     assert set(rows.groupby(["mode", "level", "fault"]).size()) == {5}
     waited = (rows["mode"] != "async") & (rows["level"] != "local")
@@ -59,7 +59,7 @@ def test_the_matrix_loses_rows_only_where_commits_wait_for_no_replica() -> None:
     assert f"up to {behind.max():,}," in text
 
 
-def test_the_bound_of_a_matrix_is_that_of_a_cell_and_not_of_all_together() -> None:
+def test_durability_matrix_loss_bound_is_per_cell_not_pooled() -> None:
     answer = samples("durability-matrix")[0].answer
     assert "all 90 failovers" in answer.says
     assert "5 trials" in answer.next[0].answer

@@ -1,7 +1,7 @@
 """Hosted notebooks: every lesson with the wheel alone, without a checkout.
 
-As root, as on Colab, and as an ordinary user, as on Binder; without root as the user there is. A lesson whose
-experiment has its story on real servers elsewhere is drawn from a recorded run.
+Lessons run as root (Colab) and as an ordinary user (Binder); without root, as the current user. A lesson whose
+experiment is tested on real servers elsewhere is rendered from a recorded run.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ BLOCKS: dict[str, Scalar] = {"connections": 4, "warmup_s": 0.1, "repeat_disturbe
 SLEEPS = "sleeps.sql"
 """A query of one's own, as docs/own_queries.md has them. A closed loop of it leaves the CPU idle."""
 FIRST = "00_start_here"
-DRIVEN: dict[str, dict[str, Scalar]] = {
+LIVE_LESSONS: dict[str, dict[str, Scalar]] = {
     "03_measuring_honestly": {"workload": SLEEPS, "vus": 4, "connections": 4, "warmup_s": 0.1}
     | {"block_s": 2, "rate": 100, "little_levels": "1,4", "comparisons": 2, "pairs": 3, "pair_block_s": 0.1},
     "04_max_throughput": {"workload": "select-only", "setup": "1", "connections": 4, "warmup_s": 0.1, "trial_s": 0.6}
@@ -66,13 +66,13 @@ for name, parameters in json.loads(sys.argv[1]).items():
 """
 
 
-def for_everybody(interpreter: Path) -> bool:
-    """Whether every user may run it."""
+def is_world_executable(interpreter: Path) -> bool:
+    """Return whether every user may execute the interpreter."""
     return interpreter.exists() and all(folder.stat().st_mode & 1 for folder in (interpreter, *interpreter.parents))
 
 
 VERSION = f"python{sys.version_info.major}.{sys.version_info.minor}"
-PYTHON = next(filter(for_everybody, (Path(sys.base_prefix, "bin", VERSION), Path("/usr/bin", VERSION))), None)
+PYTHON = next(filter(is_world_executable, (Path(sys.base_prefix, "bin", VERSION), Path("/usr/bin", VERSION))), None)
 OWN_USER = os.geteuid()
 USERS = (OWN_USER,) if OWN_USER else (0, ORDINARY)
 
@@ -107,7 +107,7 @@ def source_stamp(source: Path) -> bytes:
 
 @pytest.fixture(scope="module")
 def hosted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The interpreter of a virtual environment that has the wheel with what it asks for, and nothing else."""
+    """Yield the interpreter of a virtual environment with only the wheel and its dependencies."""
     built, uv = tmp_path_factory.mktemp("wheel"), [sys.executable, "-m", "uv"]
     build = [*uv, "build", "--wheel", "-o", str(built), str(paths.home())]
     subprocess.run(build, capture_output=True, check=True, timeout=100)
@@ -149,7 +149,7 @@ def homes() -> Iterator[dict[int, Path]]:
 
 
 def python(hosted: Path, home: Path, *words: str) -> None:
-    """Run it beside copies of the lessons, as whose home it is."""
+    """Run the interpreter in `home`, next to copies of the lessons, as the owner of `home`."""
     for lesson in outline.LESSONS:
         shutil.copy(paths.notebooks() / lesson, home)
     user = home.stat().st_uid
@@ -167,8 +167,8 @@ def python(hosted: Path, home: Path, *words: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def drawn(home: Path, name: str) -> int:
-    """The number of figures and charts of an executed lesson; their text has nine pixels on a narrow page."""
+def count_figures(home: Path, name: str) -> int:
+    """Count the figures and charts of an executed lesson, and check that their text is 9 px or more on a phone."""
     document = nbformat.read(home / f"done-{name}.ipynb", as_version=4)
     assert all(smallest_px(output.data["image/svg+xml"], 400) >= 9 for output in figures(document)), name
     document.cells = [
@@ -183,20 +183,22 @@ def statuses(home: Path) -> list[str]:
     return [store.open(path).status for path in store.paths()]
 
 
-def test_every_lesson_is_drawn(hosted: Path, homes: dict[int, Path], tmp_path: Path) -> None:
-    """Each that is driven keeps one whole run. Root comes first: only root may write missing bytecode."""
+def test_every_lesson_renders_its_figures_with_only_the_wheel_installed(
+    hosted: Path, homes: dict[int, Path], tmp_path: Path
+) -> None:
+    """Each live lesson stores one complete run. Root comes first: only root may write missing bytecode."""
     home, samples = homes[OWN_USER], RunStore(paths.sample_runs())
     two = [build(tmp_path / "runs", Recipe(rounds=2, workloads=("get-user",), seed=seed)) for seed in (1, 2)]
     asked = {kind.notebook_path.stem: {"run_id": samples.ids(name)[0]} for name, kind in EXPERIMENTS.items()}
-    asked = {name: recorded for name, recorded in asked.items() if name not in DRIVEN}
-    asked |= {name: parameters | {"keep_cluster": True} for name, parameters in DRIVEN.items()}
+    asked = {name: recorded for name, recorded in asked.items() if name not in LIVE_LESSONS}
+    asked |= {name: parameters | {"keep_cluster": True} for name, parameters in LIVE_LESSONS.items()}
     (home / SLEEPS).write_text("SELECT pg_sleep(0.01);\n", encoding="utf-8")
     asked["16_compare_runs"] = {"runs_a": str(two[0].path), "runs_b": str(two[1].path)}
     before = statuses(home)
     python(hosted, home, "-c", EXECUTE, json.dumps(asked))
     assert {f"{name}.ipynb" for name in (FIRST, *asked)} == set(outline.LESSONS)
-    assert {name: drawn(home, name) for name in FIGURES} == FIGURES
-    assert statuses(home) == before + ["complete"] * len(DRIVEN)
+    assert {name: count_figures(home, name) for name in FIGURES} == FIGURES
+    assert statuses(home) == before + ["complete"] * len(LIVE_LESSONS)
 
 
 def test_papermill_runs_the_first_lesson_as_an_ordinary_user(hosted: Path, homes: dict[int, Path]) -> None:
@@ -204,5 +206,5 @@ def test_papermill_runs_the_first_lesson_as_an_ordinary_user(hosted: Path, homes
     home = homes[USERS[-1]]
     before = statuses(home)
     python(hosted, home, "-m", "papermill", f"{FIRST}.ipynb", f"done-{FIRST}.ipynb", "-k", "python3", "-y", asked)
-    assert drawn(home, FIRST) == 0
+    assert count_figures(home, FIRST) == 0
     assert statuses(home) == [*before, "complete"]

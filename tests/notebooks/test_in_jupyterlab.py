@@ -37,7 +37,9 @@ def servers() -> set[str]:
     return {path.name for path in paths.clusters().glob("tmp-of-*")}
 
 
-def test_the_plug_is_pulled_and_an_exercise_is_solved(browser: Browser, lab_data: Path, tmp_path: Path) -> None:
+def test_playground_failover_and_an_exercise_work_in_jupyterlab(
+    browser: Browser, lab_data: Path, tmp_path: Path
+) -> None:
     assert paths.data().is_relative_to(lab_data)
     before = servers()
     with jupyterlab(browser, tmp_path) as lab:

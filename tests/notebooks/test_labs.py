@@ -23,7 +23,7 @@ pytestmark = pytest.mark.timeout(600)
 
 @pytest.fixture
 def execute(lab_data, provider, tmp_path):
-    """Runs a lab with one more cell, which asserts on its variables; returns the number of its figures."""
+    """Return a function that runs a lab with an extra cell of assertions and returns the number of figures."""
     del lab_data
     names = []
 
@@ -47,7 +47,7 @@ def execute(lab_data, provider, tmp_path):
 
 
 @pytest.mark.parametrize("lab", outline.labs(), ids=lambda lab: lab.stem)
-def test_a_lab_uses_each_of_its_parameters_and_hides_nothing(lab):
+def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     notebook = nbformat.read(lab, as_version=4)
     nbformat.validate(notebook)
     parameters, *cells = [cell for cell in notebook.cells if cell.cell_type == "code"]
@@ -96,7 +96,7 @@ def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, mode, lose
 
 
 @pytest.mark.parametrize("provider", ["embedded"])
-def test_lab_3_measures_what_its_sections_say(execute):
+def test_lab_3_measures_index_speedup_fault_and_added_latency(execute):
     checks = """
 assert searches.requests_per_s["with index"] > searches.requests_per_s["without"], searches
 assert orders.table().errors.sum() == 0

@@ -1,4 +1,4 @@
-"""What all lessons share: whose values count, the guesses, a run that cannot tell, and what opens on request."""
+"""Behaviour shared by all lessons: parameter precedence, guesses, inconclusive runs and on-demand sections."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from labkit.results.store import RUN_MIME, RunStore
 
 CLEAR, UNCLEAR = "bda1f1", "777bd0"
 """Samples of read-scaling: one shows that there is no gain, in the other the machine's speed changed."""
-DRIVING = [
+LESSONS_WITH_RUNS = [
     notebook for notebook in outline.LESSONS if "run_id" in outline.parameter_defaults(paths.notebooks() / notebook)
 ]
 
 
 def cell(notebook: str = outline.LESSONS[1]) -> str:
-    """The parameter cell as it comes."""
+    """Return the lesson's unedited parameter cell."""
     cells = nbformat.read(paths.notebooks() / notebook, as_version=4).cells
     return next(each.source for each in cells if "parameters" in each.metadata.get("tags", [])) + "\n"
 
@@ -39,14 +39,14 @@ def earlier_cell(notebook: str = outline.LESSONS[1]) -> str:
     return "".join(["quick = True  # the short version, about 35 s; False: the full one\n", *lines[1:]])
 
 
-def taken(jupyter: Jupyter, *cells: str, number: str = "01") -> Any:
-    said = jupyter(*cells, f"import labkit\nlesson = None\nlesson = labkit.lesson('{number}', globals())")
-    return IPython.get_ipython().user_ns["lesson"] or said
+def start_lesson(jupyter: Jupyter, *cells: str, number: str = "01") -> Any:
+    output = jupyter(*cells, f"import labkit\nlesson = None\nlesson = labkit.lesson('{number}', globals())")
+    return IPython.get_ipython().user_ns["lesson"] or output
 
 
 @pytest.fixture
 def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """Somebody can type at the kernel. Gives what is displayed to them, updates too."""
+    """Simulate an interactive kernel, and return the list of displayed objects, including updates."""
     del jupyter  # makes the shell
     shown: list[Any] = []
     kernel = SimpleNamespace(get_parent=lambda: {"content": {"allow_stdin": True}})
@@ -60,71 +60,71 @@ def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return shown
 
 
-@pytest.mark.parametrize("notebook", DRIVING)
+@pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
 @pytest.mark.parametrize("cell", [cell, earlier_cell])
 def test_a_batch_runs_the_full_version_unless_it_is_given_quick(jupyter: Jupyter, notebook: str, cell) -> None:
     lesson, number = load_lesson(notebook), notebook.partition("_")[0]
-    full = taken(jupyter, cell(notebook), number=number)
+    full = start_lesson(jupyter, cell(notebook), number=number)
     assert full.p == lesson.parameters.build(lesson.defaults)
     assert not full.live
-    short = taken(jupyter, cell(notebook), "# Parameters\nquick = True\ncluster = 'mine'", number=number)
+    short = start_lesson(jupyter, cell(notebook), "# Parameters\nquick = True\ncluster = 'mine'", number=number)
     assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short_values(), "cluster": "mine"})
 
 
-@pytest.mark.parametrize("notebook", DRIVING)
+@pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
 @pytest.mark.parametrize("who", ["person", "batch", "quick batch"])
-def test_the_values_on_the_page_are_the_values_that_run(jupyter, request, notebook, who):
+def test_displayed_parameter_values_match_those_that_run(jupyter, request, notebook, who):
     if who == "person":
         request.getfixturevalue("person")
     cells = [cell(notebook), *["# Parameters\nquick = True"] * (who == "quick batch")]
-    said = jupyter(*cells, f"import labkit\nlesson = labkit.lesson('{notebook[:2]}', globals())")
+    output = jupyter(*cells, f"import labkit\nlesson = labkit.lesson('{notebook[:2]}', globals())")
     variables = IPython.get_ipython().user_ns
-    assert ("full version" if who == "batch" else "short version") in said
+    assert ("full version" if who == "batch" else "short version") in output
     for name, value in variables["lesson"].p.as_dict().items():
         if variables[name] is None:
-            assert f"{name} = {value!r}" in " ".join(said.split())
+            assert f"{name} = {value!r}" in " ".join(output.split())
         else:
             assert variables[name] == value, name
 
 
 def test_a_batch_honours_quick_in_the_cell(jupyter):
-    assert taken(jupyter, cell().replace("quick = None", "quick = True")).p.users == 20_000
+    assert start_lesson(jupyter, cell().replace("quick = None", "quick = True")).p.users == 20_000
 
 
 @pytest.mark.usefixtures("person")
-def test_a_person_without_docker_gets_the_sample(jupyter, monkeypatch, tmp_path, capsys):
+def test_interactive_lesson_falls_back_to_the_sample_run_without_docker(jupyter, monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none")
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    run = taken(jupyter, cell(outline.LESSONS[2]) + "provider = 'docker'", number="02").run()
+    run = start_lesson(jupyter, cell(outline.LESSONS[2]) + "provider = 'docker'", number="02").run()
     assert run.path.is_relative_to(paths.sample_runs())
     assert "Docker" in capsys.readouterr().out
 
 
-def test_in_a_batch_edited_lines_count_and_papermill_wins(jupyter: Jupyter) -> None:
-    p = taken(jupyter, cell() + "connections = 8\nrounds = 5", "# Parameters\nrounds = 4\nvus = 200").p
+def test_batch_run_uses_edited_values_and_papermill_overrides_them(jupyter: Jupyter) -> None:
+    p = start_lesson(jupyter, cell() + "connections = 8\nrounds = 5", "# Parameters\nrounds = 4\nvus = 200").p
     assert (p.connections, p.rounds, p.vus, p.users) == (8, 4, 200, 1_000_000)
 
 
 @pytest.mark.usefixtures("person")
-def test_for_a_person_every_line_counts_until_it_is_deleted(jupyter: Jupyter) -> None:
-    lesson = taken(jupyter, cell() + "users = 5000")
+def test_interactive_run_uses_each_edited_value_until_its_line_is_deleted(jupyter: Jupyter) -> None:
+    lesson = start_lesson(jupyter, cell() + "users = 5000")
     assert lesson.live
     assert (lesson.p.users, lesson.p.vus, lesson.p.duration_s) == (5000, 200, 8)
-    assert taken(jupyter, cell()).p.users == 20_000
+    assert start_lesson(jupyter, cell()).p.users == 20_000
     for edited, vus in ((cell() + "quick = False", 1000), (earlier_cell().replace("True", "False"), 200)):
-        p = taken(jupyter, edited).p
+        p = start_lesson(jupyter, edited).p
         assert (p.users, p.vus, p.duration_s) == (1_000_000, vus, 18)
-    assert not taken(jupyter, cell() + f"run_id = '{CLEAR}'").live
+    assert not start_lesson(jupyter, cell() + f"run_id = '{CLEAR}'").live
 
 
-def test_what_is_not_shown_is_checked_too_and_all_at_once(jupyter: Jupyter) -> None:
-    said = taken(jupyter, cell() + "quick = 'soon'\nrounds = 0\nwarmup = 1")
-    assert "3 problems" in said
-    assert "mean 'warmup_s'" in said
-    assert "no lesson '99'" in taken(jupyter, cell(), number="99")
+def test_hidden_parameters_are_validated_and_all_problems_reported_together(jupyter: Jupyter) -> None:
+    output = start_lesson(jupyter, cell() + "quick = 'soon'\nrounds = 0\nwarmup = 1")
+    assert "3 problems" in output
+    assert "mean 'warmup_s'" in output
+    assert "no lesson '99'" in start_lesson(jupyter, cell(), number="99")
 
 
-def test_quick_outside_of_notebooks_fills_in_what_is_not_given() -> None:
+def test_quick_preset_fills_in_unset_parameters_outside_notebooks() -> None:
     p = labkit.ReadScaling.build(
         quick_preset.apply_preset(labkit.ReadScaling, {"quick": "true", "users": 7000, "rate": 100})
     )
@@ -135,8 +135,8 @@ def test_quick_outside_of_notebooks_fills_in_what_is_not_given() -> None:
         labkit.run("failover", quick=3, writers=0)
 
 
-def test_a_guess_is_held_against_the_run_also_one_that_comes_late(jupyter: Jupyter, person: list[Any]) -> None:
-    lesson = taken(jupyter, cell() + f"run_id = '{CLEAR}'")
+def test_guesses_are_checked_against_the_run_even_if_entered_afterwards(jupyter: Jupyter, person: list[Any]) -> None:
+    lesson = start_lesson(jupyter, cell() + f"run_id = '{CLEAR}'")
     times, where, idle = (row.children[0] for row in lesson.guess().children[2::2])
     times.value, idle.value = "2", "<b>none</b>"
     lesson.answers(run := lesson.run())
@@ -145,11 +145,11 @@ def test_a_guess_is_held_against_the_run_also_one_that_comes_late(jupyter: Jupyt
     assert "Right." not in person[-1]["text/plain"]
     where.value = "waiting for a connection"
     assert "Right." in person[-1]["text/plain"]
-    assert taken(jupyter, cell()).guess().children[2].children[0].value == "2"
+    assert start_lesson(jupyter, cell()).guess().children[2].children[0].value == "2"
 
 
-def test_a_run_that_cannot_tell_says_why_beside_the_sample(jupyter: Jupyter, person: list[Any]) -> None:
-    lesson = taken(jupyter, cell() + f"run_id = '{UNCLEAR}'")
+def test_inconclusive_run_is_explained_and_shown_beside_the_sample_run(jupyter: Jupyter, person: list[Any]) -> None:
+    lesson = start_lesson(jupyter, cell() + f"run_id = '{UNCLEAR}'")
     run = lesson.run()
     first, *rest = (each.data for each in lesson.picture(run).outputs())
     assert first[RUN_MIME]["id"] == run.id
@@ -161,7 +161,7 @@ def test_a_run_that_cannot_tell_says_why_beside_the_sample(jupyter: Jupyter, per
 
 
 def test_a_section_is_computed_when_it_is_opened(jupyter: Jupyter, person: list[Any]) -> None:
-    lesson = taken(jupyter, cell(outline.LESSONS[2]) + "run_id = 'latest'", number="02")
+    lesson = start_lesson(jupyter, cell(outline.LESSONS[2]) + "run_id = 'latest'", number="02")
     jupyter("run = labkit.open_run('33c641')")
     lesson.more()
     _, _, buttons, *places = person[-1].children
@@ -173,7 +173,7 @@ def test_a_section_is_computed_when_it_is_opened(jupyter: Jupyter, person: list[
     assert sum("<table" in output["data"].get("text/html", "") for output in opened.outputs) >= 3
 
 
-@pytest.mark.parametrize("notebook", DRIVING)
+@pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
 def test_the_sample_of_a_lesson_answers_its_first_question(notebook: str) -> None:
     lesson, samples = load_lesson(notebook), RunStore(paths.sample_runs())
     name = [name for name in samples.ids(lesson.experiment) if lesson.sample in name][-1]

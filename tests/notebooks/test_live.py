@@ -35,7 +35,7 @@ class ThisInterpreter(KernelSpecManager):
 
 
 def messages(code: str, deadline_s: float = 120) -> list[dict[str, Any]]:
-    """What a kernel sends while it executes `code`."""
+    """Execute `code` in a new kernel and return its IOPub messages."""
     manager = KernelManager(kernel_spec_manager=ThisInterpreter())
     manager.start_kernel()
     client = manager.client()
@@ -65,7 +65,7 @@ def figures(found: list[dict[str, Any]], kind: str) -> list[str]:
     return [entry["text/html"] for entry in data if "<svg" in entry.get("text/html", "")]
 
 
-def test_a_notebook_in_a_session_shows_one_figure_that_grows(cluster: Cluster) -> None:
+def test_interactive_notebook_shows_one_live_figure_updated_in_place(cluster: Cluster) -> None:
     """Within two minutes: two blocks of a second without a session, where there is only the bar, then two of five."""
     del cluster
     session = 'import os\nos.environ["JPY_SESSION_NAME"] = "01_read_scaling.ipynb"\n'
@@ -82,7 +82,7 @@ def test_a_notebook_in_a_session_shows_one_figure_that_grows(cluster: Cluster) -
     assert "get-user · round 1 · replicas-round-robin · 20 users" in updates[-1]
 
 
-def test_shards_are_pooled_and_a_percentile_is_that_of_all(tmp_path: Path) -> None:
+def test_live_percentiles_are_computed_over_all_shards(tmp_path: Path) -> None:
     for shard, (latency_ms, outcome) in enumerate([(1, OK), (100, OK), (5, FAIL)]):
         with PartWriter(tmp_path / f"{shard}.parquet", "ops") as writer:
             recorder = Recorder(writer, 0, ["pg1"], keep_fresh=True)

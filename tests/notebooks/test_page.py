@@ -1,4 +1,4 @@
-"""What a reader does with a report, in a browser."""
+"""The HTML report's layout and controls, in a real browser."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def bottom(browser: Browser, selector: str) -> float:
     return browser.value(f"document.querySelector({json.dumps(selector)}).getBoundingClientRect().bottom + scrollY")
 
 
-def test_the_first_screen_holds_the_answer_and_nothing_is_wider_than_a_phone(page: Path, browser: Browser) -> None:
+def test_answer_fits_the_first_screen_and_the_page_fits_a_phone(page: Path, browser: Browser) -> None:
     browser.open(page, 1200)
     assert bottom(browser, ".onward") <= 800
     assert bottom(browser, "footer") <= 8 * 800
@@ -57,7 +57,7 @@ def test_the_first_screen_holds_the_answer_and_nothing_is_wider_than_a_phone(pag
     assert set(browser.requests) == {page.as_uri()}
 
 
-def test_pointing_shows_the_value_also_after_a_zoom(page: Path, browser: Browser, run: Run) -> None:
+def test_tooltip_shows_the_correct_value_before_and_after_zooming(page: Path, browser: Browser, run: Run) -> None:
     seconds = labkit.per_second(run).query("workload == 'get-user' and arm == 'primary-only'").set_index("second")
 
     def read(across: float) -> float:
@@ -79,7 +79,7 @@ def test_pointing_shows_the_value_also_after_a_zoom(page: Path, browser: Browser
     assert shown(browser, f"{AREA} .x") == ticks
 
 
-def test_an_arm_or_a_series_is_hidden_and_comes_back(page: Path, browser: Browser) -> None:
+def test_legend_toggles_arms_and_series(page: Path, browser: Browser) -> None:
     browser.open(page, 1200)
     browser.click(".arms [data-name='primary alone']")
     assert set(shown(browser, ".panels .name")) == {"replicas"}
@@ -91,7 +91,7 @@ def test_an_arm_or_a_series_is_hidden_and_comes_back(page: Path, browser: Browse
     assert [line.partition(":")[0] for line in shown(browser, ".tip div")[1:]] == ["p50", "p90"]
 
 
-def test_a_link_opens_its_section_where_a_table_sorts_and_is_copied(page: Path, browser: Browser) -> None:
+def test_link_opens_its_section_and_tables_can_be_sorted_and_copied(page: Path, browser: Browser) -> None:
     browser.open(page, 1200)
     assert shown(browser, HEADLINE) == []
     browser.click(".cards a")
@@ -110,7 +110,7 @@ def test_a_link_opens_its_section_where_a_table_sorts_and_is_copied(page: Path, 
     assert browser.value("copied").startswith("labkit run read-scaling")
 
 
-def test_without_a_script_and_on_paper_everything_is_there(page: Path, browser: Browser) -> None:
+def test_report_is_complete_without_javascript_and_in_print(page: Path, browser: Browser) -> None:
     browser.call("Emulation.setScriptExecutionDisabled", value=True)
     try:
         browser.open(page, 1200)

@@ -1,4 +1,4 @@
-"""The picture of a cluster in a real browser, with made-up frames."""
+"""The cluster animation in a real browser, with synthetic frames."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _MOUNT = """
 
 
 class Watcher(Visitor):
-    """In front of a live picture, whose frames the test hands in."""
+    """A visitor of a live animation whose frames the test supplies."""
 
     def add(self, *frames: Frame) -> None:
         self.browser.value(f"picture.add({json.dumps(to_json(frames))})")
@@ -79,7 +79,7 @@ def with_offers(frame: Frame, offers: Sequence[ActionButton]) -> Frame:
     return replace(frame, servers=(replace(frame.servers[0], offers=tuple(offers)), *frame.servers[1:]))
 
 
-def test_a_moment_looks_the_same_however_one_came_to_it(live: Watcher) -> None:
+def test_frame_renders_the_same_live_and_after_seeking_back(live: Watcher) -> None:
     def seen() -> tuple[object, ...]:
         return live.text(".story"), live.text(".card"), live.text(".clients"), live.dots("pg2"), live.dots("pg3")
 
@@ -100,7 +100,7 @@ def test_a_moment_looks_the_same_however_one_came_to_it(live: Watcher) -> None:
 
     live.add(made.split(21))
     assert seen() == first
-    assert "looking back" in live.text(".notice")
+    assert "viewing the past" in live.text(".notice")
     live.click(verb("promote", "pg2"), anyway=True)
     live.sees(".notice", "This is the past")
     assert live.clicks == []
@@ -109,7 +109,7 @@ def test_a_moment_looks_the_same_however_one_came_to_it(live: Watcher) -> None:
     assert live.each(".listing b", "one.textContent") == ["Only on pg1: 212", "Only on pg2: 95"]
 
 
-def test_focus_outlives_redraws_and_never_passes_to_another_verb(live: Watcher) -> None:
+def test_focus_survives_redraws_and_never_moves_to_another_action(live: Watcher) -> None:
     def focused() -> str:
         return str(live.browser.value(f"{live.root}.activeElement.ariaLabel"))
 
@@ -130,7 +130,7 @@ def test_focus_outlives_redraws_and_never_passes_to_another_verb(live: Watcher) 
     assert (focused(), len(live.clicks)) == ("pg2", 1)
 
 
-def test_a_click_goes_to_the_button_that_was_seen(live: Watcher) -> None:
+def test_click_goes_to_the_button_shown_when_the_mouse_was_pressed(live: Watcher) -> None:
     live.browser.value("var clock = 1000; performance.now = () => clock")  # a busy machine must not seem a slow hand
     live.add(made.running(1))
     at = live.spot(verb("unplug", "pg1"))
@@ -150,7 +150,7 @@ def test_a_click_goes_to_the_button_that_was_seen(live: Watcher) -> None:
     assert live.clicks[1:] == [["start", "pg1"]]
 
 
-def test_spare_buttons_are_shown_on_request_and_until_the_trouble_is_over(live: Watcher) -> None:
+def test_extra_buttons_stay_expanded_until_the_fault_is_over(live: Watcher) -> None:
     def verbs() -> list[str]:
         return live.each("[data-server=pg1] .offer", "one.dataset.verb")
 
@@ -167,7 +167,7 @@ def test_spare_buttons_are_shown_on_request_and_until_the_trouble_is_over(live: 
     assert verbs() == ["thaw"]
 
 
-def test_a_screen_reader_hears_names_and_news_but_not_every_figure(live: Watcher) -> None:
+def test_screen_reader_gets_button_names_and_events_but_not_counter_updates(live: Watcher) -> None:
     live.add(replace(made.running(1), story=("pg1 has 180 orders.",)))
     live.sees("[aria-live]", "pg1 has 180 orders. What if pg1 dies")
     nodes = live.browser.call("Accessibility.getFullAXTree")["nodes"]
@@ -183,14 +183,14 @@ def test_a_screen_reader_hears_names_and_news_but_not_every_figure(live: Watcher
     assert "Quest done" in live.sees("[aria-live]", "pg2 took over")
 
 
-def test_it_says_when_a_lease_runs_out_and_when_the_playground_is_gone(live: Watcher) -> None:
+def test_lease_expiry_and_a_lost_playground_connection_are_shown(live: Watcher) -> None:
     live.sees(".story", "Waiting")
     live.add(Frame(-100, ("Creating three servers",)))
     assert (live.text(".story"), live.text(".strip")) == ("Creating three servers", "")
     live.add(made.managed(12))
     assert "pg1 6.0 s" in live.text(".lease")
     live.add(made.managed(18.5))
-    assert "run out" in live.text(".lease")
+    assert "expired" in live.text(".lease")
 
     for kind in ("lost", "ended"):
         live.browser.value(f"picture.status('{kind}')")
@@ -202,7 +202,7 @@ def test_it_says_when_a_lease_runs_out_and_when_the_playground_is_gone(live: Wat
     assert "6.0 s left" in live.text(".lease")
 
 
-def test_nothing_overlaps_or_sticks_out_from_a_telephone_to_a_projector(live: Watcher) -> None:
+def test_layout_has_no_overlap_or_overflow_from_400_to_1920_px(live: Watcher) -> None:
     def overlap(a: dict[str, Any], b: dict[str, Any]) -> bool:
         sides = (("left", "right"), ("top", "bottom"))
         return all(min(a[end], b[end]) - max(a[begin], b[begin]) > 1 for begin, end in sides)
@@ -221,7 +221,7 @@ def test_nothing_overlaps_or_sticks_out_from_a_telephone_to_a_projector(live: Wa
         assert not any(live.each(".card, button", "one.scrollWidth > one.clientWidth + 1")), where
 
 
-def test_it_follows_the_theme_and_shares_no_style_with_the_page(live: Watcher) -> None:
+def test_animation_follows_the_theme_and_is_isolated_from_page_styles(live: Watcher) -> None:
     def is_dark() -> bool:
         live.drawn()
         return int(live.each(".picture", "getComputedStyle(one).backgroundColor.match(/\\d+/)[0]")[0]) < 100
@@ -273,7 +273,7 @@ def test_an_hour_takes_no_more_memory_than_ten_minutes(live: Watcher) -> None:
     assert late[1] == early[1]
 
 
-def test_replays_need_no_network_and_go_their_own_ways(browser: Browser, tmp_path: Path) -> None:
+def test_replays_work_offline_and_independently_of_each_other(browser: Browser, tmp_path: Path) -> None:
     frames = [made.recorded(each) for each in made.failover()]
     first = replay_html([Clip("Trial 1", frames, 12, "As recorded."), Clip("Trial 2", frames, 16)])
     opened(
@@ -294,7 +294,7 @@ def test_replays_need_no_network_and_go_their_own_ways(browser: Browser, tmp_pat
     assert browser.requests == [(tmp_path / "page.html").as_uri()]
 
 
-def test_text_stays_text(browser: Browser, tmp_path: Path) -> None:
+def test_html_in_frame_text_is_escaped(browser: Browser, tmp_path: Path) -> None:
     odd = """</script><!--<img src="x">&amp;'"""
     frame = made.taken_over(1)
     frame = replace(

@@ -18,7 +18,7 @@ from labkit.clusters.waiting import wait_until
 
 
 def until(kernel, kind: str, holds: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
-    """The content of the next message of that kind of which that holds."""
+    """Return the content of the next message of type `kind` that satisfies `holds`."""
 
     def found() -> dict[str, Any] | None:
         message = kernel.get_iopub_msg(timeout=90)
@@ -29,14 +29,14 @@ def until(kernel, kind: str, holds: Callable[[dict[str, Any]], object]) -> dict[
 
 
 def play(kernel) -> str:
-    """Run the cell, and wait for the servers; gives the widget's id."""
+    """Run the cell, and wait for the servers. Return the widget's id."""
     kernel.execute("import labkit\nlabkit.playground(quests='lose')", allow_stdin=True)
     widget = until(kernel, "display_data", bool)["data"]["application/vnd.jupyter.widget-view+json"]["model_id"]
-    until(kernel, "comm_msg", lambda message: message["comm_id"] == widget and "takes the orders" in told(message))
+    until(kernel, "comm_msg", lambda message: message["comm_id"] == widget and "takes the orders" in story_of(message))
     return widget
 
 
-def told(message: dict[str, Any]) -> str:
+def story_of(message: dict[str, Any]) -> str:
     frames = json.loads(message["data"].get("content", {}).get("frames", "[]"))
     return story(frames[0]) if frames else ""
 
@@ -47,7 +47,7 @@ def folders() -> set[str]:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("lab_data")
-def test_it_ends_with_the_next_one_with_a_measurement_and_with_the_kernel():
+def test_playground_stops_on_a_new_playground_a_measurement_or_kernel_death():
     others = folders()
     with run_kernel() as kernel:
         kernel.execute("import labkit, os\nprint(os.getpid())\nlabkit.playground()", allow_stdin=False)
@@ -63,9 +63,9 @@ def test_it_ends_with_the_next_one_with_a_measurement_and_with_the_kernel():
 
         click = {"method": "custom", "content": {"kind": "act", "click": "1", "verb": "unplug", "argument": "pg1"}}
         kernel.shell_channel.send(kernel.session.msg("comm_msg", {"comm_id": widget, "data": click}))
-        until(kernel, "comm_msg", lambda message: "pg1 is dead" in told(message))
+        until(kernel, "comm_msg", lambda message: "pg1 is dead" in story_of(message))
 
-        kernel.execute("from labkit._internal import background_tasks as quiet\nquiet.make()\nprint('quiet')")
+        kernel.execute("from labkit._internal import background_tasks\nbackground_tasks.stop_all()\nprint('quiet')")
         ended = until(kernel, "comm_msg", lambda message: message["data"].get("state", {}).get("ended"))
         assert "measurement" in ended["data"]["state"]["ended"]
         until(kernel, "stream", bool)
