@@ -1,4 +1,4 @@
-"""Exercises in a lesson, without a browser or a server: what is declared, what a click does, and the progress."""
+"""Exercises in a lesson, without a browser or a server: declarations, clicks on the card, and saved progress."""
 
 from __future__ import annotations
 
@@ -27,29 +27,29 @@ def _own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
 
 
-def after(desk: CardController, verb: str, target: str = "", **filled: str) -> CardView:
-    desk.click(Click(verb, target, filled))
-    return desk.view()
+def click(controller: CardController, verb: str, target: str = "", **filled: str) -> CardView:
+    controller.click(Click(verb, target, filled))
+    return controller.view()
 
 
-def test_every_lesson_has_exercises_and_each_is_explained_in_three_sentences() -> None:
+def test_every_lesson_has_exercises_with_three_sentence_explanations() -> None:
     assert {task.lesson for task in registry.all_exercises().values()} == set(outline.LESSONS)
     for task in registry.all_exercises().values():
         assert len(re.findall(r"\.(?: |$)", task.guide.explanation)) == 3, task.name
 
 
 @shares_samples
-def test_an_answer_is_checked_hinted_and_rewarded() -> None:
-    desk = CardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
-    view = after(desk, "open", "find-the-queue")
+def test_card_checks_answers_gives_hints_and_rewards_a_correct_answer() -> None:
+    controller = CardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
+    view = click(controller, "open", "find-the-queue")
     assert view.worksheet is not None
     users, connections = (int(cell) for cell in view.worksheet.rows[0][1:3])
-    assert "answer first" in after(desk, "check").problem
-    view = after(desk, "check", PERCENT="5")
+    assert "answer first" in click(controller, "check").problem
+    view = click(controller, "check", PERCENT="5")
     assert [remark.words[:8] for remark in view.remarks] == ["Not yet:"]
     assert (view.hints, view.reward, view.tally[:2]) == ([], None, "0 ")
-    assert len(after(desk, "hint").hints) == 2
-    view = after(desk, "check", PERCENT=f"{100 * (1 - connections / users):.0f}")
+    assert len(click(controller, "hint").hints) == 2
+    view = click(controller, "check", PERCENT=f"{100 * (1 - connections / users):.0f}")
     assert view.reward is not None
     assert (view.reward.next_name, view.reward.next_lesson, view.tally[:2]) == ("more-or-not", "", "1 ")
     assert invoke("check", "find-the-queue", "--again").exit_code == 0
@@ -59,7 +59,7 @@ def test_an_answer_is_checked_hinted_and_rewarded() -> None:
 
 @shares_samples
 @pytest.mark.parametrize("name", [name for name, task in RUN_EXERCISES.items() if task.worksheet])
-def test_a_worksheet_has_figures(name: str) -> None:
+def test_worksheet_has_rows_that_match_its_headers(name: str) -> None:
     task = RUN_EXERCISES[name]
     assert task.worksheet is not None
     worksheet = task.worksheet(open_run(max((paths.sample_runs() / task.experiment).iterdir())))
@@ -68,14 +68,14 @@ def test_a_worksheet_has_figures(name: str) -> None:
     assert worksheet.choices.keys() <= set(task.answer)
 
 
-def test_a_run_that_cannot_judge_is_not_taken() -> None:
-    desk = CardController(
+def test_card_offers_no_check_when_the_run_cannot_decide_the_exercise() -> None:
+    controller = CardController(
         outline.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None
     )
-    view = after(desk, "open", "promote-the-other")
+    view = click(controller, "open", "promote-the-other")
     assert re.search("not show.*other replica", view.about)
     assert view.offers.keys() == {"make", "sample"}
-    assert "check" in after(desk, "sample").offers
+    assert "check" in click(controller, "sample").offers
 
 
 def test_the_run_of_every_exercise_has_valid_parameters() -> None:
@@ -90,22 +90,22 @@ def test_the_run_of_every_exercise_has_valid_parameters() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "filled", "said"),
+    ("name", "filled", "message"),
     [
         ("predict-the-outage", {}, "before the run"),
         ("predict-the-outage", {"expect_outage_ms": "soon"}, "soon"),
         ("change-one-thing", {"": "faster"}, "is not name=value"),
     ],
 )
-def test_no_run_is_made_of_bad_input(name: str, filled: dict[str, str], said: str) -> None:
-    desk = CardController(RUN_EXERCISES[name].lesson, None, lambda _: None)
-    after(desk, "open", name)
-    desk.click(Click("make", "", filled))
-    assert said in desk.view().problem
+def test_invalid_input_is_reported_and_starts_no_run(name: str, filled: dict[str, str], message: str) -> None:
+    controller = CardController(RUN_EXERCISES[name].lesson, None, lambda _: None)
+    click(controller, "open", name)
+    controller.click(Click("make", "", filled))
+    assert message in controller.view().problem
     assert not paths.runs().exists()
 
 
-def test_showing_starts_nothing_and_is_text_where_nobody_can_click(tmp_path: Path) -> None:
+def test_exercises_display_as_text_outside_a_notebook_and_write_no_files(tmp_path: Path) -> None:
     shown = labkit.exercises("06")._repr_mimebundle_()
     assert list(shown) == ["text/plain"]
     assert "labkit exercise bring-a-replica-back" in shown["text/plain"]
@@ -114,7 +114,7 @@ def test_showing_starts_nothing_and_is_text_where_nobody_can_click(tmp_path: Pat
         labkit.exercises("99", "latest")  # type: ignore[arg-type]
 
 
-def test_progress_outlasts_writers_beside_each_other_and_damage() -> None:
+def test_progress_survives_concurrent_writers_and_a_corrupt_log() -> None:
     names = list(registry.all_exercises())
     submissions.log_path().write_bytes(
         b'\xff\x00\n[]\n{"exercise": [], "solved": true}\n' + b"[" * 5000 + b'\n{"exercise": "fi'
@@ -127,17 +127,17 @@ def test_progress_outlasts_writers_beside_each_other_and_damage() -> None:
 
 
 @shares_samples
-def test_a_verdict_stands_where_progress_cannot_be_kept() -> None:
+def test_correct_answer_is_rewarded_even_if_progress_cannot_be_saved() -> None:
     os.mkfifo(submissions.log_path())
-    desk = CardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
-    after(desk, "open", "more-or-not")
-    view = after(desk, "check", ANSWER="unknown")
+    controller = CardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
+    click(controller, "open", "more-or-not")
+    view = click(controller, "check", ANSWER="unknown")
     assert view.reward is not None
     assert "not be saved" in view.problem
 
 
 @shares_samples
-def test_the_terminal_says_not_yet_and_explains_a_success() -> None:
+def test_check_command_shows_the_model_solution_only_after_a_correct_answer() -> None:
     asked = ("check", "more-or-not", "--run", "777bd0")
     wrong, right = invoke(*asked, "more"), invoke(*asked, "unknown")
     assert (wrong.exit_code, right.exit_code) == (1, 0)

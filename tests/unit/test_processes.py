@@ -1,4 +1,4 @@
-"""The end of a program that was killed."""
+"""Waiting for a killed process to exit."""
 
 import socket
 import subprocess
@@ -8,7 +8,7 @@ import psutil
 
 from labkit.clusters.system import processes
 
-LISTENS = """
+LISTENER_PROGRAM = """
 import socket, threading, time
 listener, memory = socket.create_server(("127.0.0.1", 0)), b"x" * 100_000_000
 for _ in range(20):
@@ -17,9 +17,9 @@ print(listener.getsockname()[1], flush=True)
 """
 
 
-def test_a_program_with_threads_has_given_up_its_port_when_it_is_gone():
+def test_port_of_a_killed_multithreaded_process_is_free_after_wait_for_exit():
     for _ in range(5):
-        with subprocess.Popen([sys.executable, "-c", LISTENS], stdout=subprocess.PIPE) as program:
+        with subprocess.Popen([sys.executable, "-c", LISTENER_PROGRAM], stdout=subprocess.PIPE) as program:
             port, process = int(program.stdout.readline()), psutil.Process(program.pid)
             process.kill()
             processes.wait_for_exit([process], 10, "the program")

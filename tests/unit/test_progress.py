@@ -1,4 +1,4 @@
-"""Progress: a bar, or a few lines."""
+"""Progress display: a bar in a terminal, a status line in a notebook, a few lines in a file."""
 
 import contextlib
 import io
@@ -15,13 +15,13 @@ from labkit._internal.progress import Progress
 
 
 class Terminal(io.StringIO):
-    """A terminal to draw on, to be put in the place of standard error."""
+    """A fake terminal that replaces standard error."""
 
     def isatty(self):
         return True
 
 
-def test_a_bar_waits_for_its_delay_and_then_shows_label_and_unit(monkeypatch):
+def test_bar_appears_after_its_delay_with_label_and_unit(monkeypatch):
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     monkeypatch.setattr(progress, "DELAY_S", 3600)
@@ -35,15 +35,15 @@ def test_a_bar_waits_for_its_delay_and_then_shows_label_and_unit(monkeypatch):
         assert "users" in terminal.getvalue()
 
 
-def test_time_is_told_in_plain_seconds_and_a_total_always(monkeypatch):
-    """A search lasts longer than was foreseen: its total grows."""
+def test_bar_shows_whole_seconds_and_always_a_total(monkeypatch):
+    """The total grows when a search takes longer than estimated."""
     monkeypatch.setattr(progress, "DELAY_S", 0)
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     with Progress("measuring", 36.0, "s") as bar:
         for done in (2.2866870550001295, 35.9, 42.0):
             bar.update(done)
-            bar._shows._bar.refresh()  # at once: else at most ten times a second
+            bar._shows._bar.refresh()  # otherwise the bar redraws at most ten times a second
     shown = terminal.getvalue()
     for text in ("2 of 36 s", "36 of 36 s", "42 of 42 s"):
         assert text in shown
@@ -52,13 +52,13 @@ def test_time_is_told_in_plain_seconds_and_a_total_always(monkeypatch):
 
 
 @pytest.mark.parametrize("module", ["labkit.cli", "labkit.loadgen.generator.generator_pool", "labkit.loadgen.dataset"])
-def test_a_command_and_a_load_generator_start_without_what_only_some_need(module):
+def test_cli_and_load_generator_import_no_heavy_libraries(module):
     heavy = sorted({"pandas", "matplotlib", "scipy", "IPython", "faker", "docker"})
     script = f"import sys, {module}; print(sorted(set({heavy}) & set(sys.modules)))"
     assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60).strip() == "[]"
 
 
-def test_a_bar_that_ends_is_full_and_one_that_is_interrupted_is_not(monkeypatch):
+def test_finished_bar_reaches_100_percent_and_interrupted_bar_does_not(monkeypatch):
     monkeypatch.setattr(progress, "DELAY_S", 0)
     monkeypatch.setattr(sys, "stderr", terminal := Terminal())
     with pytest.raises(KeyboardInterrupt), Progress("measuring", 36.0, "s"):
@@ -69,7 +69,7 @@ def test_a_bar_that_ends_is_full_and_one_that_is_interrupted_is_not(monkeypatch)
     assert "100%" in terminal.getvalue()
 
 
-def test_a_notebook_says_at_once_what_it_waits_for_and_afterwards_how_it_ended(monkeypatch):
+def test_notebook_shows_the_current_task_immediately_and_then_its_outcome(monkeypatch):
     lines: list[str] = []
 
     def show(data, **_):
@@ -91,7 +91,7 @@ def test_a_notebook_says_at_once_what_it_waits_for_and_afterwards_how_it_ended(m
     assert "stopped" in lines[-1]
 
 
-def test_a_file_gets_a_few_plain_lines_of_the_outermost_work_that_takes_long(monkeypatch):
+def test_redirected_output_gets_a_few_lines_for_the_outermost_long_task(monkeypatch):
     monkeypatch.setattr(sys, "stderr", log := io.StringIO())
     monkeypatch.setattr(progress, "DELAY_S", 3600)
     with Progress("reading", 2, "runs") as bar:
@@ -103,14 +103,14 @@ def test_a_file_gets_a_few_plain_lines_of_the_outermost_work_that_takes_long(mon
             with Progress("seeding", 10, "users") as inner:
                 inner.update(5)
             bar.update(done)
-    said = [line.split(",")[0].removeprefix("measuring: ") for line in log.getvalue().splitlines()]
-    assert said == ["about 4 min", "25 %", "50 %", "75 %", "100 %"]
+    printed = [line.split(",")[0].removeprefix("measuring: ") for line in log.getvalue().splitlines()]
+    assert printed == ["about 4 min", "25 %", "50 %", "75 %", "100 %"]
 
 
-def test_a_notice_in_a_batch_reaches_the_job_s_log_and_the_notebook(tmp_path, monkeypatch) -> None:
+def test_notice_under_papermill_appears_in_the_job_log_and_the_notebook(tmp_path, monkeypatch) -> None:
     monkeypatch.delenv("PYTEST_CURRENT_TEST")  # with it, ipykernel's streams have no descriptor
     cell = nbformat.v4.new_code_cell(
-        "from labkit._internal.progress import print_notice as notice\nnotice('waiting for the cluster')"
+        "from labkit._internal.progress import print_notice\nprint_notice('waiting for the cluster')"
     )
     nbformat.write(nbformat.v4.new_notebook(cells=[cell]), job := tmp_path / "job.ipynb")
     words = [sys.executable, "-m", "papermill", job, job, "-k", "python3", "-l", "python"]

@@ -1,4 +1,4 @@
-"""The house rules that a machine can check: who imports whom, what is public, what is pinned."""
+"""Project conventions that can be checked automatically: layout, public names, pinned versions and docs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MODULES = sorted((ROOT / "labkit").rglob("*.py"))
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
-def test_no_module_is_a_grab_bag() -> None:
+def test_no_module_is_named_utils_helpers_or_common() -> None:
     assert [path for path in MODULES if path.stem in {"utils", "helpers", "common"}] == []
 
 
@@ -31,7 +31,7 @@ def test_every_public_name_exists_and_is_documented() -> None:
         assert getattr(labkit, name).__doc__, f"{name} has no docstring"
 
 
-def test_conda_users_get_the_same_set() -> None:
+def test_conda_environment_matches_pyproject_and_constraints() -> None:
     environment = yaml.safe_load((ROOT / "environment.yml").read_text(encoding="utf-8"))
     *conda, pip = environment["dependencies"]
     settings = PYPROJECT["project"]
@@ -68,7 +68,7 @@ def test_every_dependency_is_pinned_by_name_and_version_alone() -> None:
     assert not [line for line in lines if "://" in line or "@" in line]
 
 
-def test_the_page_on_managers_lists_their_presets_as_they_are() -> None:
+def test_managers_page_lists_the_declared_presets() -> None:
     page = (ROOT / "docs" / "managers.md").read_text(encoding="utf-8")
     for manager in (each for each in MANAGER_DECLARATIONS.values() if each.name != "external"):
         for name, preset in manager.presets.items():
@@ -82,8 +82,8 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
-    """To a file that is there, and to a heading that it has."""
+def test_relative_links_in_docs_resolve(page: Path) -> None:
+    """Both the target file and the heading must exist."""
     for link, heading in re.findall(r"\]\(([^)#]*)(?:#([^)]+))?\)", page.read_text(encoding="utf-8")):
         if "://" in link:
             continue
@@ -92,35 +92,35 @@ def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
         assert not heading or heading in _anchors(there), f"{link}#{heading}"
 
 
-def test_the_readme_leads_to_every_page() -> None:
+def test_readme_links_to_every_docs_page() -> None:
     first = PAGES[0].read_text(encoding="utf-8")
     assert [page.name for page in PAGES[1:] if f"](docs/{page.name})" not in first] == []
 
 
-def test_the_page_on_commands_names_them_all() -> None:
+def test_commands_page_lists_every_cli_command() -> None:
     page = (ROOT / "docs" / "commands.md").read_text(encoding="utf-8")
     assert set(re.findall(r"(?:`|    )labkit ([a-z]+)", page)) == set(main.list_commands(click.Context(main)))
 
 
 def _anchors(page: Path) -> set[str]:
-    """The names that headings have in links."""
+    """Return the link anchors of the page's headings."""
     headings = re.findall(r"(?m)^#+ (.+)$", page.read_text(encoding="utf-8"))
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_every_folder_is_a_package_that_the_contracts_see() -> None:
-    """Without __init__.py it can still be imported, but import-linter passes it by."""
+def test_every_source_directory_has_an_init_file() -> None:
+    """A directory without __init__.py can still be imported, but import-linter skips it."""
     assert not [str(path.parent.relative_to(ROOT)) for path in MODULES if not (path.parent / "__init__.py").exists()]
 
 
-def test_only_the_door_reads_and_writes_parquet() -> None:
-    """pandas does it too, so the contract of pyarrow does not see it."""
-    outside = [path for path in MODULES if not path.is_relative_to(ROOT / "labkit" / "run")]
+def test_only_the_results_package_reads_and_writes_parquet() -> None:
+    """pandas can access Parquet too, which the import contract for pyarrow does not catch."""
+    outside = [path for path in MODULES if not path.is_relative_to(ROOT / "labkit" / "results")]
     found = [path for path in outside if re.search(r"to_parquet|read_parquet", path.read_text(encoding="utf-8"))]
     assert [str(path.relative_to(ROOT)) for path in found] == []
 
 
-def test_the_version_is_the_newest_that_the_changelog_released() -> None:
+def test_version_matches_the_latest_release_in_the_changelog() -> None:
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     newest = re.search(r"^## \[(\d\S*)\] - \d{4}-\d\d-\d\d$", changelog, re.MULTILINE)
     assert newest is not None
@@ -134,8 +134,8 @@ def test_no_public_name_is_hidden_by_a_module_of_the_same_name() -> None:
     assert [name for name in modules & set(labkit.__all__) if not callable(getattr(labkit, name))] == []
 
 
-def test_every_test_that_make_test_lists_exists() -> None:
-    """A renamed test would drop out of `make test` without a word."""
+def test_every_test_listed_in_quick_txt_exists() -> None:
+    """A renamed test would silently drop out of `make test`."""
     for file, function in re.findall(
         r"(?m)^(?:not )?(tests/[^:\n]+)(?:::(\w+))?", (ROOT / "tests/quick.txt").read_text("utf-8")
     ):

@@ -1,4 +1,4 @@
-"""What is published leads to what it was made of: a command, and the recorded run or its figures as CSV."""
+"""Every published result cites its source: a command, and the recorded run or its figures as CSV."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ SECTIONS = dict(part.split("\n", 1) for part in RESULTS.split("\n## ")[1:])
 
 
 @pytest.mark.parametrize("title", SECTIONS)
-def test_every_figure_of_the_results_has_its_data_and_the_command_that_makes_it_again(title: str) -> None:
+def test_every_results_section_cites_its_data_and_a_command_to_reproduce_it(title: str) -> None:
     text = SECTIONS[title]
     assert RUN.search(text) or "data/reference/" in text
     assert "](" in text
     assert "labkit run" in text or "python -m" in text or "make sample" in text
 
 
-def test_every_run_that_the_results_name_is_kept() -> None:
+def test_every_run_cited_in_the_results_is_a_bundled_sample() -> None:
     named = set(RUN.findall(RESULTS))
     assert named
     assert named <= set(RunStore(paths.sample_runs()).ids())
 
 
-def test_on_the_site_a_run_that_a_page_names_is_one_click_away(tmp_path: Path) -> None:
+def test_site_links_run_ids_to_their_reports_except_in_code_blocks(tmp_path: Path) -> None:
     first, page = tmp_path / "index.md", tmp_path / "docs" / "results.md"
     page.parent.mkdir()
     first.write_text("`failover/1`, `<other>`\n")

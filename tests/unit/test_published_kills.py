@@ -1,4 +1,4 @@
-"""What is published about many kills follows from their trials in data/reference."""
+"""The published figures on repeated primary kills match their trials in data/reference."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ KILLS = {
     "20261225T190339Z-d4942e": ", in both orders",
     "20261221T114825Z-ca98a3": ", earlier run",
 }
-"""The runs of many kills, and what the results call them: too large to be kept, every trial is in the reference."""
+"""Run ids and their labels in docs/results.md. The runs are too large to keep; data/reference has every trial."""
 
 
-def test_what_is_said_of_many_kills_is_what_the_reference_holds() -> None:
+def test_published_kill_statistics_match_the_reference_trials() -> None:
     rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("run in @KILLS")
     results = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
     assert set(rows["level"] + " " + rows["fault"]) == {"on kill"}
@@ -46,13 +46,13 @@ def test_what_is_said_of_many_kills_is_what_the_reference_holds() -> None:
             assert all(f"Nothing in {len(kills):,} kills" in page for page in (README, results))
 
 
-def test_replicas_that_were_behind_lost_thousands_in_every_kill() -> None:
+def test_async_failover_to_lagging_replicas_lost_thousands_of_rows_in_every_trial() -> None:
     rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("mode == 'async'")
     assert rows.loc[rows["fault"] == "kill-all-behind", "lost"].min() >= 2000
     assert "thousands once the replicas are" in README
 
 
-def test_the_readme_quotes_the_answer_of_the_run_in_its_picture() -> None:
+def test_readme_quotes_the_heading_of_the_pictured_run() -> None:
     (path,) = paths.sample_runs().glob("failover/*-3c6e03")
     heading = open_run(path).answer.heading
     assert f"[![A report: {heading}" in README

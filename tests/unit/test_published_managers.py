@@ -1,4 +1,4 @@
-"""What the pages say of managers is what their recorded trials say."""
+"""The published figures on failover managers match their recorded trials."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ README, RESULTS, MANAGERS = (
 )
 
 
-def test_the_tables_are_those_of_the_trials() -> None:
+def test_published_manager_tables_match_the_recorded_trials() -> None:
     tables = manager_tables.tables()
     assert tables.pop("other faults") in MANAGERS
     for table in tables.values():
         assert table in RESULTS
 
 
-def test_so_are_the_outages_of_a_killed_node_in_one_line() -> None:
+def test_published_outage_ranges_for_a_killed_node_match_the_trials() -> None:
     killed = manager_tables.trials().query("fault == 'node-killed' and mode != 'async'")
     killed = killed[killed["preset"].str.startswith("fastest")]
     assert set(killed.groupby(["manager", "preset"]).size()) == {5}
@@ -28,7 +28,7 @@ def test_so_are_the_outages_of_a_killed_node_in_one_line() -> None:
             assert f"{seconds.min():.0f}–{seconds.max():.0f} s with {manager}" in page.replace("**", "")
 
 
-def test_so_is_what_stands_beside_them() -> None:
+def test_published_notes_on_the_manager_tables_match_the_trials() -> None:
     every = manager_tables.trials()
     assert "unknown" not in set(every["verdict"])
     fastest, default = (
@@ -43,12 +43,12 @@ def test_so_is_what_stands_beside_them() -> None:
         ["repmgr, no fence", "primary-cut-off"]
     ]
     assert every.loc[(every["mode"] == "async") & (every["fault"] == "primary-cut-off"), "lost"].all()
-    # A crash is one moment; the exception is told.
+    # A simulated crash must be instantaneous; the results disclose the one exception.
     (slow,) = every[every["fatal"] & ~every["signalled_ms"].lt(1)].itertuples()
     assert (slow.manager, slow.lost) == ("labkit", 0)
     assert f"took {slow.signalled_ms:.1f} ms" in RESULTS
 
 
-def test_a_fault_comes_at_any_moment_of_the_manager_s_cycle() -> None:
+def test_fault_times_cover_the_full_polling_cycle_of_the_manager() -> None:
     p = ManagedFailover.build({"manager": "patroni", "presets": "default", "before_s": 2})
     assert {int(p.drawn(number, p.cells[0])[0]) for number in range(200)} == set(range(2, 12))

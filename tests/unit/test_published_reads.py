@@ -1,4 +1,4 @@
-"""What is published about reads follows from the rounds in data/reference."""
+"""The published figures on reads match the rounds in data/reference."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ README, RESULTS = (
 
 
 @pytest.mark.parametrize("table", TABLES)
-def test_a_table_of_the_results_is_that_of_its_rounds(table: Callable[[], str]) -> None:
+def test_published_read_table_matches_the_reference_rounds(table: Callable[[], str]) -> None:
     assert table() in (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
 
 
@@ -34,20 +34,20 @@ def test_a_table_of_the_results_is_that_of_its_rounds(table: Callable[[], str]) 
     ],
     ids=["readme", "on", "async", "off"],
 )
-def test_missed_writes_are_quoted_with_their_way_to_commit(step: str, words: str, page: str) -> None:
+def test_published_stale_read_rates_match_the_rounds_of_each_commit_mode(step: str, words: str, page: str) -> None:
     missed, reads = rounds(f"own-writes-{step}", policy="round-robin")[["first_missed", "first_reads"]].sum()
     assert words.format(format_small_percent(missed / reads)) in page
 
 
-def test_replicas_are_said_to_help_only_where_they_brought_cpu() -> None:
+def test_replicas_improve_throughput_significantly_only_with_extra_cpu() -> None:
     runs = pd.read_csv(paths.reference() / "make_report_runs.csv")
     assert (runs["quota_change"] > runs["quota_half_width"]).all()
     assert all(f"{1 + runs['quota_change'].median():.1f} times as many" in page for page in (README, RESULTS))
     assert (runs["get_user_change"] < runs["get_user_half_width"]).all()
 
 
-def test_what_is_said_of_balancers_is_what_their_table_and_trials_hold() -> None:
-    """The rounds behind their requests per second are not kept, so the table is all there is of those."""
+def test_published_balancer_summary_matches_the_table_and_trials() -> None:
+    """The rounds behind the throughput figures are not kept, so the table is their only source."""
     fewer = [int(each) for each in re.findall(r"\| `(?:haproxy|envoy|pgbouncer)-\w+` \| \d+ \| −(\d+) %", RESULTS)]
     assert all(f"{min(fewer)} to {max(fewer)} % fewer reads" in page for page in (README, RESULTS))
     killed = pd.read_csv(paths.reference() / "routing_trials.csv.gz").query("trouble == 'killed'")
@@ -57,7 +57,7 @@ def test_what_is_said_of_balancers_is_what_their_table_and_trials_hold() -> None
     assert f"{errors['round-robin']:.0f} with `round-robin`" in RESULTS
 
 
-def test_a_write_and_its_read_are_quoted_as_their_rounds_have_them() -> None:
+def test_published_write_then_read_latency_matches_the_reference_rounds() -> None:
     waited, direct_ms = (
         waiting.estimate_with_interval(
             waiting.load_recorded_blocks(waiting.FEW_SESSIONS, 0), policy, "write_read_p50_ms"
@@ -69,7 +69,7 @@ def test_a_write_and_its_read_are_quoted_as_their_rounds_have_them() -> None:
     assert all(f"{direct_ms:.2f} ms on the primary" in page for page in (README, RESULTS))
 
 
-def test_envoy_stands_beside_haproxy_as_their_trials_say() -> None:
+def test_published_envoy_and_haproxy_comparison_matches_the_trials() -> None:
     trials = pd.read_csv(paths.reference() / "envoy_trials.csv")
     assert not trials["disturbed"].any()
     assert set(trials.groupby(["trouble", "route"]).size()) == {30}
@@ -82,11 +82,11 @@ def test_envoy_stands_beside_haproxy_as_their_trials_say() -> None:
         assert f"| {' | '.join(cells)} |" in RESULTS
 
 
-def test_the_results_say_of_the_service_what_was_measured() -> None:
+def test_published_service_figures_match_the_reference_rounds() -> None:
     loads = [blocks for step in ("service-processes", "service-hits") for _, blocks in rounds(step).groupby("workload")]
     _, misses, hits = (100 * (ratio(blocks, multiprocess_arm(PRIMARY_ONLY), PRIMARY_ONLY)[0] - 1) for blocks in loads)
     assert f"{misses:.0f} to {hits:.0f} % more searches" in RESULTS
     past = [ratio(blocks, direct_arm(PRIMARY_ONLY), PRIMARY_ONLY)[0] for blocks in loads]
     assert f"{min(past):.1f} to {max(past):.1f} times" in RESULTS
     for pair in ((REPLICAS, PRIMARY_ONLY), (multiprocess_arm(REPLICAS), multiprocess_arm(PRIMARY_ONLY))):
-        assert all(ratio(blocks, *pair)[1] < 1 for blocks in loads), "no gain from replicas is shown"
+        assert all(ratio(blocks, *pair)[1] < 1 for blocks in loads), "no significant gain from replicas"

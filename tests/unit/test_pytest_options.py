@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 TEST = """
-from pytest_labkit import _asked
+from pytest_labkit import _read_options
 def test_it(pytestconfig):
-    assert _asked(pytestconfig) == (1, {"work_mem": "5MB"})
+    assert _read_options(pytestconfig) == (1, {"work_mem": "5MB"})
 """
 
 
@@ -25,7 +25,9 @@ def test_it(pytestconfig):
         ("pytest.toml", "pytest", "1", '{ work_mem = "5MB" }'),
     ],
 )
-def test_options_may_be_strings_or_native(file: str, table: str, replicas: str, settings: str, tmp_path: Path) -> None:
+def test_plugin_options_accept_strings_and_native_toml_values(
+    file: str, table: str, replicas: str, settings: str, tmp_path: Path
+) -> None:
     if file.endswith(".toml") and table.endswith("pytest") and pytest.version_tuple < (9,):
         pytest.skip("native TOML needs pytest 9")
     (tmp_path / file).write_text(f"[{table}]\nlabkit_replicas = {replicas}\nlabkit_settings = {settings}\n")

@@ -1,4 +1,4 @@
-"""Queueing theory: known closed forms, mean value analysis and a simulation give what labkit computes."""
+"""The queueing models agree with known closed forms, mean value analysis and a simulation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ times = st.floats(1e-5, 1.0)
 
 
 def erlang_b(load: float, count: int) -> float:
-    """The chance that all servers are busy where none waits, by its recursion."""
+    """Compute the Erlang B blocking probability by recursion."""
     lost = 1.0
     for n in range(1, count + 1):
         lost = load * lost / (n + load * lost)
@@ -32,7 +32,7 @@ def erlang_b(load: float, count: int) -> float:
 
 
 def mva(users: int, think_s: float, *demands: float) -> float:
-    """Throughput of single servers by exact mean value analysis."""
+    """Compute the throughput of single-server stations by exact mean value analysis."""
     there, per_s = [0.0] * len(demands), 0.0
     for n in range(1, users + 1):
         spent = [demand * (1 + waiting) for demand, waiting in zip(demands, there, strict=True)]
@@ -43,7 +43,7 @@ def mva(users: int, think_s: float, *demands: float) -> float:
 
 @settings(max_examples=30)
 @given(count=st.integers(1, 64), used=st.floats(0.01, 0.99), service_s=times)
-def test_an_open_load_waits_as_erlang_s_formula_says(count: int, used: float, service_s: float) -> None:
+def test_open_model_wait_matches_the_erlang_c_formula(count: int, used: float, service_s: float) -> None:
     load = used * count
     lost = erlang_b(load, count)
     must_wait = lost / (1 - used * (1 - lost))
@@ -53,25 +53,27 @@ def test_an_open_load_waits_as_erlang_s_formula_says(count: int, used: float, se
     assert found.latency_s == pytest.approx(found.wait_s + service_s, rel=1e-6)
 
 
-def test_an_open_load_beyond_the_pool_has_no_long_run() -> None:
+def test_open_model_has_no_steady_state_above_pool_capacity() -> None:
     assert solve_open(2001, multi_server_rates(1e-3, 2, 2)) is None
 
 
 @settings(max_examples=30)
 @given(connections=st.integers(1, 64), busy_s=times, elsewhere_s=times)
-def test_one_server_and_those_who_are_elsewhere_are_machines_and_their_repairman(
+def test_server_plus_delay_station_matches_the_machine_repairman_model(
     connections: int, busy_s: float, elsewhere_s: float
 ) -> None:
     rates = combine_stations(
         multi_server_rates(busy_s, 1, connections), multi_server_rates(elsewhere_s, connections, connections)
     )
-    idle = erlang_b(elsewhere_s / busy_s, connections)  # everybody is elsewhere
+    idle = erlang_b(elsewhere_s / busy_s, connections)  # every connection is at the delay station
     assert rates[-1] == pytest.approx((1 - idle) / busy_s, rel=1e-6)
 
 
 @settings(max_examples=30)
 @given(users=st.integers(1, 60), think_s=st.just(0.0) | times, one_s=times, other_s=times)
-def test_pairs_give_what_mean_value_analysis_gives(users: int, think_s: float, one_s: float, other_s: float) -> None:
+def test_two_combined_stations_match_mean_value_analysis(
+    users: int, think_s: float, one_s: float, other_s: float
+) -> None:
     rates = combine_stations(multi_server_rates(one_s, 1, users), multi_server_rates(other_s, 1, users))
     found = solve_closed(users, think_s, rates)
     assert found.per_s == pytest.approx(mva(users, think_s, one_s, other_s), rel=1e-6)
@@ -80,7 +82,7 @@ def test_pairs_give_what_mean_value_analysis_gives(users: int, think_s: float, o
 
 @settings(max_examples=30)
 @given(connections=st.integers(1, 64), service_s=st.floats(1e-6, 10), think_s=st.floats(0, 100))
-def test_a_thousand_users_neither_overflow_nor_exceed_any_limit(
+def test_closed_model_with_1000_users_stays_within_asymptotic_bounds(
     connections: int, service_s: float, think_s: float
 ) -> None:
     found = solve_closed(1000, think_s, multi_server_rates(service_s, connections, connections))
@@ -91,7 +93,7 @@ def test_a_thousand_users_neither_overflow_nor_exceed_any_limit(
 
 @settings(max_examples=30)
 @given(users=st.integers(1, 40), think_s=st.just(0.0) | times, one_s=times, other_s=times, added_s=times)
-def test_no_throughput_is_lost_for_less_than_the_least_added(
+def test_min_added_service_time_is_a_lower_bound(
     users: int, think_s: float, one_s: float, other_s: float, added_s: float
 ) -> None:
     before, after = mva(users, think_s, one_s, other_s), mva(users, think_s, one_s + added_s, other_s)
@@ -107,9 +109,9 @@ def simulated(
     http_s: float = 0.0,
     answers: int = 12_000,
 ) -> tuple[float, float]:
-    """Throughput and mean wait for a connection, event by event: first come first served, exponential times.
+    """Simulate a FIFO pool with exponential times; return the throughput and the mean wait for a connection.
 
-    The busy resource also reads each request, before that waits for a connection, for `http_s`.
+    The bottleneck also spends `http_s` reading each request before the request queues for a connection.
     """
     drawn = iter(np.random.default_rng(4).exponential(size=2 * users + 5 * answers).tolist())
     number = itertools.count()
@@ -152,7 +154,7 @@ def simulated(
 @pytest.mark.parametrize(
     ("users", "think_s", "connections"), [(40, 0.0, 1), (40, 0.0, 3), (40, 0.0, 12), (40, 0.01, 2), (40, 0.01, 8)]
 )
-def test_a_simulated_service_is_as_fast_as_computed(users: int, think_s: float, connections: int) -> None:
+def test_closed_model_matches_a_discrete_event_simulation(users: int, think_s: float, connections: int) -> None:
     busy_s, elsewhere_s = 200e-6, 500e-6
     pool = combine_stations(
         multi_server_rates(busy_s, 1, connections), multi_server_rates(elsewhere_s, connections, connections)
@@ -164,8 +166,8 @@ def test_a_simulated_service_is_as_fast_as_computed(users: int, think_s: float, 
 
 
 @pytest.mark.parametrize("elsewhere_s", [100e-6, 1e-3])
-def test_a_service_that_works_without_a_connection_too_is_described(elsewhere_s: float) -> None:
-    """An event loop reads and writes HTTP while connections are with other requests; the law knows nothing of that."""
+def test_pool_model_fits_a_service_that_also_works_outside_connections(elsewhere_s: float) -> None:
+    """An event loop handles HTTP while other requests hold the connections, which the model does not include."""
     connections = (1, 2, 4, 8, 16)
     rates = [simulated(100, 0.0, count, 80e-6, elsewhere_s, http_s=120e-6, answers=4_000)[0] for count in connections]
     found = queueing.fit_pool_model(connections, rates)
@@ -176,7 +178,7 @@ def test_a_service_that_works_without_a_connection_too_is_described(elsewhere_s:
 CONNECTIONS = np.repeat([1, 2, 4, 8, 16, 32, 64], 3)
 
 
-def test_a_sweep_of_a_pool_gives_its_parameters_back() -> None:
+def test_pool_model_intervals_cover_the_true_parameters() -> None:
     truth = queueing.PoolModel(150e-6, 600e-6, 0.002, intervals={}, missed={}, scatter=0.0).rates(64)
     noise = np.random.default_rng(2).normal(1, 0.02, len(CONNECTIONS))
     found = queueing.fit_pool_model(CONNECTIONS.tolist(), (truth[CONNECTIONS - 1] * noise).tolist())
@@ -186,6 +188,6 @@ def test_a_sweep_of_a_pool_gives_its_parameters_back() -> None:
         assert low <= value <= high, name
 
 
-def test_too_few_numbers_of_connections_are_refused() -> None:
+def test_pool_model_rejects_too_few_pool_sizes() -> None:
     with pytest.raises(ValueError, match=f"at least {queueing.MIN_POOL_SIZES} different"):
         queueing.fit_pool_model([1, 2, 3, 3], [1, 2, 3, 3])

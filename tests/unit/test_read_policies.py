@@ -1,4 +1,4 @@
-"""Read policies with a memory: what each promises, and what the mistake breaks. Replicas replay as a test says."""
+"""Session read policies: the guarantee of each, and how token-any breaks it. Tests set the replay positions."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from labkit.loadgen.routing.session_policies import UNKNOWN_LSN, SessionState, m
 class Servers:
     """A primary, number 0, and replicas that have replayed up to some LSN each."""
 
-    came: list[int]
+    replayed: list[int]
     primary: int = 0
     away: set[int] = field(default_factory=set)
     steps: int = 0
-    """How much further every replica is at the next question."""
+    """How far every replica advances at each poll."""
 
     @property
     def replicas(self) -> Sequence[int]:
-        return [i for i in range(1, len(self.came) + 1) if i not in self.away]
+        return [i for i in range(1, len(self.replayed) + 1) if i not in self.away]
 
     async def has_replayed(self, replica: int, lsn: int) -> bool:
-        self.came = [came + self.steps for came in self.came]
-        return replica not in self.away and self.came[replica - 1] >= lsn
+        self.replayed = [replayed + self.steps for replayed in self.replayed]
+        return replica not in self.away and self.replayed[replica - 1] >= lsn
 
     async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
         del timeout_s
@@ -40,7 +40,7 @@ class Servers:
 
 
 def reads(policy: ReadPolicy, servers: Servers, memory: SessionState, count: int = 6, **how: float) -> list[int]:
-    """The nodes of the next reads."""
+    """Return the nodes that the policy picks for the next reads."""
     pick = make_router(policy, servers, **how)
 
     async def ask() -> list[int]:
@@ -53,26 +53,26 @@ positions = st.lists(st.integers(0, 20), max_size=4)
 
 
 @given(st.sampled_from(get_args(ReadPolicy)), positions, st.sets(st.integers(1, 4)), st.integers(0, 20))
-def test_every_policy_picks_a_node_that_answers(
-    policy: ReadPolicy, came: list[int], away: set[int], token: int
+def test_every_policy_picks_an_available_node(
+    policy: ReadPolicy, replayed: list[int], away: set[int], token: int
 ) -> None:
-    servers = Servers(came, away=away)
+    servers = Servers(replayed, away=away)
     assert set(reads(policy, servers, SessionState(token=token), wait_s=0)) <= {0, *servers.replicas}
 
 
 @given(st.sampled_from(["token-skip", "token-wait", "wait-for-lsn"]), positions, st.integers(0, 20), st.integers(0, 20))
-def test_a_token_is_shown_to_nobody_who_has_not_replayed_it(
-    policy: ReadPolicy, came: list[int], wrote: int, seen: int
+def test_token_policies_pick_only_replicas_that_have_replayed_the_token(
+    policy: ReadPolicy, replayed: list[int], wrote: int, seen: int
 ) -> None:
     memory = SessionState()
     memory.record_write(wrote)
     memory.record_read(1, seen, on_primary=False)
-    for node in reads(policy, Servers(came), memory, wait_s=0):
-        assert node == 0 or came[node - 1] >= wrote
-        assert node == 0 or came[node - 1] >= seen + (node != 1)
+    for node in reads(policy, Servers(replayed), memory, wait_s=0):
+        assert node == 0 or replayed[node - 1] >= wrote
+        assert node == 0 or replayed[node - 1] >= seen + (node != 1)
 
 
-def test_a_replica_that_is_behind_is_passed_over_and_one_that_comes_soon_is_waited_for() -> None:
+def test_token_skip_avoids_a_lagging_replica_and_token_wait_waits_for_it() -> None:
     wrote = SessionState(token=10)
     assert set(reads("token-skip", Servers([10, 9]), wrote)) == {1}
     assert set(reads("token-skip", Servers([9, 9]), wrote)) == {0}
@@ -80,8 +80,8 @@ def test_a_replica_that_is_behind_is_passed_over_and_one_that_comes_soon_is_wait
 
 
 @pytest.mark.parametrize("policy", ["token-skip", "token-wait", "wait-for-lsn", "token-any"])
-def test_where_the_token_was_lost_only_the_primary_answers_until_it_has_given_another(policy: ReadPolicy) -> None:
-    """It died between the commit and the question, and a replica that looks far enough may lack the commit."""
+def test_lost_token_routes_reads_to_the_primary_until_a_new_token_arrives(policy: ReadPolicy) -> None:
+    """The primary died between the commit and the LSN query, so a replica that seems current may lack the commit."""
     memory = SessionState(token=5)
     memory.record_write(UNKNOWN_LSN)
     assert set(reads(policy, Servers([10, 10]), memory, wait_s=0)) == {0}
@@ -90,7 +90,7 @@ def test_where_the_token_was_lost_only_the_primary_answers_until_it_has_given_an
     assert 0 not in reads(policy, Servers([12, 12]), memory, wait_s=0)
 
 
-def test_a_replica_that_crashed_is_passed_over_until_it_is_where_it_was() -> None:
+def test_crashed_replica_is_skipped_until_it_regains_its_replay_position() -> None:
     memory = SessionState(token=5)
     memory.record_read(1, 10, on_primary=False)
     assert set(reads("token-skip", Servers([10, 10]), memory)) == {1}
@@ -98,12 +98,12 @@ def test_a_replica_that_crashed_is_passed_over_until_it_is_where_it_was() -> Non
     assert set(reads("token-skip", Servers([7, 11]), memory)) == {2}
 
 
-def test_the_mistake_forgets_the_token_when_any_replica_has_it() -> None:
+def test_token_any_reads_from_a_stale_replica_once_another_has_the_token() -> None:
     assert reads("token-any", Servers([9, 9]), SessionState(token=10), count=1) == [0]
-    assert set(reads("token-any", Servers([10, 0]), SessionState(token=10))) == {1, 2}  # the second shows the old row
+    assert set(reads("token-any", Servers([10, 0]), SessionState(token=10))) == {1, 2}  # replica 2 is stale
 
 
-def test_a_session_keeps_to_its_replica_until_that_is_away() -> None:
+def test_sticky_session_keeps_its_replica_until_the_replica_is_unavailable() -> None:
     servers, memory = Servers([0, 0]), SessionState()
     (home,) = reads("sticky-replica", servers, memory, count=1)
     memory.record_read(home, 0, on_primary=False)
@@ -112,7 +112,7 @@ def test_a_session_keeps_to_its_replica_until_that_is_away() -> None:
     assert set(reads("sticky-replica", servers, memory)) == {3 - home}
 
 
-def test_after_a_write_the_primary_answers_for_a_while() -> None:
+def test_primary_after_write_reads_from_the_primary_only_within_its_window() -> None:
     memory = SessionState()
     assert 0 not in reads("primary-after-write", Servers([0, 0]), memory)
     memory.record_write(0)
@@ -120,6 +120,6 @@ def test_after_a_write_the_primary_answers_for_a_while() -> None:
     assert 0 not in reads("primary-after-write", Servers([0, 0]), memory, after_write_s=0)
 
 
-def test_what_was_not_given_adapts_to_few_sessions_that_think_long() -> None:
+def test_defaults_adapt_to_few_sessions_with_long_think_time() -> None:
     p = ReadConsistency.build({"sessions": 4, "think_s": 2})
     assert (p.registers, p.block_s, p.after_write_s) == (4, 20, 4)

@@ -1,4 +1,4 @@
-"""Runs that are too long to be held in memory are read piece by piece, with the same figures."""
+"""Runs that are too long to fit in memory are read in chunks, with the same results."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ latencies_ms = st.one_of(st.just(0.0), st.floats(2.0**-19, 2.0**20, width=32), s
 
 @settings(max_examples=60, deadline=None)
 @given(values=st.lists(latencies_ms, min_size=1, max_size=200), data=st.data())
-def test_a_value_is_selected_by_its_place_in_the_order(values: list[float], data: st.DataObject) -> None:
+def test_rank_selector_over_chunks_matches_a_full_sort(values: list[float], data: st.DataObject) -> None:
     numbers = np.array(values, np.float32)
     places = np.array(data.draw(st.lists(st.integers(0, len(values) - 1), min_size=1, max_size=20)))
     cut = data.draw(st.integers(0, len(values)))
@@ -47,13 +47,13 @@ def test_a_value_is_selected_by_its_place_in_the_order(values: list[float], data
 
 @pytest.fixture
 def in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No run is so short that its rows are kept, and few rows are held together."""
+    """Disable the row cache and read only a few rows per pass."""
     monkeypatch.setattr(measured_blocks, "MAX_CACHED_ROWS", 0)
     monkeypatch.setattr(measured_blocks, "ROWS_PER_PASS", 8_000)
 
 
-def written(folder: Path, total: int, *, together: int = 2_000) -> Path:
-    """A run of one arm, each block recorded by two generators, some of it failing; a row group has `together` rows."""
+def write_run(folder: Path, total: int, *, together: int = 2_000) -> Path:
+    """Write a one-arm run with two generators per block, some failures, and `together` rows per row group."""
     block_requests, generators = 40_000, 2
     run, rng = RunStore(folder).create("read-scaling", {}), np.random.default_rng(3)
     facts = []
@@ -81,10 +81,10 @@ def every_frame(run: Run) -> dict[str, pd.DataFrame]:
     return {name: frame(run) for name, frame in FRAMES.items()}
 
 
-def test_figures_are_the_same_whether_rows_are_kept_or_read_again(
+def test_frames_are_identical_whether_rows_are_cached_or_read_in_chunks(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    path = written(tmp_path, 80_000, together=5_000)
+    path = write_run(tmp_path, 80_000, together=5_000)
     kept = every_frame(read_run(path))
     request.getfixturevalue("in_pieces")
     again = every_frame(read_run(path))
@@ -94,10 +94,10 @@ def test_figures_are_the_same_whether_rows_are_kept_or_read_again(
         pd.testing.assert_frame_equal(again[name], frame, rtol=1e-9, obj=name)
 
 
-def test_a_long_arm_has_longer_spans_and_fewer_samples_with_the_same_figures(
+def test_downsampling_a_long_arm_preserves_its_means(
     make_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Twelve seconds in three rounds, drawn as if a time axis had room for six points."""
+    """Twelve seconds in three rounds, with the time axis limited to six points."""
     path = make_run(rounds=3, block_s=4.0, workloads=("get-user",)).path
     whole = {"per_second": frames.per_second(read_run(path)), "resources": frames.resources(read_run(path))}
     space = frames.disk_space(read_run(path))

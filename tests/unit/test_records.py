@@ -1,4 +1,4 @@
-"""What is recorded is what is read back: nothing is lost between the buffer and the file."""
+"""The request recorder loses nothing between its buffer and the Parquet file."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NODES = ["pg1", "pg2", "pg3"]
 
 
 @given(rows=st.lists(record, min_size=1, max_size=60), flushes=st.sets(st.integers(0, 60)))
-def test_every_record_comes_back(
+def test_records_round_trip_regardless_of_flush_points(
     rows: list[tuple[int, int, int, int, str, int, int]],
     flushes: set[int],
     tmp_path_factory: pytest.TempPathFactory,
@@ -51,7 +51,7 @@ def test_every_record_comes_back(
     assert recorder.rows == len(rows)
 
 
-def test_a_full_buffer_flushes_itself_and_the_measured_part_is_counted(tmp_path: Path) -> None:
+def test_full_buffer_flushes_automatically_and_counts_the_measured_window(tmp_path: Path) -> None:
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = records.Recorder(writer, block=0, nodes=NODES)
         recorder.window = (1000, 2000)
@@ -63,7 +63,7 @@ def test_a_full_buffer_flushes_itself_and_the_measured_part_is_counted(tmp_path:
     assert recorder.busy_ns == 2000
 
 
-def test_a_connection_is_in_use_within_the_measured_part_only(tmp_path: Path) -> None:
+def test_connection_busy_time_is_clipped_to_the_measured_window(tmp_path: Path) -> None:
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = records.Recorder(writer, block=0, nodes=NODES)
         recorder.window = (1000, 2000)
@@ -73,7 +73,7 @@ def test_a_connection_is_in_use_within_the_measured_part_only(tmp_path: Path) ->
     assert recorder.busy_ns == 0 + 150 + 100 + 1000 + 0
 
 
-def test_fresh_records_are_handed_out_once(tmp_path: Path) -> None:
+def test_take_new_records_returns_each_record_once(tmp_path: Path) -> None:
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = records.Recorder(writer, block=0, nodes=NODES, keep_fresh=True)
         seen: list[np.ndarray] = []
@@ -87,7 +87,7 @@ def test_fresh_records_are_handed_out_once(tmp_path: Path) -> None:
         assert [list(part["start_ns"]) for part in seen] == [[0, 1, 2, 3, 4], [5, 6, 7, 8, 9]]
 
 
-def test_a_part_cut_off_while_being_written_is_not_taken_for_a_whole_one(tmp_path: Path) -> None:
+def test_part_is_invisible_to_readers_until_its_writer_closes(tmp_path: Path) -> None:
     writer = PartWriter(tmp_path / "ops" / "part.parquet", "ops")
     recorder = records.Recorder(writer, block=0, nodes=NODES)
     recorder.add(1, 0, 1, 1, "", 0, records.OK)

@@ -1,4 +1,4 @@
-"""What every release offered is there still: tests/releases has a list of each."""
+"""Backward compatibility: the interface of every release, as listed in tests/releases, still exists."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def own_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @shares_samples
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 @pytest.mark.parametrize("kind", WITHOUT_SERVERS)
-def test_what_a_release_offered_is_there(release: Path, kind: str) -> None:
+def test_interface_of_each_earlier_release_still_exists(release: Path, kind: str) -> None:
     offered = lists.read(release)
     gone, corrected = list(lists.gone(KINDS[kind], offered[kind])), offered.get(lists.CORRECTED, {}).get(kind, {})
     lines = [line for line in gone if line not in corrected]
@@ -37,7 +37,7 @@ def test_what_a_release_offered_is_there(release: Path, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_whatever_is_taken_away_is_named(kind: str) -> None:
+def test_compatibility_check_reports_every_removed_item(kind: str) -> None:
     offered = {name: words for release in RELEASES for name, words in lists.read(release)[kind].items()}
     assert offered
     for name, words in offered.items():
@@ -49,11 +49,11 @@ def test_whatever_is_taken_away_is_named(kind: str) -> None:
             assert any(word.strip("*=").partition("|")[0] in line for line in lists.gone(less, {name: words}))
 
 
-def test_a_name_that_a_module_has_lost_is_named() -> None:
+def test_compatibility_check_reports_a_missing_python_name() -> None:
     assert list(lists.gone(KINDS["python"], {"labkit.nothing": "run"})) == ["labkit.nothing is gone"]
 
 
-def test_the_keys_of_every_command_that_prints_json_are_written_down() -> None:
+def test_every_command_with_json_output_has_its_keys_listed() -> None:
     lines = [line for line in (*answers.LINES, *answers.ON_A_CLUSTER) if "--json" in line]
     printing = [name for name in commands.names() if "--json" in (commands.look(name) or "")]
     assert {name for name in printing if not any(line.startswith(f"{name} ") for line in lines)} == {*answers.ELSEWHERE}

@@ -1,4 +1,4 @@
-"""What a replay says of recorded failovers, and of made-up ones in which the truth is known at every moment."""
+"""Replays of recorded failovers, and of simulated ones in which the true loss is known at every moment."""
 
 from __future__ import annotations
 
@@ -33,36 +33,38 @@ from labkit.results.store import Run, open_run, read_run
 RELEASED = sorted((Path(__file__).parents[1] / "releases").glob("*/runs/failover/2*"), key=lambda run: run.name)
 WITHOUT_POSITIONS = [run for run in RELEASED if not (run / "positions").exists()]
 SAMPLES = sorted((paths.sample_runs() / "failover").iterdir())
-COPIES = ("pg2", "pg3")
+REPLICAS = ("pg2", "pg3")
 ROW_BYTES = 160
 
 
-def opening(shown: Clip) -> Frame:
+def opening_frame(shown: Clip) -> Frame:
     return next(frame for frame in shown.frames if frame.time_s == shown.start_s)
 
 
-def prices(frame: Frame) -> dict[str, PotentialLoss | None]:
+def potential_losses(frame: Frame) -> dict[str, PotentialLoss | None]:
     return {server.name: server.price for server in frame.servers if server.role == "replica"}
 
 
-def made_up(seed: int, behind_ms: tuple[int, int], *, waits: bool) -> tuple[FailoverRecord, dict[str, np.ndarray]]:
-    """A second of commits, and when each arrived on each copy. All nodes answer in no time."""
+def simulate_failover(
+    seed: int, behind_ms: tuple[int, int], *, waits: bool
+) -> tuple[FailoverRecord, dict[str, np.ndarray]]:
+    """Simulate a second of commits and their arrival times on each replica. All nodes respond instantly."""
     rng = np.random.default_rng(seed)
     committed = np.sort(rng.integers(0, 1000 * MS, 2000))
     arrived = {
         node: np.maximum.accumulate(committed + rng.integers(0, ms * MS + 1, len(committed)))
-        for node, ms in zip(COPIES, behind_ms, strict=True)
+        for node, ms in zip(REPLICAS, behind_ms, strict=True)
     }
     done = (np.minimum(*arrived.values()) if waits else committed) + rng.integers(1, 3 * MS, len(committed))
     sent, order = committed - rng.integers(1, 3 * MS, len(committed)), np.argsort(done)
 
     def sample(node: str, at_ns: int) -> NodeSample:
         lsn = ROW_BYTES * (1 + int(np.searchsorted(arrived.get(node, committed), at_ns, side="right")))
-        if node in COPIES:
+        if node in REPLICAS:
             return NodeSample(at_ns, at_ns, "replica", 1, lsn, lsn, streams=True)
         return NodeSample(at_ns, at_ns, "primary", 1, -1, -1, lsn, lsn, waits_for=int(waits))
 
-    nodes = ("pg1", *COPIES)
+    nodes = ("pg1", *REPLICAS)
     of = FailoverRecord(
         **{
             "block": 0,
@@ -83,50 +85,50 @@ def made_up(seed: int, behind_ms: tuple[int, int], *, waits: bool) -> tuple[Fail
 
 @settings(max_examples=15, deadline=None)
 @given(st.integers(0, 2**32), st.tuples(st.integers(0, 400), st.integers(0, 400)), st.booleans())
-def test_the_true_price_lies_within_the_bounds(seed: int, behind_ms: tuple[int, int], waits: bool) -> None:
-    of, when = made_up(seed, behind_ms, waits=waits)
+def test_potential_loss_bounds_contain_the_true_loss(seed: int, behind_ms: tuple[int, int], waits: bool) -> None:
+    of, when = simulate_failover(seed, behind_ms, waits=waits)
     frames = build_clip(of, "").frames
     zero_ns = of.to_ns - round(frames[-1].time_s * 1e9)
     for frame in frames:
         at_ns = zero_ns + round(frame.time_s * 1e9)
-        for node, price in prices(frame).items():
+        for node, price in potential_losses(frame).items():
             assert price is not None
             most = price.at_most if price.at_least else price.rows
             assert most is not None
             assert price.rows <= ((when["done"] <= at_ns) & (when[node] > at_ns)).sum() <= most
             assert waits or most - price.rows <= 2 * 2000 * 0.06, "no wider than what is written between samples"
-        assert not waits or PotentialLoss(0) in prices(frame).values(), "one copy has every row, and that is said"
+        assert not waits or PotentialLoss(0) in potential_losses(frame).values(), "one replica must show zero loss"
 
 
-def test_a_promise_counts_for_nothing_once_the_audit_has_found_it_broken() -> None:
-    of, _ = made_up(1, (30, 30), waits=True)
+def test_replay_never_claims_zero_loss_once_the_audit_found_lost_rows() -> None:
+    of, _ = simulate_failover(1, (30, 30), waits=True)
     frames = build_clip(dataclasses.replace(of, lost=1), "").frames
-    assert not any(PotentialLoss(0) in prices(frame).values() for frame in frames)
+    assert not any(PotentialLoss(0) in potential_losses(frame).values() for frame in frames)
 
 
-def test_a_copy_that_does_not_answer_may_be_the_one_that_commits_waited_for() -> None:
-    of, _ = made_up(1, (0, 300), waits=True)
+def test_unresponsive_replica_may_be_the_one_that_acknowledged_commits() -> None:
+    of, _ = simulate_failover(1, (0, 300), waits=True)
     frames = build_clip(dataclasses.replace(of, samples={**of.samples, "pg2": of.samples["pg2"][:1]}), "").frames
-    price = prices(frames[-1])["pg3"]
+    price = potential_losses(frames[-1])["pg3"]
     assert price is not None
     assert price.rows > 0
-    assert frames[-1].servers[1].caption == "does not answer"
+    assert frames[-1].servers[1].caption == "unresponsive"
 
 
 @pytest.mark.parametrize("folder", [*SAMPLES, *WITHOUT_POSITIONS], ids=lambda folder: folder.name[-6:])
-def test_a_run_without_positions_gives_lower_bounds_and_ends_with_the_audit(folder: Path) -> None:
+def test_run_without_wal_positions_gives_lower_bounds_and_ends_with_the_audit(folder: Path) -> None:
     run = read_run(folder)
     (shown,), (trial,) = replay(run).reels, run.blocks_of(TrialBlock)
     assert "lower bound" in shown.note
-    assert all(price is not None and price.at_least for price in prices(shown.frames[0]).values())
-    at_promotion = prices(opening(shown))
+    assert all(price is not None and price.at_least for price in potential_losses(shown.frames[0]).values())
+    at_promotion = potential_losses(opening_frame(shown))
     assert at_promotion.pop(trial.new) == PotentialLoss(trial.counts.lost)
     assert list(at_promotion.values()) == [PotentialLoss(trial.other_lost or 0)]
     assert to_plain_text(shown.frames[-1].story).startswith(f"{trial.new} took over")
 
 
 @pytest.mark.parametrize("experiment", ["durability-matrix", "managed-failover"])
-def test_of_many_trials_a_few_are_offered_and_any_can_be_asked_for(experiment: str) -> None:
+def test_replay_offers_a_few_trials_and_accepts_any_trial_number(experiment: str) -> None:
     run = sample_of(experiment)
     lost = {trial.block: trial.counts.lost for trial in run.blocks_of(AuditedBlock) if trial.counts}
     worst, offered = max(lost, key=lost.__getitem__), replay(run)
@@ -141,34 +143,34 @@ def test_of_many_trials_a_few_are_offered_and_any_can_be_asked_for(experiment: s
         replay(run, 999)
 
 
-def test_two_primaries_are_shown_with_what_each_alone_has() -> None:
+def test_split_brain_replay_shows_the_rows_unique_to_each_primary() -> None:
     shown = next(each for each in replay(sample_of("managed-failover")).reels if each.label == "Two primaries")
-    assert [server.role for server in opening(shown).servers if server.alone] == ["primary", "primary"]
+    assert [server.role for server in opening_frame(shown).servers if server.alone] == ["primary", "primary"]
 
 
-def test_a_failover_without_audit_or_positions_claims_no_loss_and_a_read_run_has_no_replay(tmp_path) -> None:
+def test_replay_claims_no_loss_without_evidence_and_is_empty_without_a_failover(tmp_path) -> None:
     sample = sample_of("routing").path
     copy = shutil.copytree(sample, tmp_path / "routing" / sample.name, ignore=shutil.ignore_patterns("positions"))
     frames = [frame for shown in replay(open_run(copy)).reels for frame in shown.frames]
     assert re.search("lost.*not known", to_plain_text(frames[-1].story))
     assert not any(server.price for frame in frames for server in frame.servers)
-    assert "holds no failover" in replay(sample_of("read-scaling")).html()
+    assert "has no failover" in replay(sample_of("read-scaling")).html()
 
 
-def test_nothing_is_replayed_from_a_part_that_was_changed(tmp_path: Path) -> None:
+def test_replay_rejects_a_modified_part_file(tmp_path: Path) -> None:
     run: Run = open_run(shutil.copytree(RELEASED[-1], tmp_path / "failover" / RELEASED[-1].name))
     next((run.path / "writes").iterdir()).write_bytes(b"other")
     with pytest.raises(RunDamaged):
         replay(run)
 
 
-def test_a_second_primary_that_is_made_a_copy_again_is_one_no_longer() -> None:
-    of, _ = made_up(1, (0, 0), waits=False)
+def test_replay_shows_one_primary_after_the_second_is_demoted() -> None:
+    of, _ = simulate_failover(1, (0, 0), waits=False)
     usurped = [
         dataclasses.replace(each, role="primary", timeline=2) if 300 * MS <= each.t_ns < 600 * MS else each
         for each in of.samples["pg2"]
     ]
     of = dataclasses.replace(of, fault_ns=200 * MS, lost=0, samples={**of.samples, "pg2": usurped})
-    said = [to_plain_text(frame.story) for frame in build_clip(of, "").frames]
-    assert any(re.search("pg1 and pg2 .*primaries", sentence) for sentence in said)
-    assert re.search("pg1.*only primary", said[-1])
+    captions = [to_plain_text(frame.story) for frame in build_clip(of, "").frames]
+    assert any(re.search("pg1 and pg2 .*primaries", sentence) for sentence in captions)
+    assert re.search("pg1.*only primary", captions[-1])

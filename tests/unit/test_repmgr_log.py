@@ -1,4 +1,4 @@
-"""What repmgr's logs and its table of nodes say."""
+"""Parsing of repmgr's logs and of the output of `repmgr cluster show`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from labkit.ha.managers.managed_cluster import Member
 from labkit.ha.managers.repmgr import log
 from labkit.ha.managers.repmgr.cluster import collect_rejoin_logs, parse_cluster_show
 
-GIVES_UP = """\
+FAILOVER_LOG = """\
 [2026-12-17 17:39:43] [WARNING] unable to connect to upstream node "pg1" (ID: 1)
 [2026-12-17 17:39:43] [INFO] checking state of node "pg1" (ID: 1), 1 of 1 attempts
 [2026-12-17 17:39:43] [WARNING] unable to reconnect to node "pg1" (ID: 1) after 1 attempts
@@ -19,7 +19,7 @@ GIVES_UP = """\
 [2026-12-17 17:39:44] [NOTICE] STANDBY PROMOTE successful
 """.splitlines(keepends=True)
 SELF_LOST = ["[2026-12-17 17:40:03] [WARNING] unable to reconnect to node 2 after 1 attempts\n"]
-IS_PROMOTED = """\
+PROMOTION_LOG = """\
 2026-12-17 17:39:43.585 UTC [9726]  00000 LOG:  received promote request
 2026-12-17 17:39:43.609 UTC [9726]  00000 LOG:  selected new timeline ID: 2
 2026-12-17 17:39:43.881 UTC [9726]  00000 LOG:  archive recovery complete
@@ -39,22 +39,22 @@ WARNING: following issues were detected
 SECOND = 1797529183
 
 
-def test_a_failover_is_told_in_its_phases() -> None:
-    """repmgrd has whole seconds; that the promotion was asked for within the same one tells more."""
-    told = log.parse_logs([GIVES_UP, SELF_LOST], {"pg2": IS_PROMOTED, "pg3": []})
-    assert [(round(said.at_s - SECOND, 3), said.node, said.phase) for said in told] == [
+def test_logs_are_parsed_into_failover_phases() -> None:
+    """repmgrd logs whole seconds; PostgreSQL's promote request in the same second gives a more precise time."""
+    entries = log.parse_logs([FAILOVER_LOG, SELF_LOST], {"pg2": PROMOTION_LOG, "pg3": []})
+    assert [(round(entry.at_s - SECOND, 3), entry.node, entry.phase) for entry in entries] == [
         (0.585, "pg1", "detected"),
         (0.585, "pg2", "elected"),
         (0.881, "pg2", "promoted"),
     ]
 
 
-def test_a_primary_that_is_given_up_without_a_promotion_has_the_end_of_that_second() -> None:
-    (said,) = log.parse_logs([GIVES_UP], {})
-    assert (said.at_s, said.phase) == (SECOND + 1, "detected")
+def test_detection_without_a_promotion_is_dated_to_the_end_of_its_second() -> None:
+    (entry,) = log.parse_logs([FAILOVER_LOG], {})
+    assert (entry.at_s, entry.phase) == (SECOND + 1, "detected")
 
 
-def test_an_old_primary_is_no_leader() -> None:
+def test_cluster_show_lists_a_failed_primary_as_old_primary() -> None:
     assert parse_cluster_show(NODES) == [
         Member("pg1", "old primary", "- failed"),
         Member("pg2", "primary", "* running", timeline=4),
@@ -62,7 +62,7 @@ def test_an_old_primary_is_no_leader() -> None:
     ]
 
 
-def test_of_the_notes_in_a_shared_folder_only_the_user_s_own_files_are_read(tmp_path: Path) -> None:
+def test_rejoin_logs_are_read_only_from_regular_files_owned_by_the_user(tmp_path: Path) -> None:
     own, folders = tmp_path / "node-rejoin.1.log", [Path("/servers/pg1")]
     own.write_text("/servers/pg1 follows", encoding="utf-8")
     os.mkfifo(tmp_path / "node-rejoin.pipe.log")

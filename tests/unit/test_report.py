@@ -47,7 +47,7 @@ def page(tmp_path: Path) -> str:
     ).read_text()
 
 
-def test_what_is_said_to_those_who_work_by_hand_is_not_in_a_report(page: str) -> None:
+def test_report_omits_cells_tagged_by_hand(page: str) -> None:
     assert "How to make a report" not in page
 
 
@@ -58,16 +58,16 @@ def test_code_is_folded_and_progress_is_left_out(page: str) -> None:
     assert "printed &lt;b&gt;text&lt;/b&gt;" in page
 
 
-def test_a_figure_is_a_part_of_the_page_with_its_description(page: str) -> None:
+def test_figure_is_inlined_as_svg_with_an_accessible_label(page: str) -> None:
     figure = BeautifulSoup(page, "html.parser").find("svg")
     assert figure["role"] == "img"
     assert figure["aria-label"] == 'a "figure" <1>'
     assert figure.text == "drawn"
-    assert figure.parent["tabindex"] == "0", "it scrolls by keys too"
+    assert figure.parent["tabindex"] == "0", "the figure can be scrolled with the keyboard"
 
 
 def test_figures_share_a_page_without_sharing_ids_or_styles() -> None:
-    """matplotlib gives the same names in every figure, and a rule of style for all that is on the page."""
+    """matplotlib reuses ids in every figure, and emits a style rule that would apply to the entire page."""
     with plots.style.style_context():
         sheet = plots.Sheet()
         (point,) = sheet.subplots().plot([1, 2], [1, 2], "o")
@@ -81,12 +81,12 @@ def test_figures_share_a_page_without_sharing_ids_or_styles() -> None:
         assert ids == used | clips
         assert clips
         assert all(name.startswith(f"figure-{number}-") for name in ids)
-        assert [title.text for title in figure.find_all("title")] == ["<2 & more"], "none for the whole figure"
+        assert [title.text for title in figure.find_all("title")] == ["<2 & more"], "no figure-wide tooltip"
     assert page.find(["style", "metadata"]) is None
 
 
-def test_a_table_that_is_wider_than_the_page_says_in_words_that_it_scrolls() -> None:
-    """A shadow alone was overlooked: of a search's trials the reasons were out of sight."""
+def test_table_width_is_estimated_and_sentence_cells_are_marked() -> None:
+    """Wide tables need a scroll hint in words: a shadow alone was overlooked, hiding a search's reasons column."""
     narrow = pd.DataFrame({"p50, ms": ["0.2", "0.3"]}, index=["primary alone", "replicas"])
     wide = pd.DataFrame({f"figure {n}, ms": ["12,345"] for n in range(6)}, index=["primary alone"])
     reason = "p99 126 ms, 4,078 dropped, answers did not keep up with the offered rate"
@@ -103,7 +103,7 @@ def test_a_table_that_is_wider_than_the_page_says_in_words_that_it_scrolls() -> 
     assert f'<td class="sentence">{reason}</td>' in marked
 
 
-def test_the_summary_is_json_that_scripts_can_read(make_run: MakeRun) -> None:
+def test_summary_of_an_invalid_run_is_strict_json(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "primary-only"): 10**6}, rounds=2)
     summary = json.loads(json.dumps(catalogue.build_summary(run).as_json(), allow_nan=False))
     assert summary["valid"] is False
@@ -111,7 +111,7 @@ def test_the_summary_is_json_that_scripts_can_read(make_run: MakeRun) -> None:
     assert summary["verdicts"]
 
 
-def test_the_headline_table_has_both_reports_and_the_interval(recorded_run: Run) -> None:
+def test_headline_table_shows_measured_and_original_figures_with_an_interval(recorded_run: Run) -> None:
     table = tables.headline(recorded_run)
     assert table.columns.tolist() == [
         *("primary alone", "replicas", "typical round", "paired difference", "95 % interval"),
@@ -123,7 +123,7 @@ def test_the_headline_table_has_both_reports_and_the_interval(recorded_run: Run)
     assert table.index.get_level_values(1).unique().tolist()[0] == "requests"
 
 
-def test_one_arm_and_one_workload_still_make_a_table(make_run: MakeRun) -> None:
+def test_headline_table_of_a_single_arm_has_no_difference_column(make_run: MakeRun) -> None:
     run = make_run(rounds=2, workloads=("search-users",))
     run.update(blocks=[block for block in run.blocks if block.arm == "replicas-round-robin"])
     table = tables.headline(run)
@@ -131,14 +131,14 @@ def test_one_arm_and_one_workload_still_make_a_table(make_run: MakeRun) -> None:
     assert "paired difference" not in table
 
 
-def test_replication_shows_what_the_server_said_as_text(recorded_run: Run) -> None:
+def test_replication_table_escapes_server_values(recorded_run: Run) -> None:
     table = tables.replication(recorded_run)
     assert table.index.tolist() == ["before", "before", "after"]
     assert "<script>" in table["application_name"].tolist()[1]
     assert "<script>" not in table._repr_html_()
 
 
-def test_a_run_without_optional_facts_still_has_conditions(make_run: MakeRun) -> None:
+def test_conditions_table_works_without_optional_run_fields(make_run: MakeRun) -> None:
     run = make_run(rounds=1)
     optional = ("host", "versions", "git", "nodes", "sampler", "postgresql", "replication", "replication_after", "seal")
     edit(run, without=optional)
@@ -147,8 +147,8 @@ def test_a_run_without_optional_facts_still_has_conditions(make_run: MakeRun) ->
     assert tables.replication(run).empty
 
 
-def answered(folder: Path, text: str, **more: object) -> BeautifulSoup:
-    """The page of a notebook of one text, below an answer."""
+def render_with_answer(folder: Path, text: str, **more: object) -> BeautifulSoup:
+    """Render a notebook with one Markdown cell below an answer."""
     nbformat.write(new_notebook(cells=[new_markdown_cell(text)]), folder / "x.ipynb")
     answer = Answer.model_validate({"question": "Why?", "says": "Because.", "short": "because"} | more)
     written = report.export_notebook(
@@ -157,18 +157,20 @@ def answered(folder: Path, text: str, **more: object) -> BeautifulSoup:
     return BeautifulSoup(written.read_text(encoding="utf-8"), "html.parser")
 
 
-def test_what_an_answer_says_is_text(tmp_path: Path) -> None:
-    said = "pg1 said </title><script>alert(1)</script>"
-    doubts = [Caveat(phrase=said, tag="")] * 2
-    page = answered(tmp_path, "", question=said, says=said, setup=said, problems=[said], notes=[said], doubts=doubts)
+def test_answer_text_is_html_escaped(tmp_path: Path) -> None:
+    hostile = "pg1 said </title><script>alert(1)</script>"
+    doubts = [Caveat(phrase=hostile, tag="")] * 2
+    page = render_with_answer(
+        tmp_path, "", question=hostile, says=hostile, setup=hostile, problems=[hostile], notes=[hostile], doubts=doubts
+    )
     assert len(page.find_all("script")) == 1
-    assert page.main.text.count(said) == 7
+    assert page.main.text.count(hostile) == 7
     assert page.find(id="made").text == "labkit <run>"
 
 
-def test_what_spoils_a_run_stands_before_its_answer_and_further_doubts_below(tmp_path: Path) -> None:
+def test_problems_precede_the_answer_and_warnings_follow_it(tmp_path: Path) -> None:
     doubts = [Caveat(phrase=phrase, tag="") for phrase in ("Heavy", "Light")]
-    page = answered(tmp_path, "", problems=["nothing was right"], doubts=doubts, notes=["A note."])
+    page = render_with_answer(tmp_path, "", problems=["nothing was right"], doubts=doubts, notes=["A note."])
     first = page.find(class_="lk-answer").text
     assert first.index("nothing was right") < first.index("Because.") < first.index("Heavy")
     assert [item.text for item in page.details.find_all("li")] == ["Light.", "A note."]
@@ -176,7 +178,7 @@ def test_what_spoils_a_run_stands_before_its_answer_and_further_doubts_below(tmp
 
 def test_results_come_before_the_method_and_the_answer_is_not_repeated(tmp_path: Path) -> None:
     headings = ("What you need", "Parameters", "The run", "Result", "Where this was measured", "What we learned")
-    page = answered(tmp_path, "# First?\n\n" + "\n\n".join(f"## {heading}\n\ntext" for heading in headings))
+    page = render_with_answer(tmp_path, "# First?\n\n" + "\n\n".join(f"## {heading}\n\ntext" for heading in headings))
     shown = [next(each.h3.strings) for each in page.select("details.section")]
     assert shown[0] == "Result"
     assert set(shown) == set(headings[:-1])
@@ -184,9 +186,9 @@ def test_results_come_before_the_method_and_the_answer_is_not_repeated(tmp_path:
     assert not page.select("details[open]")
 
 
-def test_every_link_leads_to_one_place_and_a_missing_section_gets_none(tmp_path: Path) -> None:
+def test_anchors_are_unique_and_a_missing_section_is_not_linked(tmp_path: Path) -> None:
     asked = [FollowUp(question="More?", answer="Yes.", section=section) for section in ("Made", "Not there")]
-    page = answered(tmp_path, "## Made\n\none\n\n## Twice\n\ntwo\n\n## Twice\n\nthree", next=asked)
+    page = render_with_answer(tmp_path, "## Made\n\none\n\n## Twice\n\ntwo\n\n## Twice\n\nthree", next=asked)
     for link in page.find_all("a"):
         assert len(page.find_all(id=link["href"].removeprefix("#"))) == 1, link
     (link,) = page.select(".cards a")

@@ -1,4 +1,4 @@
-"""Rounds that were disturbed are driven again, and short rounds change one thing each: without a server."""
+"""Repetition of disturbed rounds, and intervention rounds that change one factor each. No server is needed."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ A_HUNDRED = ClosedLoop(100)
 QUIET, BUSY = a_host_cpu(), a_host_cpu(others=0.9, idle=0.0)
 
 
-class Stage:
-    """What stands for servers, generators and samples: every block is noted at once, and took what it was asked to."""
+class FakeLab:
+    """Fake servers, generators and sampler: each block is recorded immediately, with its planned duration."""
 
     def __init__(self, folder: Path) -> None:
         self.run = RunStore(folder).create("read-scaling", {})
@@ -39,26 +39,26 @@ class Stage:
         self.refused: Callable[[Cell], bool] = lambda _: False
         self.answered_per_s: float = 1000.0
         self.asked: list[tuple[Cell, ServingNodes, Arrivals]] = []
-        self.by: list[int] = []
+        self.shard_counts: list[int] = []
         self.seconds = 0.0
-        bar = SimpleNamespace(more=lambda _: None)
+        bar = SimpleNamespace(add_to_total=lambda _: None)
         self.generators = SimpleNamespace(shards=1, own=True, alone=False)
         nothing = lambda: None  # noqa: E731
-        sampler = SimpleNamespace(sample_now=nothing, sample_between=nothing, account=lambda: self)
+        sampler = SimpleNamespace(sample_now=nothing, sample_between_loads=nothing, cpu_counters=lambda: self)
         self.reads = ReadLoad(self.run, self.generators, bar, 0.0, 1.0, 0, None, {}, None, {}, sampler, [])
 
-    def of(self, from_ns: int, to_ns: int) -> Any:
-        """The account, for the block of that time."""
+    def usage_between(self, from_ns: int, to_ns: int) -> Any:
+        """Return the host CPU usage of the block that spans this interval."""
         block = next(b for b in self.run.blocks_of(LoadBlock) if (b.warm_until_ns, b.to_ns) == (from_ns, to_ns))
         return BUSY if self.disturbed(block) else QUIET
 
-    def drive(self, reads: ReadLoad, planned: PlannedBlock[ServingNodes]) -> LoadBlock:
+    def run_block(self, reads: ReadLoad, planned: PlannedBlock[ServingNodes]) -> LoadBlock:
         cell, when = planned.cell, planned.when
         planned.before()
         if self.refused(cell):
             raise LoadError("a shard of the load began late")
         self.asked.append((cell, planned.serving, when))
-        self.by.append(reads.generators.shards)
+        self.shard_counts.append(reads.generators.shards)
         began = int(self.seconds * 1e9)
         self.seconds += reads.warmup_s + planned.duration_s
         facts = {"block": len(self.run.blocks), "measured": int(self.answered_per_s * planned.duration_s)}
@@ -70,7 +70,7 @@ class Stage:
 
 
 class Node:
-    """A server that allows so many connections, and whose CPU may be limited."""
+    """A fake server with a connection limit and an optional CPU limit."""
 
     def __init__(self, name: str = "pg1", allows: int = 300, cpus: float | None = None) -> None:
         self.name, self._allows = name, allows
@@ -100,15 +100,15 @@ class Limited:
 
 
 @pytest.fixture
-def stage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stage:
+def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeLab:
     @contextlib.contextmanager
     def started(processes: int) -> Iterator[Any]:
         yield SimpleNamespace(shards=processes, pids=[4711])
 
     monkeypatch.setattr(bottleneck_interventions, "GeneratorPool", started)
     monkeypatch.setattr(bottleneck_interventions.psutil, "cpu_count", lambda: 2)
-    made = Stage(tmp_path)
-    monkeypatch.setattr(ReadLoad, "run_block", lambda reads, planned: made.drive(reads, planned))
+    made = FakeLab(tmp_path)
+    monkeypatch.setattr(ReadLoad, "run_block", lambda reads, planned: made.run_block(reads, planned))
     return made
 
 
@@ -124,21 +124,21 @@ def plan_of(
     ]
 
 
-def measured(stage: Stage, plan: list[PlannedBlock], repeats: int = 2) -> list[LoadBlock]:
-    measure_rounds(stage.reads, plan, repeats)
-    return stage.run.blocks_of(LoadBlock)
+def measured(lab: FakeLab, plan: list[PlannedBlock], repeats: int = 2) -> list[LoadBlock]:
+    measure_rounds(lab.reads, plan, repeats)
+    return lab.run.blocks_of(LoadBlock)
 
 
-def test_a_run_that_is_left_alone_is_what_was_planned(stage: Stage) -> None:
-    blocks = measured(stage, plan_of())
+def test_undisturbed_run_follows_its_plan(lab: FakeLab) -> None:
+    blocks = measured(lab, plan_of())
     assert [(block.arm, block.round) for block in blocks] == [(p.cell.arm, p.cell.round) for p in plan_of()]
     assert not any(block.disturbed or block.replaced for block in blocks)
     assert all(block.host_cpu == QUIET for block in blocks)
 
 
-def test_a_disturbed_round_is_replaced_on_all_arms_and_stays_recorded(stage: Stage) -> None:
-    stage.disturbed = lambda block: (block.arm, block.round, block.workload) == (ARMS[1], 1, "search-users")
-    blocks = measured(stage, plan_of("get-user", "search-users"))
+def test_a_disturbed_round_is_replaced_on_all_arms_and_stays_recorded(lab: FakeLab) -> None:
+    lab.disturbed = lambda block: (block.arm, block.round, block.workload) == (ARMS[1], 1, "search-users")
+    blocks = measured(lab, plan_of("get-user", "search-users"))
     assert len(blocks) == 14
     assert [(b.workload, b.arm, b.round) for b in blocks if b.replaced] == [
         ("search-users", ARMS[1], 1),
@@ -148,101 +148,105 @@ def test_a_disturbed_round_is_replaced_on_all_arms_and_stays_recorded(stage: Sta
         ("search-users", ARMS[1], 3),
         ("search-users", ARMS[0], 3),
     ]
-    rounds = {arm: {b.round for b in counted_blocks(stage.run) if b.arm == arm} for arm in ARMS}
+    rounds = {arm: {b.round for b in counted_blocks(lab.run) if b.arm == arm} for arm in ARMS}
     assert rounds[ARMS[0]] == rounds[ARMS[1]], "pairs stay pairs"
-    assert not any(block.disturbed for block in counted_blocks(stage.run))
+    assert not any(block.disturbed for block in counted_blocks(lab.run))
 
 
 @pytest.mark.parametrize("again", [0, 1, 2])
-def test_there_is_an_end_to_repeating(stage: Stage, again: int) -> None:
-    stage.disturbed = lambda _: True
-    blocks = measured(stage, plan_of(), again)
+def test_disturbed_rounds_are_repeated_at_most_the_given_number_of_times(lab: FakeLab, again: int) -> None:
+    lab.disturbed = lambda _: True
+    blocks = measured(lab, plan_of(), again)
     assert len(blocks) == 6 + 2 * again
-    assert [b.round for b in blocks if b.replaced] == [3, 3, 4, 4][: 2 * again], "what was measured first counts"
-    assert len(counted_blocks(stage.run)) == 6
+    assert [b.round for b in blocks if b.replaced] == [3, 3, 4, 4][: 2 * again], (
+        "the original round is the one that counts"
+    )
+    assert len(counted_blocks(lab.run)) == 6
 
 
-def test_levels_of_a_sweep_are_replaced_one_by_one(stage: Stage) -> None:
+def test_only_the_disturbed_level_of_a_sweep_is_repeated(lab: FakeLab) -> None:
     plan = [planned for users in (1, 10) for planned in plan_of(when=ClosedLoop(users), rounds=2)]
-    stage.disturbed = lambda block: (block.vus, block.round) == (10, 0)
-    blocks = measured(stage, plan)
+    lab.disturbed = lambda block: (block.vus, block.round) == (10, 0)
+    blocks = measured(lab, plan)
     assert [(b.vus, b.round, b.replaced) for b in blocks[8:]] == [(10, 2, False)] * 2
     assert {(b.vus, b.round) for b in blocks if b.replaced} == {(10, 0)}
 
 
-def short(stage: Stage, plan: list[PlannedBlock], **changes: Any) -> list[LoadBlock]:
-    measured(stage, plan)
-    stage.asked.clear()
-    stage.by.clear()
-    run_interventions(stage.reads, plan, ReadScaling.build(changes))
-    return [block for block in stage.run.blocks_of(LoadBlock) if block.intervention]
+def intervention_blocks(lab: FakeLab, plan: list[PlannedBlock], **changes: Any) -> list[LoadBlock]:
+    measured(lab, plan)
+    lab.asked.clear()
+    lab.shard_counts.clear()
+    run_interventions(lab.reads, plan, ReadScaling.build(changes))
+    return [block for block in lab.run.blocks_of(LoadBlock) if block.intervention]
 
 
-def test_one_thing_is_changed_in_each_short_round(stage: Stage) -> None:
-    blocks = short(stage, plan_of())
+def test_each_intervention_round_changes_one_factor(lab: FakeLab) -> None:
+    blocks = intervention_blocks(lab, plan_of())
     names = ("nothing", "connections doubled", "users halved", "one load generator more")
     on_first = [(i, b.intervention) for i, b in enumerate(blocks) if b.arm == ARMS[0]]
     by_change = {name: [i for i, change in on_first if change == name] for name in names}
     assert {len(places) for places in by_change.values()} == {bottleneck_interventions.ROUNDS}
     for name, places in by_change.items():
-        asked = {(stage.asked[i][1].connections, stage.asked[i][2], stage.by[i]) for i in places}
+        asked = {(lab.asked[i][1].connections, lab.asked[i][2], lab.shard_counts[i]) for i in places}
         connections = 16 if name == "connections doubled" else 8
         users = 50 if name == "users halved" else 100
         assert asked == {(connections, ClosedLoop(users), 2 if name == "one load generator more" else 1)}
     order = [b.intervention for b in blocks[:8]]
     assert order[:4] == order[4:][::-1], "in alternating order"
-    assert stage.reads.sampled_pids == [4711]
+    assert lab.reads.sampled_pids == [4711]
     assert {b.phase for b in blocks} == {"intervention"}
     assert not any(b.counts for b in blocks)
 
 
 @pytest.mark.parametrize(("seconds", "cells"), [(5, 1), (20, 2), (40, 4), (400, 4)])
-def test_first_arms_come_first_as_far_as_time_suffices(stage: Stage, seconds: int, cells: int) -> None:
+def test_interventions_start_with_the_first_arm_and_fit_the_time_budget(lab: FakeLab, seconds: int, cells: int) -> None:
     before = len(plan_of("get-user", "search-users"))
-    blocks = short(stage, plan_of("get-user", "search-users"), interventions_s=seconds)
+    blocks = intervention_blocks(lab, plan_of("get-user", "search-users"), interventions_s=seconds)
     found = list(dict.fromkeys((b.workload, b.arm) for b in blocks))
     assert found == [(w, arm) for arm in ARMS for w in ("get-user", "search-users")][:cells]
-    took = stage.seconds - before
+    took = lab.seconds - before
     assert took < seconds, "opening connections takes its time too"
 
 
-def test_none_are_driven_if_none_are_wanted(stage: Stage) -> None:
-    assert short(stage, plan_of(), interventions_s=0) == []
+def test_zero_time_budget_disables_interventions(lab: FakeLab) -> None:
+    assert intervention_blocks(lab, plan_of(), interventions_s=0) == []
 
 
-def test_what_cannot_be_changed_is_left_out(stage: Stage) -> None:
-    stage.generators.own = False
-    blocks = short(stage, plan_of(when=ClosedLoop(1), nodes=(Node(allows=20),)))
+def test_inapplicable_interventions_are_skipped(lab: FakeLab) -> None:
+    lab.generators.own = False
+    blocks = intervention_blocks(lab, plan_of(when=ClosedLoop(1), nodes=(Node(allows=20),)))
     assert {b.intervention for b in blocks} == {"nothing"}, "16 connections, and ten to spare, are more than 20"
 
 
-def test_limits_are_doubled_for_their_rounds_alone(stage: Stage) -> None:
+def test_cpu_limit_is_doubled_only_during_its_intervention_rounds(lab: FakeLab) -> None:
     node = Node(cpus=0.25)
-    blocks = short(stage, plan_of(nodes=(node,)), interventions_s=5)
+    blocks = intervention_blocks(lab, plan_of(nodes=(node,)), interventions_s=5)
     assert sum(b.intervention == "CPU limit doubled" for b in blocks) == bottleneck_interventions.ROUNDS
     assert node.control.was == [0.25, *[0.5, 0.25] * bottleneck_interventions.ROUNDS]
-    unlimited = short(stage, plan_of(nodes=(Node(cpus=2.0),)))
-    assert not any(b.intervention == "CPU limit doubled" for b in unlimited[len(blocks) :]), "all of the machine's"
+    unlimited = intervention_blocks(lab, plan_of(nodes=(Node(cpus=2.0),)))
+    assert not any(b.intervention == "CPU limit doubled" for b in unlimited[len(blocks) :]), "already has every core"
 
 
-def test_a_load_that_was_met_leaves_nothing_to_find_out(stage: Stage) -> None:
-    assert short(stage, plan_of(when=OpenLoop(1000.0))) == []
-    stage.answered_per_s = 500.0
-    assert short(stage, plan_of("search-users", when=OpenLoop(1000.0))), "half of it was not answered"
+def test_interventions_are_skipped_when_the_offered_rate_was_met(lab: FakeLab) -> None:
+    assert intervention_blocks(lab, plan_of(when=OpenLoop(1000.0))) == []
+    lab.answered_per_s = 500.0
+    assert intervention_blocks(lab, plan_of("search-users", when=OpenLoop(1000.0))), (
+        "half of the offered rate was not served"
+    )
 
 
-def test_short_rounds_are_judged_together(stage: Stage) -> None:
-    stage.disturbed = lambda block: block.intervention == "users halved" and block.arm == ARMS[0]
-    blocks = short(stage, plan_of())
+def test_intervention_rounds_of_an_arm_are_marked_disturbed_together(lab: FakeLab) -> None:
+    lab.disturbed = lambda block: block.intervention == "users halved" and block.arm == ARMS[0]
+    blocks = intervention_blocks(lab, plan_of())
     assert {(block.arm, block.disturbed) for block in blocks} == {(ARMS[0], True), (ARMS[1], False)}
 
 
-def test_on_a_machine_that_others_use_nothing_is_tried(stage: Stage) -> None:
-    stage.disturbed = lambda _: True
-    assert short(stage, plan_of()) == []
+def test_interventions_are_skipped_on_a_busy_machine(lab: FakeLab) -> None:
+    lab.disturbed = lambda _: True
+    assert intervention_blocks(lab, plan_of()) == []
 
 
-def test_a_short_round_that_fails_costs_the_run_nothing(stage: Stage) -> None:
-    stage.refused = lambda cell: cell.intervention == "one load generator more"
-    blocks = short(stage, plan_of())
+def test_failed_intervention_does_not_fail_the_run(lab: FakeLab) -> None:
+    lab.refused = lambda cell: cell.intervention == "one load generator more"
+    blocks = intervention_blocks(lab, plan_of())
     assert {b.intervention for b in blocks} == {"nothing", "connections doubled", "users halved"}

@@ -1,4 +1,4 @@
-"""What is said of routes, from runs whose truths are known."""
+"""Findings of the routing experiment, on synthetic runs with known values."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ RunOf = Callable[..., Run]
 
 @pytest.fixture
 def run_of(tmp_path: Path) -> RunOf:
-    """`run_of({"libpq": 900}, …)`: four normal rounds, requests/s by route; then two trials of a killed replica, with
-    the seconds of trouble by route."""
+    """`run_of({"libpq": 900}, …)`: four steady-state rounds with these requests/s by route, then two trials of
+    a killed replica with the given seconds of downtime by route."""
 
     def made(rates: Mapping[str, float], bad: Mapping[str, float] | None = None, last: float = 0.5) -> Run:
         run = RunStore(tmp_path).create(
@@ -97,7 +97,7 @@ def _write(run: Run, number: int, done: np.ndarray, last: float, failing: int = 
         )
 
 
-def test_a_balancer_that_answers_less_refutes_the_guess(run_of: RunOf) -> None:
+def test_slower_balancer_is_reported_as_worse_with_its_cpu_cost(run_of: RunOf) -> None:
     run = run_of({"round-robin": 1000, BALANCED: 800})
     found = cost_per_route(run).set_index("route")
     assert found["relative"][BALANCED] == pytest.approx(-0.2, abs=0.01)
@@ -111,7 +111,7 @@ def test_a_balancer_that_answers_less_refutes_the_guess(run_of: RunOf) -> None:
 
 @settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.tuples(*[st.sampled_from([800, 1000, 1200])] * 3))
-def test_the_answer_claims_of_balancers_only_what_their_ranges_show(run_of: RunOf, rates: tuple[int, ...]) -> None:
+def test_answer_claims_only_significant_differences_between_balancers(run_of: RunOf, rates: tuple[int, ...]) -> None:
     others = dict(zip((BALANCED, "envoy-leastconn", "libpq"), rates, strict=True))
     found = run_of({"round-robin": 1000} | others).answer
     shows = {row.label: row.shows for row in found.rows if row.label != "libpq"}
@@ -123,7 +123,7 @@ def test_the_answer_claims_of_balancers_only_what_their_ranges_show(run_of: RunO
             assert (f"fewer reads with {route}" in found.says) == (shown == "worse")
 
 
-def test_seconds_that_are_a_sum_over_several_failures_are_not_told_of_one() -> None:
+def test_answer_says_when_downtime_is_summed_over_several_failures() -> None:
     run = read_run(min((paths.sample_runs() / "routing").iterdir()))
     reads = failure_summary(run).query("route == 'round-robin'")
     reads = reads[~reads["trouble"].map(is_write_trial)]
@@ -132,7 +132,7 @@ def test_seconds_that_are_a_sum_over_several_failures_are_not_told_of_one() -> N
 
 
 @pytest.mark.parametrize(("last", "fairness"), [(0.5, 1.0), (0.25, 0.8), (0.0, 0.5)])
-def test_fairness_is_one_if_all_answer_as_many_and_one_by_their_number_if_one_answers_all(
+def test_fairness_is_one_for_even_load_and_one_over_n_for_a_single_node(
     run_of: RunOf, last: float, fairness: float
 ) -> None:
     (row,) = cost_per_route(run_of({"round-robin": 1000}, last=last)).itertuples()
@@ -140,7 +140,7 @@ def test_fairness_is_one_if_all_answer_as_many_and_one_by_their_number_if_one_an
     assert row.fairness == pytest.approx(fairness, abs=0.01)
 
 
-def test_trials_are_part_of_no_normal_figure_and_say_who_has_least_trouble(run_of: RunOf, tmp_path: Path) -> None:
+def test_failure_trials_rank_routes_and_stay_out_of_steady_state_figures(run_of: RunOf, tmp_path: Path) -> None:
     run = run_of({"round-robin": 1000, "libpq": 1000}, {"round-robin": 2.0, "libpq": 0.1})
     assert len(findings.headline(run)) == 2
     assert findings.validity(run) == []
@@ -160,7 +160,7 @@ def test_trials_are_part_of_no_normal_figure_and_say_who_has_least_trouble(run_o
     assert rows["route"].tolist() == ["round-robin", "libpq"] * 2
 
 
-def test_without_trials_nothing_is_said_of_trouble(run_of: RunOf) -> None:
+def test_run_without_failure_trials_reports_that_none_was_tried(run_of: RunOf) -> None:
     run = run_of({"round-robin": 1000})
     assert findings.trouble(run).iloc[0, 0] == "none was tried"
     assert run.answer.says == "Nothing was compared."

@@ -1,4 +1,4 @@
-"""When a route has been measured often enough."""
+"""The stopping rule for the steady-state rounds of a route."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from labkit.experiments.routing.steady_state import MIN_ROUNDS, is_precise_enoug
 
 
 @pytest.mark.parametrize("noise", [0.03, 0.08])
-def test_an_interval_that_is_narrow_enough_holds_as_often_as_others(noise: float) -> None:
-    """Rounds are added until the difference is known to ± 5 %: that must not choose those that agree by chance."""
+def test_stopping_rule_keeps_interval_coverage(noise: float) -> None:
+    """Adding rounds until the difference is known to ± 5 % must not favour rounds that agree by chance."""
     rng, held, trials = np.random.default_rng(5), 0, 400
     for _ in range(trials):
         pairs = [(1000.0, 900 * float(np.exp(rng.normal(0, noise)))) for _ in range(MIN_ROUNDS)]
@@ -22,8 +22,8 @@ def test_an_interval_that_is_narrow_enough_holds_as_often_as_others(noise: float
     assert held / trials > 0.91  # 93 % less two standard errors, and not 95 %
 
 
-def test_nothing_is_known_from_a_few_rounds_or_without_scatter() -> None:
+def test_stopping_rule_needs_enough_rounds_and_nonzero_variance() -> None:
     alike = [(1000.0, 900.0 + i % 2) for i in range(MIN_ROUNDS)]
     assert is_precise_enough(alike, 0.05)
     assert not is_precise_enough(alike[:-1], 0.05)
-    assert not is_precise_enough([(1000.0, 900.0)] * MIN_ROUNDS, 0.05)  # which is no measurement
+    assert not is_precise_enough([(1000.0, 900.0)] * MIN_ROUNDS, 0.05)  # zero variance is implausible

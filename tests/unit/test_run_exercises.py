@@ -1,4 +1,4 @@
-"""Exercises on recorded runs: who predicts well, who does not, and who did not predict at all."""
+"""Grading of exercises on recorded runs: correct, wrong and missing answers and predictions."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from labkit.results.store import Run, open_run, read_run, save_script
 
 
 def sample(experiment: str) -> str:
-    """The last one without a script: of the failovers that in which rows were lost."""
+    """Return the newest sample without a script. For `failover`, this is the run that lost rows."""
     newest_first = sorted((paths.sample_runs() / experiment).iterdir(), reverse=True)
     return str(next(path for path in newest_first if not read_run(path).record.scripts))
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _opened_once(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """What was read of a run stays there for the next question about it; what is judged is noted in no one's data."""
+    """Cache opened runs across tests, and record submissions in a temporary data directory."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LABKIT_DATA", str(tmp_path_factory.mktemp("data")))
         patch.setattr(store, "open_run", functools.cache(open_run))
@@ -47,7 +47,7 @@ def _opened_once(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @pytest.fixture
 def expect(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Have every run say that it was made with these predictions."""
+    """Return a function that adds predictions to the parameters of every run."""
 
     def say(**expected: float) -> None:
         monkeypatch.setattr(Run, "parameters", property(lambda run: dict(run.record.parameters) | expected))
@@ -74,8 +74,8 @@ def test_a_prediction_is_compared_with_the_run(expect: Callable[..., None]) -> N
     assert any("You expected" in note and "1.5" in note for note in open_run(sample("quorum-commit")).answer.notes)
 
 
-def test_a_prediction_counts_after_further_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Here one without a prediction, and one that was interrupted at once."""
+def test_prediction_is_still_graded_after_later_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The later runs are one without a prediction and one that was interrupted immediately."""
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     for name in ("20200101T000000Z-000001", "20200101T000001Z-000002"):
         shutil.copytree(sample("failover"), paths.runs() / "failover" / name)
@@ -88,8 +88,8 @@ def test_a_prediction_counts_after_further_runs(tmp_path: Path, monkeypatch: pyt
         assert judged("predict-the-outage") == points
 
 
-def test_a_prediction_is_not_made_afterwards(tmp_path: Path) -> None:
-    """A run knows what it was when it was recorded."""
+def test_prediction_added_to_run_json_afterwards_is_rejected(tmp_path: Path) -> None:
+    """The seal of run.json reveals later edits."""
     run = shutil.copytree(sample("failover"), tmp_path / "failover" / "edited")
     record = (run / "run.json").read_text(encoding="utf-8")
     (run / "run.json").write_text(record.replace('"parameters": {', '"parameters": {"expect_outage_ms": 200, '))
@@ -103,10 +103,10 @@ def test_a_prediction_is_not_made_afterwards(tmp_path: Path) -> None:
     assert re.search("not prove.*parameters", done.output)
 
 
-def test_a_run_keeps_what_it_was_asked_for(tmp_path: Path) -> None:
-    """Whatever a notebook does with it afterwards."""
+def test_run_parameters_cannot_be_changed(tmp_path: Path) -> None:
+    """A notebook must not be able to add a prediction after the run."""
     run = read_run(shutil.copytree(sample("failover"), tmp_path / "failover" / "own"))
-    with pytest.raises(TypeError, match="parameters: no fact"):
+    with pytest.raises(TypeError, match="parameters: cannot be set"):
         run.update(parameters=run.parameters | {"expect_outage_ms": 120})  # type: ignore[call-arg]
     run.record.parameters["expect_outage_ms"] = 120
     with pytest.raises(RunError, match="cannot be changed"):
@@ -114,17 +114,17 @@ def test_a_run_keeps_what_it_was_asked_for(tmp_path: Path) -> None:
     assert judged("predict-the-outage", "--run", str(run.path)) == [False]
 
 
-def test_a_teacher_has_the_same_answer_judged_again_on_the_same_run() -> None:
+def test_check_again_regrades_the_last_answer_on_the_same_run() -> None:
     run = sample("read-scaling")
     refused = invoke("check", "repeat-a-run", "--again")
     assert refused.exit_code == 2
     assert re.search("repeat-a-run.*not checked", refused.output)
-    said = [invoke("check", "more-or-not", word, "--run", run, "--json").output for word in WORDS["more-or-not"]]
-    assert judged("more-or-not", "--again") == [json.loads(said[-1])["solved"]]
-    assert invoke("check", "more-or-not", "--again", "--json").output == said[-1]
+    outputs = [invoke("check", "more-or-not", word, "--run", run, "--json").output for word in CHOICES["more-or-not"]]
+    assert judged("more-or-not", "--again") == [json.loads(outputs[-1])["solved"]]
+    assert invoke("check", "more-or-not", "--again", "--json").output == outputs[-1]
 
 
-def test_a_run_that_comes_with_labkit_is_no_student_s_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bundled_sample_runs_are_not_graded_by_default(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     done = invoke("check", "more-or-not", "unknown")
     assert done.exit_code == 2
@@ -133,7 +133,7 @@ def test_a_run_that_comes_with_labkit_is_no_student_s_work(tmp_path: Path, monke
     assert "LABKIT_DATA" in done.output
 
 
-def test_a_pool_is_sized_by_what_the_run_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pool_size_answer_is_graded_against_the_measured_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     run = ["--run", sample("service")]
     monkeypatch.setattr(
         pool_size,
@@ -156,7 +156,7 @@ def test_a_pool_is_sized_by_what_the_run_measured(monkeypatch: pytest.MonkeyPatc
     assert re.search("not show.*pool smaller", unknown.output)
 
 
-WORDS = {
+CHOICES = {
     "more-or-not": ("more", "fewer", "unknown"),
     "choose-the-budget": ("shared", "limited", "both", "neither"),
     "say-what-grew": ("query", "connection"),
@@ -164,19 +164,19 @@ WORDS = {
 }
 
 
-@pytest.mark.parametrize("exercise", WORDS)
-def test_of_the_words_that_are_possible_one_is_right(exercise: str) -> None:
-    """Or two, where the run leaves that open; never all of them."""
+@pytest.mark.parametrize("exercise", CHOICES)
+def test_multiple_choice_exercise_accepts_some_but_not_all_choices(exercise: str) -> None:
+    """One choice is correct, or two if the run cannot distinguish them."""
     run = sample(RUN_EXERCISES[exercise].experiment)
-    right = [word for word in WORDS[exercise] if judged(exercise, word, "--run", run) == [True]]
-    assert 1 <= len(right) < len(WORDS[exercise])
+    right = [word for word in CHOICES[exercise] if judged(exercise, word, "--run", run) == [True]]
+    assert 1 <= len(right) < len(CHOICES[exercise])
     refused = invoke("check", exercise, "perhaps", "--run", run)
     assert refused.exit_code == 2
-    assert WORDS[exercise][0] in refused.output
+    assert CHOICES[exercise][0] in refused.output
 
 
 def waiting(run: Run) -> float:
-    """All but as many users as there are connections wait."""
+    """Return the percentage of users who wait: all except one per connection."""
     return 100 * (1 - run.parameter("connections", int) / run.parameter("vus", int))
 
 
@@ -186,7 +186,7 @@ def speedup(run: Run) -> float:
 
 
 def latency(run: Run) -> float:
-    """Users over throughput, of the most users on the primary alone."""
+    """Return users / throughput (Little's law) at the highest load on the primary alone."""
     found = blocks(run)
     most = found[(found["arm"] == "primary-only") & (found["vus"] == found["vus"].max())]
     return float(1000 * most["vus"].iloc[0] / (most["requests"].sum() / most["measured_s"].sum()))
@@ -202,7 +202,7 @@ SOLUTIONS: dict[str, Callable[[Run], float]] = {
 
 
 @pytest.mark.parametrize("exercise", SOLUTIONS)
-def test_a_figure_is_judged_by_what_the_run_measured(exercise: str) -> None:
+def test_numeric_answer_is_graded_against_the_measured_value(exercise: str) -> None:
     run = open_run(sample(RUN_EXERCISES[exercise].experiment))
     found = SOLUTIONS[exercise](run)
     assert judged(exercise, f"{found:.4f}", "--run", str(run.path)) == [True]
@@ -210,20 +210,20 @@ def test_a_figure_is_judged_by_what_the_run_measured(exercise: str) -> None:
         assert judged(exercise, f"{wrong:.4f}", "--run", str(run.path)) == [False]
 
 
-def test_nothing_is_to_be_found_where_the_other_replica_had_every_row() -> None:
+def test_promote_the_other_rejects_a_run_where_the_other_replica_had_every_row() -> None:
     run = str(min((paths.sample_runs() / "failover").iterdir()))
     done = invoke("check", "promote-the-other", "0", "--run", run)
     assert done.exit_code == 2
     assert re.search("not show.*other replica", done.output)
 
 
-def test_comparisons_of_equals_are_counted() -> None:
+def test_false_alarm_exercise_accepts_exactly_one_count() -> None:
     run = sample("measuring-honestly")
     right = [many for many in range(9) if judged("count-the-false-alarms", str(many), "--run", run) == [True]]
     assert len(right) == 1
 
 
-def test_a_rate_is_promised_that_holds_and_is_not_too_low() -> None:
+def test_promised_rate_must_be_sustainable_and_not_too_low() -> None:
     run = open_run(sample("max-throughput"))
     rate, where = run.record.found_per_s, ("--run", str(run.path))
     assert rate is not None
@@ -232,7 +232,7 @@ def test_a_rate_is_promised_that_holds_and_is_not_too_low() -> None:
     assert judged("promise-a-rate", f"{rate / 2:.0f}", *where) == [True, False]
 
 
-def test_the_knee_is_where_the_curve_becomes_flat(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plateau_answer_must_be_where_throughput_levels_off(monkeypatch: pytest.MonkeyPatch) -> None:
     curve = pd.DataFrame({"arm": "primary-only", "vus": [1, 4, 16, 64, 256], "requests_per_s": [10, 38, 99, 100, 97]})
     monkeypatch.setattr(sweep, "levels", lambda _: curve)
     where = ("--run", sample("concurrency-sweep"))
@@ -241,7 +241,7 @@ def test_the_knee_is_where_the_curve_becomes_flat(monkeypatch: pytest.MonkeyPatc
     assert judged("find-the-plateau", "16", *where) == [True, True]
 
 
-def test_a_cheap_commit_must_be_safe_and_a_zero_is_no_proof(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_durability_exercises_require_a_safe_mode_and_a_nonzero_loss_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     cells = [
         {"mode": mode, "level": level, "judged": 30, "losing": losing, "commit_p50_ms": ms}
         for mode, level, losing, ms in [("async", "local", 12, 0.3), ("ANY 1", "on", 0, 0.5), ("ANY 2", "on", 0, 0.9)]
@@ -251,14 +251,14 @@ def test_a_cheap_commit_must_be_safe_and_a_zero_is_no_proof(monkeypatch: pytest.
     assert judged("pay-for-safety", "async/local", *where) == [False, True]
     assert judged("pay-for-safety", "ANY 2/on", *where) == [True, False]
     assert judged("pay-for-safety", "ANY 1/on", *where) == [True, True]
-    assert "no promise" in invoke("check", "pay-for-safety", "ANY 1/on", *where).output
+    assert "no guarantee" in invoke("check", "pay-for-safety", "ANY 1/on", *where).output
     assert judged("doubt-a-zero", "async/local", "10", *where) == [False, False]
     assert judged("doubt-a-zero", "ANY 1/on", "0", *where) == [True, False]
     assert judged("doubt-a-zero", "ANY 1/on", "10", *where) == [True, True]  # three in thirty
     assert "none of async/local" in invoke("check", "pay-for-safety", "ANY 1", *where).output
 
 
-def test_a_route_is_chosen_by_seconds_of_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_route_exercise_accepts_the_routes_with_least_downtime(monkeypatch: pytest.MonkeyPatch) -> None:
     seconds = {"libpq": 4.0, "haproxy-leastconn": 1.2, "round-robin": 1.25, "pgpool-session": 9.0}
     known = pd.DataFrame({"route": list(seconds), "bad_s": list(seconds.values())})
     monkeypatch.setattr(consistency_and_routing, "route_tradeoffs", lambda _: known)
@@ -266,7 +266,7 @@ def test_a_route_is_chosen_by_seconds_of_trouble(monkeypatch: pytest.MonkeyPatch
     assert right == [[False], [True], [True], [False]]
 
 
-def test_anomalies_are_foreseen_policy_by_policy(expect: Callable[..., None]) -> None:
+def test_anomaly_predictions_are_graded_per_policy(expect: Callable[..., None]) -> None:
     run = open_run(sample("read-consistency"))
     found = anomalies(run).query("scenario == 'steady' and verdict == 'seen'")
     where = ("--run", str(run.path))
@@ -282,7 +282,7 @@ def test_anomalies_are_foreseen_policy_by_policy(expect: Callable[..., None]) ->
     assert judged("foresee-the-anomalies", *where) == [True] * len(ANOMALIES)
 
 
-def test_anomalies_are_not_foreseen_without_a_guess_or_by_a_run_that_shows_none(
+def test_anomaly_exercise_needs_a_prediction_every_policy_and_an_anomaly(
     consistency_run: Callable[..., Run],
 ) -> None:
     judge, every = RUN_EXERCISES["foresee-the-anomalies"].check, [a_policy(policy) for policy in DEFAULT_POLICIES]
@@ -295,7 +295,7 @@ def test_anomalies_are_not_foreseen_without_a_guess_or_by_a_run_that_shows_none(
             judge(consistency_run(measured, expect_long_fork=guess), [])
 
 
-def test_the_longest_phase_is_that_of_the_manager_who_was_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_longest_phase_is_graded_for_the_named_manager(monkeypatch: pytest.MonkeyPatch) -> None:
     ends = {"detected_ms": 10_000.0, "elected_ms": 11_000.0, "promoted_ms": 11_500.0, "written_ms": 12_000.0}
     cells = [{"manager": "patroni", "stopped": True, **ends}, {"manager": "repmgr", "stopped": False, **ends}]
     monkeypatch.setattr(managed, "cells", lambda _: pd.DataFrame(cells))
@@ -307,7 +307,7 @@ def test_the_longest_phase_is_that_of_the_manager_who_was_named(monkeypatch: pyt
         judge(run, ["repmgr", "notice"])
 
 
-def test_one_thing_was_changed_and_made_a_difference(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_one_thing_needs_three_runs_a_side_one_change_and_an_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     where = ("--run", sample("read-scaling"))
     run = open_run(where[1])
     monkeypatch.setattr(compare, "sides", lambda *named: [[run] * len(side.split(",")) for side in named])
@@ -319,7 +319,7 @@ def test_one_thing_was_changed_and_made_a_difference(monkeypatch: pytest.MonkeyP
     assert judged("change-one-thing", "1,2,3", "4,5,6", *where) == [True, True, True]
 
 
-def test_a_question_of_ones_own_is_a_script(expect: Callable[..., None]) -> None:
+def test_own_question_exercise_requires_a_custom_script(expect: Callable[..., None]) -> None:
     where = ("--run", sample("read-scaling"))
     assert judged("ask-your-own-question", *where) == [False, True, True, True]
     expect(workload="select-only")
@@ -328,7 +328,9 @@ def test_a_question_of_ones_own_is_a_script(expect: Callable[..., None]) -> None
     assert judged("ask-your-own-question", *where) == [True, True, True, True]
 
 
-def test_a_script_checks_its_answers(expect: Callable[..., None], tmp_path: Path) -> None:
+def test_look_at_the_answers_requires_an_expect_directive_in_the_script(
+    expect: Callable[..., None], tmp_path: Path
+) -> None:
     copied = shutil.copytree(sample("read-scaling"), tmp_path / "read-scaling" / "own")
     run = store.open_run(str(copied), "read-scaling")  # the one that the check opens
     where = ("--run", str(run.path))
@@ -343,12 +345,12 @@ def test_a_script_checks_its_answers(expect: Callable[..., None], tmp_path: Path
         assert judged("look-at-the-answers", *where) == [checks, True]
 
 
-def test_a_script_checks_no_answers_after_its_run(expect: Callable[..., None], tmp_path: Path) -> None:
+def test_expect_directive_added_after_the_run_is_rejected(expect: Callable[..., None], tmp_path: Path) -> None:
     copied = shutil.copytree(sample("read-scaling"), tmp_path / "read-scaling" / "own")
     run = store.open_run(str(copied), "read-scaling")  # the one that the check opens
     checked = ("check", "look-at-the-answers", "--run", str(run.path))
     expect(workload="orders.sql")
-    assert re.search(r"not prove.*orders\.sql", invoke(*checked).output), "of a run of before"
+    assert re.search(r"not prove.*orders\.sql", invoke(*checked).output), "an older run did not save its script"
     save_script(run, "orders.sql", "SELECT 1;")
     save_script(run, "orders.sql", "SELECT 1;")  # before the next load of the same run
     with pytest.raises(RunError, match="cannot be changed"):
@@ -360,7 +362,7 @@ def test_a_script_checks_no_answers_after_its_run(expect: Callable[..., None], t
     assert "orders.sql.log is not" in done.output
 
 
-def test_equal_runs_differ_by_what_they_differ(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeat_a_run_requires_equal_parameters_and_the_measured_difference(monkeypatch: pytest.MonkeyPatch) -> None:
     where = ("--run", sample("read-scaling"))
     run = open_run(where[1])
     monkeypatch.setattr(compare, "sides", lambda *_: [[run], [run]])

@@ -1,4 +1,4 @@
-"""What a batch asks of its runs: which of them count, and that the old ones go."""
+"""Commands for batch jobs: `labkit runs` reports which runs are valid, and `labkit clean` deletes old ones."""
 
 from __future__ import annotations
 
@@ -22,25 +22,23 @@ def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return paths.runs()
 
 
-def test_list_and_summary_say_whether_a_run_is_valid_and_was_disturbed(
-    runs: Path, make_run: Callable[..., Run]
-) -> None:
+def test_run_list_and_summary_agree_on_validity_and_disturbance(runs: Path, make_run: Callable[..., Run]) -> None:
     failing = make_run(rounds=1, failures={("get-user", "primary-only"): 900})
     quiet, shared = (min((paths.sample_runs() / name).iterdir()) for name in ("promotion-crash", "read-consistency"))
     copies = [
         read_run(shutil.copytree(path, runs / path.parent.name / path.name)) for path in (failing.path, quiet, shared)
     ]
-    cut_off = RunStore(runs).create("read-scaling", {})
+    interrupted = RunStore(runs).create("read-scaling", {})
     rows = {row["id"]: row for row in json.loads(invoke("runs", "--json").stdout)}
     keys = ("valid", "problems", "disturbed")
     for run in copies:
         summary = catalogue.build_summary(run).as_json()
         assert [rows[run.id][key] for key in keys] == [summary[key] for key in keys]
-    assert [rows[run.id]["valid"] for run in (*copies, cut_off)] == [False, True, True, False]
-    assert [rows[run.id]["disturbed"] for run in (copies[2], cut_off)] == [True, None]
+    assert [rows[run.id]["valid"] for run in (*copies, interrupted)] == [False, True, True, False]
+    assert [rows[run.id]["disturbed"] for run in (copies[2], interrupted)] == [True, None]
 
 
-def test_old_runs_are_deleted_and_nothing_else(runs: Path, tmp_path: Path) -> None:
+def test_clean_deletes_only_old_runs(runs: Path, tmp_path: Path) -> None:
     def made(name: str, root: Path = runs) -> Path:
         path = RunStore(root).create("failover", {}).path
         return path.rename(path.with_name(name or path.name))

@@ -1,4 +1,4 @@
-"""The sampler's thread: fixed times, failures that are events, parts that are flushed, errors that are not hidden."""
+"""The sampler thread: its fixed schedule, probe failures as events, periodic flushes and error propagation."""
 
 import asyncio
 import os
@@ -15,7 +15,7 @@ from labkit.results.store import RunStore
 
 
 class Probe:
-    """A probe of the test's own, whose answer the test decides."""
+    """A fake probe whose value is supplied by the test."""
 
     name, not_measured = "fake", {}
 
@@ -59,7 +59,7 @@ def events(run, kind):
     return found[found.kind == kind]
 
 
-def test_ticks_are_due_at_multiples_of_the_interval_however_long_they_take():
+def test_ticks_are_due_at_multiples_of_the_interval_regardless_of_duration():
     schedule, due = TickSchedule(1.0, start=100.0), []
     for took_s in (0.3, 0.9, 2.5, 0.1):
         due.append(schedule.next_due)
@@ -68,7 +68,7 @@ def test_ticks_are_due_at_multiples_of_the_interval_however_long_they_take():
     assert schedule.missed == 2
 
 
-def test_a_sample_that_is_asked_for_comes_at_once_and_counts_as_none_of_the_others(run, monkeypatch):
+def test_sample_now_samples_immediately_without_affecting_the_schedule(run, monkeypatch):
     monkeypatch.setattr(sampler, "PROBE_TIMEOUT_S", 15.0)  # sample_now() returns after twice this at the latest
     with sampling(run, Probe(lambda: 1.0), interval_s=3600.0) as made:
         made.sample_now()
@@ -76,10 +76,10 @@ def test_a_sample_that_is_asked_for_comes_at_once_and_counts_as_none_of_the_othe
         assert made.ticks == 3
     assert len(values(run)) == made.summary().ticks == 4  # the first and the last are taken anyway
     assert made.summary().missed == 0
-    made.sample_now()  # nothing samples any more, and nothing waits
+    made.sample_now()  # must not block after the sampler has stopped
 
 
-def test_a_reading_of_an_earlier_moment_is_recorded_at_that_moment(run):
+def test_timestamped_reading_is_recorded_at_its_own_time(run):
     at_ns = run.epoch_ns + 123
 
     class Earlier(Probe):
@@ -91,7 +91,7 @@ def test_a_reading_of_an_earlier_moment_is_recorded_at_that_moment(run):
     assert set(values(run).t_ns) == {123}
 
 
-def test_ticks_that_were_not_kept_are_counted_not_made_up_for(run):
+def test_missed_ticks_are_counted_and_not_caught_up(run):
     stalls = iter([0.0, 0.4])
 
     def stall():
@@ -104,7 +104,7 @@ def test_ticks_that_were_not_kept_are_counted_not_made_up_for(run):
     assert 7 <= made.summary().missed <= (time.monotonic() - began) / 0.05 + 3 - made.summary().ticks
 
 
-def test_a_failing_probe_is_one_event_absent_values_and_no_harm_to_others(run):
+def test_failing_probe_records_one_event_and_does_not_affect_other_probes(run):
     failing, failed_ns = [False], []
 
     def sometimes():
@@ -113,8 +113,8 @@ def test_a_failing_probe_is_one_event_absent_values_and_no_harm_to_others(run):
             raise ClusterError("the server is not running", node="pg9", log_tail="not for the event")
         return 1.0
 
-    broken, sound = Probe(sometimes), Probe(lambda: 2.0, node="pg8")
-    with sampling(run, broken, sound) as made:
+    broken, healthy = Probe(sometimes), Probe(lambda: 2.0, node="pg8")
+    with sampling(run, broken, healthy) as made:
         for failing[0] in (False, True, False):
             wait_until(lambda until=made.ticks + 5: made.ticks >= until)
     failed, recovered = events(run, "probe_failed"), events(run, "probe_recovered")
@@ -126,18 +126,18 @@ def test_a_failing_probe_is_one_event_absent_values_and_no_harm_to_others(run):
     assert set(values(run).value) == {1.0}
 
 
-def test_a_probe_that_never_answers_fails_and_delays_no_other(run, monkeypatch):
+def test_hanging_probe_times_out_without_delaying_other_probes(run, monkeypatch):
     monkeypatch.setattr(sampler, "PROBE_TIMEOUT_S", 0.3)
-    silent, sound = Probe(lambda: asyncio.sleep(3600, 1.0)), Probe(lambda: 2.0, node="pg8")
-    with sampling(run, silent, sound) as made:
+    hanging, healthy = Probe(lambda: asyncio.sleep(3600, 1.0)), Probe(lambda: 2.0, node="pg8")
+    with sampling(run, hanging, healthy) as made:
         wait_until(lambda: made.ticks >= 15)
-    assert silent.calls == 1
-    assert silent.closed
+    assert hanging.calls == 1
+    assert hanging.closed
     assert len(values(run, "pg8")) >= 15
     assert events(run, "probe_failed").reason.tolist() == ["no answer within 0.3 s"]
 
 
-def test_a_bug_in_a_probe_is_raised_on_exit_and_what_was_read_is_kept(run):
+def test_probe_bug_is_raised_on_exit_and_earlier_samples_are_kept(run):
     def broken():
         if made.ticks > 3:
             raise ZeroDivisionError("a bug")
@@ -150,13 +150,13 @@ def test_a_bug_in_a_probe_is_raised_on_exit_and_what_was_read_is_kept(run):
     assert len(events(run, "sampler_failed")) == 1
 
 
-def test_an_error_of_the_with_block_is_not_replaced(run):
+def test_exception_in_the_with_block_propagates(run):
     with pytest.raises(KeyboardInterrupt), sampling(run, Probe(lambda: 1.0)):
         raise KeyboardInterrupt
     assert len(values(run)) >= 1
 
 
-def test_parts_are_flushed_as_time_goes_by_and_a_second_sampler_adds_its_own(run, monkeypatch):
+def test_parts_are_flushed_periodically_and_a_second_sampler_appends(run, monkeypatch):
     monkeypatch.setattr(sampler, "FLUSH_INTERVAL_S", 0.2)
     rows = 0
     for _ in range(2):
@@ -168,13 +168,13 @@ def test_parts_are_flushed_as_time_goes_by_and_a_second_sampler_adds_its_own(run
     assert len(list((run.path / "samples").glob("*.parquet"))) >= 4
 
 
-def test_the_host_and_the_generator_are_what_psutil_says(run):
+def test_host_and_generator_metrics_match_psutil(run):
     me = psutil.Process(os.getpid())
     with Sampler([], run, 0.1, pids={"generator": [me.pid]}) as made:
         cpu_before = me.cpu_times()
         began = time.process_time()
         while time.process_time() - began < 0.3:
-            sum(range(1000))  # this process burns what the samples have to show
+            sum(range(1000))  # use CPU time that the samples must show
         wait_until(lambda until=made.ticks + 2: made.ticks >= until)
         cpu_after = me.cpu_times()
     generator = values(run, "generator")

@@ -1,4 +1,4 @@
-"""How samples are recorded: what is asked for, and what is kept of a run."""
+"""Bundled sample runs: their presets, and which files of a run are kept."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.results.store import Run, RunStore, read_run
 
 SHARED = {"managed-failover", "read-consistency"}
-"""Recorded on a machine that others used too, or clusters side by side used up, which their reports say."""
+"""Samples recorded on a machine shared with other programs or saturated by parallel clusters, as their reports say."""
 
 SAMPLES = sorted(RunStore(paths.sample_runs()).paths())
 
 
-def test_every_experiment_has_a_preset_for_its_sample_and_each_can_be_run() -> None:
+def test_every_experiment_has_a_valid_sample_preset() -> None:
     names = samples.names()
     assert {samples.experiment_of(name) for name in names} == set(EXPERIMENTS)
     for name in names:
@@ -35,11 +35,11 @@ def test_every_experiment_has_a_recorded_sample() -> None:
 
 
 @pytest.mark.parametrize("path", SAMPLES, ids=lambda path: f"{path.parent.name}/{path.name}")
-def test_nothing_disturbed_a_sample(path: Path) -> None:
+def test_sample_runs_have_no_disturbed_blocks(path: Path) -> None:
     assert path.parent.name in SHARED or frames.disturbed_blocks(read_run(path)) == frozenset()
 
 
-def test_no_record_names_a_folder_of_the_machine(make_run: Callable[..., Run]) -> None:
+def test_records_contain_no_local_paths(make_run: Callable[..., Run]) -> None:
     run = make_run(rounds=1)
     run.mark("failed", f"{paths.clusters()}/lab is gone, says {sys.prefix}/bin/x of {Path.home()}/y.sql")
     published = [*paths.sample_runs().glob("*/*/*.json*"), *paths.reference().iterdir()]  # not derived/
@@ -48,7 +48,7 @@ def test_no_record_names_a_folder_of_the_machine(make_run: Callable[..., Run]) -
         assert re.findall(r"""[ "',]/(?!usr/)\w+/\S*""", f" {text}") == []
 
 
-def test_what_is_kept_of_a_run_is_what_its_figures_are_drawn_from(make_run: Callable[..., Run], tmp_path: Path) -> None:
+def test_sample_keeps_only_the_files_needed_for_its_figures(make_run: Callable[..., Run], tmp_path: Path) -> None:
     run = make_run(rounds=1)
     run.keep_log("pg1", "/home/somebody")
     (run.derived / "report.html").write_text("")
@@ -64,12 +64,12 @@ def test_what_is_kept_of_a_run_is_what_its_figures_are_drawn_from(make_run: Call
     assert samples.size_bytes(kept) == before
 
 
-def test_what_is_published_of_runs_stays_small() -> None:
+def test_published_runs_stay_within_the_size_budget() -> None:
     """Record a new sample with less load, or `--instead` of another, if this fails."""
     assert sum(map(samples.size_bytes, (paths.sample_runs(), paths.reference()))) <= samples.ALL_BYTES
 
 
-def test_tables_that_no_report_is_drawn_from_stay_out(make_run: Callable[..., Run], tmp_path: Path) -> None:
+def test_sample_omits_tables_that_no_report_uses(make_run: Callable[..., Run], tmp_path: Path) -> None:
     run = as_if_asked(make_run(rounds=1), "quorum-commit")
     kept = samples.keep(run, tmp_path / "sample")
     assert not (kept / "ops").exists()

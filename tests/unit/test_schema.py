@@ -1,4 +1,4 @@
-"""Records: what is written is read, and a damaged file says which of its fields is wrong."""
+"""Run records round-trip, and the error for a damaged file names the invalid field."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from labkit.results.store import Run, RunStore, read_run
 
 README = paths.home() / "data" / "README.md"
 SAMPLES = sorted(path.parent for path in paths.sample_runs().glob("*/*/run.json"))
-# What labkits before this one recorded.
+# Runs recorded by earlier releases.
 OLDER = sorted(path.parent for path in lists.FOLDER.glob("*/runs/*/*/run.json"))
 
 words = st.text(st.characters(exclude_categories=["Cs", "Cc"]), max_size=8)
@@ -54,9 +54,7 @@ def run(tmp_path: Path) -> Run:
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.data(), st.dictionaries(words, st.none() | st.booleans() | numbers | reals | words, max_size=4))
-def test_a_record_that_was_written_is_read_as_it_was(
-    tmp_path: Path, data: st.DataObject, asked: dict[str, Any]
-) -> None:
+def test_run_record_round_trips(tmp_path: Path, data: st.DataObject, asked: dict[str, Any]) -> None:
     run = RunStore(tmp_path).create("read-scaling", asked, versions=data.draw(texts))
     for number in range(data.draw(st.integers(0, 3))):
         run.note_block(data.draw(loads(number)))
@@ -69,7 +67,7 @@ def test_a_record_that_was_written_is_read_as_it_was(
 
 
 @given(reason=words, lag=st.none() | reals, node=words, rows=numbers)
-def test_an_event_that_was_noted_is_read_as_it_was(
+def test_events_round_trip(
     tmp_path_factory: pytest.TempPathFactory, reason: str, lag: float | None, node: str, rows: int
 ) -> None:
     run = RunStore(tmp_path_factory.mktemp("runs")).create("failover", {})
@@ -90,7 +88,7 @@ def test_an_event_that_was_noted_is_read_as_it_was(
 
 
 def damaged(run: Run, change: Callable[[dict[str, Any]], object]) -> str:
-    """What is said of a run whose run.json was changed."""
+    """Apply a change to run.json and return the error message from reading it."""
     edit(run, change)
     with pytest.raises(RunUnreadable) as caught:
         read_run(run.path)
@@ -99,7 +97,7 @@ def damaged(run: Run, change: Callable[[dict[str, Any]], object]) -> str:
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         (lambda run: run["blocks"][3].pop("to_ns"), "blocks.3.to_ns is missing"),
         (lambda run: run["blocks"][1].update(to_ns="soon"), "blocks.1.to_ns should be a valid integer, not 'soon'"),
@@ -117,24 +115,26 @@ def damaged(run: Run, change: Callable[[dict[str, Any]], object]) -> str:
         (lambda run: run["blocks"][3].update(block=1), "blocks: there is more than one block 1"),
     ],
 )
-def test_a_damaged_run_json_says_which_field_is_wrong(run: Run, change: Callable[[Any], object], said: str) -> None:
+def test_damaged_run_json_error_names_the_invalid_field(
+    run: Run, change: Callable[[Any], object], message: str
+) -> None:
     for number in range(4):
         run.note_block(a_trial(block=number))
-    assert said in damaged(run, change)
+    assert message in damaged(run, change)
 
 
-def test_an_attempt_says_what_came_of_it_or_why_it_was_not_made(tmp_path: Path) -> None:
+def test_attempt_block_requires_an_outcome_or_a_reason_for_skipping(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("promotion-crash", {})
     run.note_block(AttemptBlock(block=0, cause="deleted", tried=False, reason="not allowed"))
-    said = damaged(run, lambda content: content["blocks"][0].update(tried=True, log=[]))
-    assert re.search(r"blocks\.0.*client, preflight, promoted, survived.*missing", said)
+    message = damaged(run, lambda content: content["blocks"][0].update(tried=True, log=[]))
+    assert re.search(r"blocks\.0.*client, preflight, promoted, survived.*missing", message)
     assert re.search(
         r"blocks\.0.*not tried.*reason is missing",
         damaged(run, lambda content: content["blocks"][0].update(tried=False, reason=None)),
     )
 
 
-def test_a_wrong_replication_in_an_event_is_named(run: Run) -> None:
+def test_invalid_replication_mode_in_an_event_is_reported(run: Run) -> None:
     run.note(event_types.build_event("synchronous", mode="ANY 1", level="on", states={}))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8").replace("ANY 1", "some"), encoding="utf-8")
@@ -143,7 +143,7 @@ def test_a_wrong_replication_in_an_event_is_named(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "said"),
+    ("asked", "message"),
     [
         ({}, "parameters.deadline_s is missing"),
         ({"deadline_s": "soon"}, "parameters.deadline_s should be a valid number, not 'soon'"),
@@ -151,8 +151,8 @@ def test_a_wrong_replication_in_an_event_is_named(run: Run) -> None:
         ({"deadline_s": True}, "parameters.deadline_s should be a valid number, not True"),
     ],
 )
-def test_a_parameter_that_a_finding_needs_is_named_with_its_file(
-    tmp_path: Path, asked: dict[str, Any], said: str
+def test_missing_or_mistyped_parameter_is_reported_with_its_file(
+    tmp_path: Path, asked: dict[str, Any], message: str
 ) -> None:
     recorded = sample_of("quorum-commit")
     run = RunStore(tmp_path).create("quorum-commit", asked)
@@ -161,20 +161,20 @@ def test_a_parameter_that_a_finding_needs_is_named_with_its_file(
         with pytest.raises(RunUnreadable) as caught:
             read(run)
         assert str(run.path / "run.json") in str(caught.value)
-        assert said in str(caught.value)
+        assert message in str(caught.value)
 
 
-def test_a_run_json_that_was_cut_off_says_so(run: Run) -> None:
+def test_truncated_run_json_is_reported_as_truncated(run: Run) -> None:
     file = run.path / "run.json"
     file.write_bytes(file.read_bytes()[:-20])
-    with pytest.raises(RunUnreadable, match=r"run\.json .*not JSON.*cut off.* line"):
+    with pytest.raises(RunUnreadable, match=r"run\.json .*not JSON.*truncated.* line"):
         read_run(run.path)
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
-        ('{"t_ns": 1, "kind"', r"line 2 is not JSON, it was cut off"),
+        ('{"t_ns": 1, "kind"', r"line 2 is not JSON, it was truncated"),
         ("[]", "line 2 is not a JSON object"),
         ('{"kind": "fault"}', r"line 2 .* fault is missing; node is missing; at_ns is missing"),
         ('{"kind": "route", "took_ms": 1}', "line 2 .* t_ns is missing"),
@@ -182,17 +182,17 @@ def test_a_run_json_that_was_cut_off_says_so(run: Run) -> None:
         ('{"t_ns": 1, "kind": "read_back", "node": "pg2", "rows": "many"}', "rows should be a valid integer"),
     ],
 )
-def test_a_damaged_event_is_named_by_its_line_and_field(run: Run, line: str, said: str) -> None:
+def test_damaged_event_error_names_the_line_and_field(run: Run, line: str, message: str) -> None:
     run.note(event_types.build_event("detected", node="pg1", reason="gone"))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8") + line + "\n", encoding="utf-8")
     for read in (run.events, lambda: run.events_of(trial_events.Fault)):
-        with pytest.raises(RunUnreadable, match=said) as caught:
+        with pytest.raises(RunUnreadable, match=message) as caught:
             read()
         assert str(file) in str(caught.value)
 
 
-def test_a_damaged_summary_is_named_and_what_makes_it_again(run: Run) -> None:
+def test_damaged_summary_error_explains_how_to_regenerate_it(run: Run) -> None:
     assert run.summary() is None
     file = run.derived / "summary.json"
     file.write_text('{"id": "x"}', encoding="utf-8")
@@ -200,7 +200,7 @@ def test_a_damaged_summary_is_named_and_what_makes_it_again(run: Run) -> None:
         run.summary()
 
 
-def test_what_a_newer_labkit_has_added_is_read_over_and_kept(run: Run) -> None:
+def test_unknown_fields_from_a_newer_labkit_are_preserved(run: Run) -> None:
     run.note_block(a_trial())
     edit(run, lambda content: content.update(weather="fine"), without=("seal",))
     edit(run, lambda content: content["blocks"][0].update(temperature_c=21.5))
@@ -210,7 +210,7 @@ def test_what_a_newer_labkit_has_added_is_read_over_and_kept(run: Run) -> None:
     assert (kept["weather"], kept["blocks"][0]["temperature_c"]) == ("fine", 21.5)
 
 
-def test_a_writer_cannot_note_a_wrong_type(run: Run) -> None:
+def test_wrong_types_and_unknown_fields_are_rejected_on_write(run: Run) -> None:
     with pytest.raises(ValidationError):
         run.update(nodes=["pg1"])
     with pytest.raises(ValidationError):
@@ -224,7 +224,7 @@ def test_a_writer_cannot_note_a_wrong_type(run: Run) -> None:
     assert read_run(run.path).record == run.record
 
 
-def test_a_block_is_noted_once_by_its_number(run: Run) -> None:
+def test_recording_a_block_number_again_replaces_the_block(run: Run) -> None:
     for block in (a_trial(block=0), a_trial(block=1), a_trial(block=0, took_s=2.0)):
         run.note_block(block)
     assert [block.block for block in read_run(run.path).blocks] == [0, 1]
@@ -232,7 +232,7 @@ def test_a_block_is_noted_once_by_its_number(run: Run) -> None:
 
 
 @pytest.mark.parametrize("path", [*SAMPLES, *OLDER], ids=lambda path: f"{path.parent.name}/{path.name}")
-def test_recorded_runs_open_and_are_written_as_they_were(path: Path) -> None:
+def test_recorded_runs_load_and_serialize_unchanged(path: Path) -> None:
     run = read_run(path)
     assert json.loads(run.record.model_dump_json(by_alias=True, exclude_unset=True)) == json.loads(
         (path / "run.json").read_text(encoding="utf-8")
@@ -242,15 +242,15 @@ def test_recorded_runs_open_and_are_written_as_they_were(path: Path) -> None:
     assert all(type(event) is event_types.types_by_kind()[event.kind] for event in run.events_of(Event))
 
 
-def test_a_survey_from_before_roles_were_noted_is_of_replicas() -> None:
+def test_old_survey_without_roles_defaults_to_replicas() -> None:
     (run,) = (read_run(path) for path in OLDER if path.is_relative_to(lists.FOLDER / "b53947b"))
     (survey,) = run.events_of(trial_events.Survey)
     assert survey.primary_lsn is None
     assert {survivor.name: survivor.role for survivor in survey.survivors} == {"pg2": "replica", "pg3": "replica"}
 
 
-def test_a_block_is_checked_once_however_many_follow_and_however_often_it_is_read(run: Run) -> None:
-    """A matrix holds a thousand and more, and run.json is written after each."""
+def test_blocks_are_not_revalidated_on_append_or_read(run: Run) -> None:
+    """A matrix has over a thousand blocks, and run.json is written after each."""
     blocks = [a_trial(block=number) for number in range(1000)]
     run.update(blocks=blocks[:-1])
     run.note_block(blocks[-1])
@@ -261,7 +261,7 @@ def test_a_block_is_checked_once_however_many_follow_and_however_often_it_is_rea
     assert all(known is block for known, block in zip(again.blocks, again.blocks_of(TrialBlock), strict=True))
 
 
-def test_every_experiment_has_a_type_of_block() -> None:
+def test_every_experiment_has_a_block_type() -> None:
     assert BLOCKS.keys() == {*catalogue.EXPERIMENTS, *RUN_KINDS}
 
 
@@ -269,7 +269,7 @@ def fields(kind: type[Record]) -> set[str]:
     return {field.alias or name for name, field in kind.model_fields.items()}
 
 
-def test_the_readme_of_the_data_names_every_field() -> None:
+def test_data_readme_documents_every_field() -> None:
     named = set(re.findall(r"`(\w+)`", README.read_text(encoding="utf-8")))
     every = fields(RunRecord).union(*map(fields, BLOCKS.values()))
     assert every - named == set()

@@ -24,7 +24,7 @@ NESTED: dict[str, Callable[[int], str]] = {
 
 
 @pytest.mark.parametrize("kind", NESTED)
-def test_an_expression_runs_at_the_limit_and_is_refused_beyond_it(kind: str) -> None:
+def test_expression_at_the_depth_limit_runs_and_a_deeper_one_is_rejected(kind: str) -> None:
     text = NESTED[kind](MAX_DEPTH)
     assert ExpressionCompiler(Random(0), {}).compile_expression(parse_expression(text, 0, len(text)))({"scale": 1}) == 1
     assert pickle.dumps(parse_script(f"\\set a {text}\nSELECT :a;", "deep.sql"))  # for the load generator's processes
@@ -33,5 +33,5 @@ def test_an_expression_runs_at_the_limit_and_is_refused_beyond_it(kind: str) -> 
             parse_script(f"\\set a {NESTED[kind](depth)}\nSELECT :a;", "deep.sql")
 
 
-def test_if_has_no_limit() -> None:
+def test_if_blocks_have_no_nesting_limit() -> None:
     assert len(parse_script("\\if true\n" * 2000 + "SELECT 1;\n" + "\\endif\n" * 2000, "deep.sql").statements) == 1

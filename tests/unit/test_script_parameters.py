@@ -1,4 +1,4 @@
-"""Scripts as a parameter: what is wrong with them is told before anything starts."""
+"""Scripts as the `workload` parameter: problems are reported before anything starts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def problems(**values: object) -> list[str]:
     return refused.value.problems
 
 
-def test_a_script_takes_the_place_of_the_workloads(script: str) -> None:
+def test_script_replaces_the_default_workloads(script: str) -> None:
     asked = {"define": "low=5", "timeout_s": 60}
     p = ReadScaling.build(asked | {"workload": f"{script}@3,select-only"})
     assert p.asked == ("mine.sql@3,select-only@1",)
@@ -38,7 +38,7 @@ def test_a_script_takes_the_place_of_the_workloads(script: str) -> None:
     assert ConcurrencySweep().asked == ("get-user",)
 
 
-def test_a_weight_is_the_number_behind_the_last_at_sign(tmp_path: Path) -> None:
+def test_script_weight_is_the_number_after_the_last_at_sign(tmp_path: Path) -> None:
     (folder := tmp_path / "me@home").mkdir()
     (folder / "mine.sql").write_text("SELECT 1;", encoding="utf-8")
     for named, weight in {"mine.sql": 1, "mine.sql@3": 3}.items():
@@ -48,7 +48,7 @@ def test_a_weight_is_the_number_behind_the_last_at_sign(tmp_path: Path) -> None:
         assert p.own.scripts[0].statements[0].sql == "SELECT 1"
 
 
-def test_a_single_replica_is_compared_with_the_primary_without_a_word() -> None:
+def test_default_arms_adapt_to_a_single_replica() -> None:
     p = ReadScaling.build({"replicas": 1})
     assert [str(arm) for arm in p.measured] == ["primary-only", "replicas-round-robin"]
     assert len(ReadScaling().measured) == 3
@@ -56,7 +56,7 @@ def test_a_single_replica_is_compared_with_the_primary_without_a_word() -> None:
     assert "needs 2 replicas" in problems(replicas=1, arms="primary-only,primary-only-more-connections")[0]
 
 
-def test_what_is_wrong_with_a_script_is_told_at_once(script: str) -> None:
+def test_all_script_problems_are_reported_together(script: str) -> None:
     def check(found: list[str], *patterns: str) -> None:
         for problem, pattern in zip(found, patterns, strict=True):
             assert re.match(pattern, problem)
@@ -84,14 +84,14 @@ def test_what_is_wrong_with_a_script_is_told_at_once(script: str) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_from_windows_say_the_same(tmp_path: Path, encoding: str) -> None:
+def test_scripts_with_windows_encodings_and_line_endings_are_read(tmp_path: Path, encoding: str) -> None:
     (file := tmp_path / "mine.sql").write_text("SELECT 'Z\u00fcrich\n';\n-- writes\n", encoding, newline="\r\n")
     (script,) = read_script_mix(str(file)).scripts
     assert script.is_marked
     assert script.statements[0].sql == read_setup(str(file)).statements[0].sql == "SELECT 'Z\u00fcrich\n'"
 
 
-def test_what_is_no_file_of_text_is_refused_at_once(tmp_path: Path) -> None:
+def test_non_text_files_are_rejected_with_a_printable_message(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "old.sql").write_text("SELECT 'Z\u00fcrich';", "latin-1")
     (tmp_path / "red\x1b[31m.sql").write_text("SELECT 1;")

@@ -1,4 +1,4 @@
-"""Scripts in pgbench's language: what is read, and what every problem of a bad one is called."""
+"""Parsing of pgbench scripts, and the error message for each kind of mistake."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ END
 """
 
 
-def test_a_script_is_read_into_its_steps() -> None:
+def test_script_is_parsed_into_steps() -> None:
     steps = parse_script(GOOD.replace(":aid; $$", "; $$"), "good.sql").steps
     kinds = [ValuesFromQuery, SetVariable, Statement, Statement, Jump, Statement, Jump, Jump, Statement, Jump, Sleep]
     assert [type(step) for step in steps] == [*kinds, Pipeline, Statement, Pipeline, Statement]
@@ -51,18 +51,18 @@ def test_a_script_is_read_into_its_steps() -> None:
     assert balance.sql.endswith("WHERE id = $1 AND owner = $2::text")
     assert (balance.variables, balance.line) == (("aid", "aid"), 6)
     assert balance.expects == (ExpectedRows("=", 1), ExpectedNotNull("balance"))
-    # \if leads to \elif, that to \else; each part before the last leads to the end.
+    # \if jumps to \elif, and \elif to \else; every branch but the last jumps to the end.
     assert [step.to for step in steps if isinstance(step, Jump)] == [7, 11, 10, 11]
 
 
-def test_comments_that_mean_something_are_known_however_they_are_written() -> None:
+def test_directive_comments_are_recognized_in_variant_spellings() -> None:
     script = parse_script("SELECT 1;\n-- Expected: rows=1\n-- expected to be quick\n-- writes", "a.sql")
     assert script.statements[0].expects == (ExpectedRows("=", 1),)
     assert script.is_marked
 
 
-def test_every_character_of_a_statement_is_found_again_in_its_script() -> None:
-    """Comments stay, as some of them are hints; a server counts the characters of what it was sent."""
+def test_server_error_positions_map_back_to_the_script() -> None:
+    """Comments are sent, since some are planner hints; the server reports positions within the text it received."""
     text = (
         "SELECT 1;\n/*+ IndexScan(t) */ -- of one\n BEGIN /* two\n lines */;\nSELECT :long_name,\n :n + 1;\n/* end */"
     )
@@ -93,13 +93,13 @@ SELECT a[1:cardinality(a) - 1], a[lo:hi], a[:f(1)], a[2 :"Hi"], json_object('k':
 
 
 @pytest.mark.parametrize("before", ["", "SELECT 1 AS one \\gset\n"])
-def test_ordinary_sql_is_sent_as_it_is(before: str) -> None:
+def test_sql_with_colons_and_ordinary_comments_is_sent_unchanged(before: str) -> None:
     last = parse_script(before + ORDINARY, "a.sql").steps[-1]
     assert isinstance(last, Statement)
     assert (last.sql, last.variables, last.expects) == (ORDINARY.splitlines()[-1], (), ())
 
 
-def test_a_file_that_makes_tables_has_none_of_the_language_of_scripts() -> None:
+def test_setup_file_is_parsed_without_variables_or_directives() -> None:
     texts = ["SELECT a[:hi], ':scale'", "CREATE FUNCTION f(int) RETURNS int RETURN $1", "DO $x$ a[1:scale]; \\d $x$"]
     text = "-- expect rows=1\n-- values a from SELECT 1\n\\set ON_ERROR_STOP on\n" + ";\n".join(texts)
     assert [step.sql for step in parse_setup(text, "a.sql").statements] == texts
@@ -107,13 +107,13 @@ def test_a_file_that_makes_tables_has_none_of_the_language_of_scripts() -> None:
         parse_setup("\\connect shop\nSELECT 1;", "a.sql")
 
 
-def test_how_long_a_script_sleeps_is_added_up() -> None:
+def test_script_sleep_time_is_estimated_from_its_sleep_commands() -> None:
     rest = "\\sleep 2\n\\if :client_id\n\\sleep 9\n\\endif\n\\sleep 3\nSELECT 1"
     assert parse_script(rest, "a.sql").sleeps_s == 9
     assert parse_script(rest.replace("9", "4"), "a.sql").sleeps_s == 5
 
 
-def test_the_built_in_scripts_are_read() -> None:
+def test_built_in_scripts_parse() -> None:
     assert {name: len(parse_script(text, name).statements) for name, text in BUILTINS.items()} == {
         "select-only": 1,
         "simple-update": 5,
@@ -143,7 +143,7 @@ PROBLEMS = [
     "5:1: 'row=1' is not of the form `rows=1`, `rows>0` or `column NAME is not null`",
     "6:11: 'minutes' is not a unit of time; there are us, ms and s",
     r"7:1: command \foo does not exist; there are: \set, \sleep,",
-    r"8:1: \shell is not supported: a shell's time would be measured with the server's",
+    r"8:1: \shell is not supported: the shell's run time would be measured as server latency",
     "9:9: :aid within quotation marks is plain text; write :aid instead of ':aid'",
     r"9:40: \; is not supported: each statement is sent by itself; end it with a semicolon alone",
     r"10:1: \endif without \if",
@@ -154,7 +154,7 @@ PROBLEMS = [
 ]
 
 
-def test_all_problems_are_told_at_once_each_with_its_place() -> None:
+def test_all_problems_are_reported_together_with_line_and_column() -> None:
     with pytest.raises(BadInput) as refused:
         parse_script(BAD, "bad.sql")
     assert len(refused.value.problems) == len(PROBLEMS)
@@ -165,7 +165,7 @@ def test_all_problems_are_told_at_once_each_with_its_place() -> None:
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("\\set x 1\n", "1:1: there is no SQL statement, so nothing would be asked of a server"),
+        ("\\set x 1\n", "1:1: there is no SQL statement, so nothing would be sent to a server"),
         ("\\gset\n", "1:1: \\gset must follow an SQL statement"),
         ("\\startpipeline\nSELECT 1 \\gset\n\\endpipeline\n", "2:10: \\gset cannot be used in a pipeline"),
         ("SELECT :'x';", "1:8: variables in quotation marks are psql's; a script's variable is written as :name"),
@@ -188,7 +188,7 @@ def test_all_problems_are_told_at_once_each_with_its_place() -> None:
         ("\\sleep 10min\nSELECT 1", "1:10: 'min' is not a unit of time; there are us, ms and s"),
     ],
 )
-def test_a_problem_has_its_own_words(text: str, problem: str) -> None:
+def test_each_script_mistake_has_a_specific_message(text: str, problem: str) -> None:
     with pytest.raises(BadInput) as refused:
         parse_script(text, "a.sql")
     assert refused.value.problems[0].startswith(f"a.sql:{problem}")

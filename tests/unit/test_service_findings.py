@@ -1,4 +1,4 @@
-"""What is said of a run through a service follows from what was put into it."""
+"""Findings of the service experiment, on synthetic runs with known values."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def service_run(tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 @pytest.fixture
 def make_service_run(tmp_path: Path) -> Callable[..., Run]:
-    """`make_service_run(through=…, …)`: a run with the truths of that `Served`."""
+    """`make_service_run(through=…, …)`: a synthetic run with these fields of `Served`."""
 
     def make(**changes: Any) -> Run:
         return build(tmp_path / "runs", Served(**changes))
@@ -41,7 +41,7 @@ def make_service_run(tmp_path: Path) -> Callable[..., Run]:
     return make
 
 
-def test_the_answer_says_what_replicas_buy_where_time_goes_and_how_many_connections_do(service_run: Run) -> None:
+def test_answer_covers_replica_gain_latency_breakdown_and_pool_size(service_run: Run) -> None:
     found = service_run.answer
     assert found.rows[0].shows != "better"
     assert found.says.startswith("No")
@@ -54,21 +54,21 @@ def test_the_answer_says_what_replicas_buy_where_time_goes_and_how_many_connecti
     assert all(f", {share} %" in drawn.html() for share in (50, 20, 15, 10, 5))
 
 
-def test_who_waits_beside_idle_connections_waits_for_the_service(make_service_run: MakeRun) -> None:
+def test_answer_reports_idle_connections_when_requests_wait_in_the_pool(make_service_run: MakeRun) -> None:
     waiting = {"wait": 0.0, "way_in": 0.03, "handler": 0.02, "pool": 0.92, "query": 0.02, "way_out": 0.01}
     run = make_service_run(parts=waiting, pools=(), policies=())
     # 100 users spend 2 % of their time in queries, on 8 connections.
     assert re.search("75 %.*idle", run.answer.next[1].answer)
 
 
-def test_beside_other_programs_it_is_unknown_what_the_limit_was(make_service_run: MakeRun) -> None:
+def test_bottleneck_is_unknown_when_other_programs_used_the_cpu(make_service_run: MakeRun) -> None:
     run = make_service_run(several=3000.0, pools=(), policies=())
     run.update(blocks=[block.changed(host_cpu=a_host_cpu(others=1.0), disturbed=True) for block in run.blocks])
     assert run.answer.tag == "shared CPU"
     assert run.answer.next[0].answer.startswith("Unknown")
 
 
-def test_parts_are_shares_of_the_latency_and_add_up_to_it(service_run: Run) -> None:
+def test_latency_parts_sum_to_the_total_latency(service_run: Run) -> None:
     parts = http_service.latency_parts(service_run)
     assert parts["added_up"].to_numpy() == pytest.approx(1, abs=0.05)
     shares = attribution.latency_breakdown(service_run).groupby("part")["share"].mean()
@@ -76,7 +76,7 @@ def test_parts_are_shares_of_the_latency_and_add_up_to_it(service_run: Run) -> N
     assert "parts unknown" not in [doubt.tag for doubt in service_run.answer.doubts]
 
 
-def test_parts_that_do_not_add_up_say_nothing(make_service_run: MakeRun) -> None:
+def test_latency_breakdown_is_withheld_when_parts_do_not_sum_to_the_total(make_service_run: MakeRun) -> None:
     run = make_service_run(timed_slower=1.1, pools=(), policies=())
     assert run.answer.tag == "parts unknown"
     assert re.search("110|109", run.answer.doubt)
@@ -84,7 +84,7 @@ def test_parts_that_do_not_add_up_say_nothing(make_service_run: MakeRun) -> None
     assert isinstance(picture(run), ChangeChart)
 
 
-def test_cpu_per_request_is_that_of_each_process_with_the_service_and_without(service_run: Run) -> None:
+def test_cpu_per_request_is_attributed_to_each_process(service_run: Run) -> None:
     found = attribution.cpu_breakdown(service_run).set_index(["through", "process"])["us"]
     assert found[True, "service"] == pytest.approx(CPU_US["service"], rel=0.02)
     assert found[True, "servers"] == pytest.approx(found[False, "servers"], rel=0.02)
@@ -94,7 +94,7 @@ def test_cpu_per_request_is_that_of_each_process_with_the_service_and_without(se
     assert attribution.cpu_table(service_run).iloc[-1]["share of a core"] == "0.1 %"
 
 
-def test_little_s_law_holds_for_every_pool(service_run: Run) -> None:
+def test_littles_law_holds_for_every_pool(service_run: Run) -> None:
     pools = findings.through(http_service.pools(service_run))
     assert set(pools["node"]) == {node for pool in POOLS.values() for node in pool}
     assert pools["busy"].to_numpy() == pytest.approx(pools["in_use"].to_numpy(), rel=0.01)
@@ -104,7 +104,7 @@ def test_little_s_law_holds_for_every_pool(service_run: Run) -> None:
     assert acquire.to_numpy() == pytest.approx(50 * PARTS["pool"], rel=0.02)
 
 
-def test_the_original_s_fourteen_charts_have_its_names_and_draw_both_arms(service_run: Run) -> None:
+def test_charts_of_the_original_report_keep_their_names_and_show_both_arms(service_run: Run) -> None:
     assert list(plots.ORIGINAL) == [
         *("Throughput", "Errors per minute", "Latency, p50", "Latency, p90", "Latency, p99"),
         *("Number of database connections", "Connection acquire time", "CPU usage", "Memory usage", "Cached memory"),
@@ -127,23 +127,23 @@ def test_the_original_s_fourteen_charts_have_its_names_and_draw_both_arms(servic
         ({"vus": 2, "processes": 3}, ["cannot share vus: 2"]),
     ],
 )
-def test_what_cannot_work_is_refused_before_anything_starts(values: dict[str, Any], words: list[str]) -> None:
+def test_invalid_service_parameters_are_rejected_up_front(values: dict[str, Any], words: list[str]) -> None:
     with pytest.raises(BadInput) as caught:
         ThroughAService.build(values)
     for word in words:
         assert word in str(caught.value)
 
 
-def test_what_was_not_sampled_or_timed_is_said(make_service_run: MakeRun) -> None:
+def test_missing_interval_and_cpu_samples_are_reported(make_service_run: MakeRun) -> None:
     run = make_service_run(pools=(), policies=(), rounds=1)
     run.update(blocks=[block.changed(host_cpu=None) for block in run.blocks])
     assert np.isnan(attribution.latency_breakdown(run)["low"]).all()
-    assert re.search("1 round.*no range", run.answer.adds)
+    assert re.search("1 round.*no confidence interval", run.answer.adds)
     assert "not known" in attribution.cpu_table(run).to_string()
 
 
 @pytest.mark.parametrize(("per_s", "is_limit"), [(3000.0, True), (1900.0, False)])
-def test_one_process_is_the_limit_only_if_several_answer_more(
+def test_single_process_is_the_bottleneck_only_if_several_are_faster(
     make_service_run: MakeRun, per_s: float, is_limit: bool
 ) -> None:
     run = make_service_run(several=per_s, pools=(), policies=())
@@ -154,17 +154,19 @@ def test_one_process_is_the_limit_only_if_several_answer_more(
 
 
 @pytest.mark.parametrize("values", [{"connections": 2}, {"connections": 140, "step_s": 0}, {"vus": 1}])
-def test_what_leaves_no_room_for_several_processes_is_measured_with_one(values: dict[str, Any]) -> None:
+def test_service_uses_one_process_when_parameters_leave_no_room_for_more(values: dict[str, Any]) -> None:
     p = ThroughAService.build(values)
     assert not p.tries_several
     assert "service_processes: 2 are not tried" in p.adapted()[-1]
 
 
-@pytest.mark.parametrize(("hits", "label", "said"), [(0, "no hits", "find nobody"), (0.5, "50 % hits", "50 % of the")])
-def test_searches_say_what_they_find_and_only_misses_stand_beside_the_original(
-    make_service_run: MakeRun, hits: float, label: str, said: str
+@pytest.mark.parametrize(
+    ("hits", "label", "note"), [(0, "no hits", "match no rows"), (0.5, "50 % hits", "50 % of the")]
+)
+def test_searches_report_their_hit_ratio_and_only_misses_are_compared_to_the_original(
+    make_service_run: MakeRun, hits: float, label: str, note: str
 ) -> None:
     run = make_service_run(workloads=("search-users",), hit_ratio=hits, pools=(), policies=())
-    assert said in run.answer.notes[-1]
+    assert note in run.answer.notes[-1]
     assert f"search-users, {label}" in figures.cpu(run).alt
     assert ("original: replicas" in findings.table(run)) == (not hits)

@@ -1,4 +1,4 @@
-"""The service's histograms beside those of prometheus_client."""
+"""The service's histograms, compared with those of prometheus_client."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NAME, TEXT = "labkit_query_seconds", "How long."
 
 
 @given(st.dictionaries(st.sampled_from(["pg1", "pg2"]), st.lists(st.integers(0, 30_000_000))))
-def test_prometheus_reads_what_prometheus_clients_own_histogram_says(durations_us: dict[str, list[int]]) -> None:
+def test_histogram_exposition_matches_prometheus_client(durations_us: dict[str, list[int]]) -> None:
     ours, theirs = CollectorRegistry(), CollectorRegistry()
     nodes = PerNodeHistogram(NAME, TEXT, ours)
     histogram = Histogram(NAME, TEXT, ["node"], registry=theirs, buckets=BUCKETS_S)
@@ -25,7 +25,7 @@ def test_prometheus_reads_what_prometheus_clients_own_histogram_says(durations_u
     def lines(registry: CollectorRegistry) -> list[str]:
         return [line for line in generate_latest(registry).decode().splitlines() if "_created" not in line]
 
-    said, expected = ([line.rpartition(" ") for line in lines(registry)] for registry in (ours, theirs))
-    assert [name for name, _, _ in said] == [name for name, _, _ in expected]
-    for (name, _, value), (_, _, wanted) in zip(said, expected, strict=True):
+    actual, expected = ([line.rpartition(" ") for line in lines(registry)] for registry in (ours, theirs))
+    assert [name for name, _, _ in actual] == [name for name, _, _ in expected]
+    for (name, _, value), (_, _, wanted) in zip(actual, expected, strict=True):
         assert value == wanted or abs(float(value) - float(wanted)) < 1e-6, name

@@ -1,4 +1,4 @@
-"""A machine that others used: every experiment accounts for it, and says so beside its answer."""
+"""CPU use by other programs: every experiment records it and warns about it next to the answer."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ TIMED = ("quorum-commit", "streaming-replication", "failover", "durability-matri
 
 
 def sample(experiment: str, account: Callable[[Block], HostCpu | None]) -> Run:
-    """A recorded sample in memory; its blocks note these accounts."""
+    """Load a sample run and replace the host CPU usage of its blocks in memory."""
     path = sorted((paths.sample_runs() / experiment).iterdir())[-1]
     run = read_run(path)
-    run.record.blocks = [_noting(block, account(block)) for block in run.blocks]
+    run.record.blocks = [_with_host_cpu(block, account(block)) for block in run.blocks]
     return run
 
 
-def _noting(block: Block, account: HostCpu | None) -> Block:
+def _with_host_cpu(block: Block, account: HostCpu | None) -> Block:
     return block.changed(host_cpu=account, disturbed=account and account.disturbed)
 
 
-def said(run: Run) -> str:
+def warnings_of(run: Run) -> str:
     return "\n".join(doubt.phrase for doubt in run.answer.doubts)
 
 
@@ -45,7 +45,7 @@ def counted(answer: Answer) -> list[tuple[str, int]]:
     return [(row.label, row.value) for row in answer.rows if isinstance(row.value, int)]
 
 
-def test_of_a_matrix_that_was_disturbed_in_part_every_trial_counts_for_the_losses() -> None:
+def test_disturbed_trials_still_count_towards_matrix_losses() -> None:
     quiet = sample("durability-matrix", lambda _: QUIET).answer
     run = sample("durability-matrix", lambda block: BUSY if block.block % 2 else QUIET)
     assert f"in {len(run.blocks) // 2} of {len(run.blocks)} measurements" in run.answer.doubt
@@ -53,52 +53,50 @@ def test_of_a_matrix_that_was_disturbed_in_part_every_trial_counts_for_the_losse
 
 
 @pytest.mark.parametrize("experiment", TIMED)
-def test_a_run_of_before_there_was_an_account_says_so_once(experiment: str) -> None:
-    text = said(sample(experiment, lambda _: None))
-    assert text.count("not say whether") == 1
+def test_run_without_host_cpu_data_warns_once(experiment: str) -> None:
+    text = warnings_of(sample(experiment, lambda _: None))
+    assert text.count("not record whether") == 1
     assert "Other programs used" not in text
 
 
-def test_a_run_that_was_killed_says_that_it_carries_no_account(make_run: Callable[..., Run]) -> None:
+def test_killed_run_warns_about_missing_host_cpu_data(make_run: Callable[..., Run]) -> None:
     run = make_run(status="started", host_cpu=None, rounds=1)
     (run.path / "samples" / "sampler.parquet").unlink()
     assert run.record.digests is not None
     run.record.digests = {part: digest for part, digest in run.record.digests.items() if "sampler" not in part}
     run.update(blocks=run.blocks)
     assert run.state == "cut off"
-    assert "not say whether" in said(read_run(run.path))
+    assert "not record whether" in warnings_of(read_run(run.path))
     run.update(blocks=[block.changed(host_cpu=QUIET) for block in run.blocks[:3]] + list(run.blocks[3:]))
     assert re.search("1 of 4.*killed", frames.unaccounted(read_run(run.path))[0])
 
 
-def test_where_servers_on_this_machine_cannot_be_measured_it_is_unknown(make_run: Callable[..., Run]) -> None:
+def test_disturbance_is_unknown_when_local_server_cpu_cannot_be_measured(make_run: Callable[..., Run]) -> None:
     run = make_run(host_cpu=a_host_cpu(servers=None, others=None))
     assert frames.disturbances(run) == []
     assert len(frames.unaccounted(run)) == 1
 
 
-def test_a_machine_that_was_slower_in_some_rounds_is_named(make_run: Callable[..., Run]) -> None:
-    """Neighbours on the same cores take no CPU time that a counter shows."""
+def test_uneven_machine_speed_between_rounds_is_reported(make_run: Callable[..., Run]) -> None:
+    """Noisy neighbours on the same physical cores appear in no CPU counter."""
     run = make_run(host_cpu=a_host_cpu(speed=10_000.0))
     assert frames.uneven_speed(run) == []
     first, *others = run.blocks
     run.update(blocks=[first.changed(host_cpu=a_host_cpu(speed=5_200.0)), *others])
-    (told,) = frames.uneven_speed(run)
-    assert "1.92 times" in told
-    assert "factor of 1.9" in said(run)
+    (warning,) = frames.uneven_speed(run)
+    assert "1.92 times" in warning
+    assert "factor of 1.9" in warnings_of(run)
 
 
 def _sampler(used: Callable[[int, int], HostCpu]) -> Any:
-    return SimpleNamespace(sample_now=lambda: None, account=lambda: SimpleNamespace(of=used))
+    return SimpleNamespace(sample_now=lambda: None, cpu_counters=lambda: SimpleNamespace(usage_between=used))
 
 
 RECORDED = {path.name for path in paths.sample_runs().iterdir()}
 
 
 @pytest.mark.parametrize("experiment", sorted((BLOCKS.keys() & RECORDED) - {"promotion-crash"}))
-def test_blocks_of_every_experiment_that_times_anything_are_accounted_for_in_one_way(
-    experiment: str, tmp_path: Path
-) -> None:
+def test_host_cpu_is_recorded_once_for_the_blocks_of_every_timed_experiment(experiment: str, tmp_path: Path) -> None:
     asked = []
 
     def used(from_ns: int, to_ns: int) -> HostCpu:
@@ -114,10 +112,10 @@ def test_blocks_of_every_experiment_that_times_anything_are_accounted_for_in_one
     assert all((block.host_cpu, block.disturbed) == (BUSY, True) for block in noted)
     asked.clear()
     run_sampling.record_host_cpu(run, _sampler(used))
-    assert asked == [], "an account that is noted stays"
+    assert asked == [], "recorded usage is not measured again"
 
 
-def test_blocks_of_less_than_a_second_are_too_short_to_be_judged_alone(tmp_path: Path) -> None:
+def test_subsecond_block_is_not_marked_disturbed_on_its_own(tmp_path: Path) -> None:
     """A few ticks more or less make one of them look disturbed."""
     run = RunStore(tmp_path).create("quorum-commit", {})
     run.update(blocks=sample("quorum-commit", lambda _: None).blocks)
@@ -134,7 +132,7 @@ def test_blocks_of_less_than_a_second_are_too_short_to_be_judged_alone(tmp_path:
     assert frames.disturbances(run) == []
 
 
-def test_a_sampler_of_cpu_alone_writes_nothing_and_accounts_for_all(tmp_path: Path) -> None:
+def test_cpu_only_sampler_measures_cpu_without_writing_samples(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("sampling", {})
     with Sampler([], run, 0.1, cpu_only=True) as sampler:
         began, until = run.now_ns(), time.process_time() + 0.3
@@ -142,7 +140,7 @@ def test_a_sampler_of_cpu_alone_writes_nothing_and_accounts_for_all(tmp_path: Pa
             pass
         sampler.sample_now()
         ended = run.now_ns()
-        used = sampler.cpu_counters().of(began, ended)
+        used = sampler.cpu_counters().usage_between(began, ended)
     assert (sampler.rows, run.has("samples")) == (0, False)
     assert used is not None
     assert used.lab is not None

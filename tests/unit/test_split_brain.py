@@ -1,4 +1,4 @@
-"""Two primaries at once: found whenever no change of the primary explains the ledger, and only then."""
+"""Split-brain detection: reported if and only if no single change of primary explains the ledger."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from labkit.results.schema import SplitBrain
 
 LONG = 10_000
 Write = tuple[str, int, int]
-"""Node, intent, answer."""
+"""Node, time of the intent, time of the response."""
 
 commits = st.lists(st.tuples(st.integers(0, 100), st.integers(0, 5), st.integers(0, 5)), min_size=1, max_size=12)
-"""When a transaction was committed, how long before it was sent, and how long after it was answered."""
+"""Commit time, time from sending to commit, and time from commit to response."""
 
 
 def ledger(writes: Sequence[Write], outcome: str = "ok") -> pd.DataFrame:
-    """Transactions of two rows each."""
+    """Build a ledger of transactions with two rows each."""
     frame = pd.DataFrame(writes, columns=["node", "intent_ns", "done_ns"]).astype({"node": "category"})
     return frame.assign(key=2 * np.arange(len(writes)), rows=2, outcome=outcome)
 
@@ -31,23 +31,23 @@ def written(node: str, found: list[tuple[int, int, int]], from_ns: int = 0) -> l
 
 
 @given(commits, commits, st.integers(0, 50))
-def test_a_failover_whose_writers_moved_is_none(
+def test_clean_failover_is_not_a_split_brain(
     before: list[tuple[int, int, int]], after: list[tuple[int, int, int]], outage: int
 ) -> None:
-    """Every commit of the new primary is later than all of the old one; their answers may come in any order."""
+    """Every commit of the new primary is later than all of the old one; the responses may arrive in any order."""
     promoted = max(at for at, _, _ in before) + outage + 1
     writes = written("pg1", before) + written("pg2", after, promoted)
     assert split_brain(ledger(writes), None, LONG) is None
 
 
 @given(commits, commits)
-def test_it_is_found_if_and_only_if_no_moment_of_a_change_explains_the_ledger(
+def test_split_brain_is_found_exactly_when_no_switchover_time_explains_the_ledger(
     one: list[tuple[int, int, int]], other: list[tuple[int, int, int]]
 ) -> None:
     first, second = written("pg1", one), written("pg2", other)
 
     def follows(later: list[Write], earlier: list[Write]) -> bool:
-        """Whether there is a moment when all earlier ones may have been committed, and none of the later ones."""
+        """Check for a moment when all earlier ones may have been committed, and none of the later ones."""
         return any(
             all(intent <= moment for _, intent, _ in earlier) and all(done >= moment for _, _, done in later)
             for moment in range(-10, 120)
@@ -62,10 +62,10 @@ def test_it_is_found_if_and_only_if_no_moment_of_a_change_explains_the_ledger(
         assert sum(found.survived.values()) <= 2
 
 
-def test_the_rows_of_each_and_how_many_the_last_primary_has() -> None:
+def test_split_brain_counts_acknowledged_and_surviving_rows_per_primary() -> None:
     writes = [("pg1", at, at + 1) for at in range(0, 100, 10)] + [("pg2", at, at + 1) for at in range(55, 200, 10)]
     found = split_brain(ledger(writes), np.arange(20, 1000), LONG)
-    # Both from the first answer of pg2, at 56, to the last intent of pg1, at 90.
+    # The overlap lasts from the first response of pg2, at 56, to the last intent of pg1, at 90.
     assert found == SplitBrain(
         from_ns=56, to_ns=90, acknowledged={"pg1": 2 * 4, "pg2": 2 * 4}, survived={"pg1": 0, "pg2": 2 * 4}
     )
@@ -74,13 +74,13 @@ def test_the_rows_of_each_and_how_many_the_last_primary_has() -> None:
     assert unread.survived is None
 
 
-def test_who_comes_back_after_a_pause_may_have_been_promoted_again() -> None:
+def test_failback_after_a_pause_is_not_a_split_brain() -> None:
     there_and_back = [("pg1", 0, 1), ("pg1", 10, 11), ("pg2", 50, 51), ("pg2", 60, 61), ("pg1", 100, 101)]
     assert split_brain(ledger(there_and_back), None, pause_ns=80) is None
     assert split_brain(ledger(there_and_back), None, pause_ns=LONG) is not None
 
 
-def test_what_was_not_acknowledged_proves_nothing() -> None:
+def test_unacknowledged_writes_are_no_evidence_of_split_brain() -> None:
     writes = [("pg1", 0, 1), ("pg2", 5, 6), ("pg1", 9, 10)]
     assert split_brain(ledger(writes, "unknown"), None, LONG) is None
     assert split_brain(ledger([]), None, LONG) is None

@@ -1,4 +1,4 @@
-"""A question to a server that may die at any moment of its answer."""
+"""Queries to a server that may die partway through its response."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from labkit.clusters import sql
 from labkit.errors import ClusterError
 
 
-class HalfAnAnswer:
-    """A connection over which the row came, and then nothing, not even its end."""
+class StalledConnection:
+    """A fake connection that delivers one row and never completes the response."""
 
     def __init__(self, quiet: socket.socket) -> None:
         self.socket, self._given = quiet.fileno(), False
@@ -30,7 +30,7 @@ class HalfAnAnswer:
         return SimpleNamespace(status=pq.ExecStatus.TUPLES_OK, get_value=lambda *_: b"1")
 
 
-def test_an_answer_without_an_end_is_waited_for_no_longer_than_asked() -> None:
+def test_query_times_out_on_an_incomplete_response() -> None:
     here, there = socket.socketpair()
     with here, there, pytest.raises(ClusterError, match=r"timed out after 0\.05 s"):
-        sql.query_with_timeout(SimpleNamespace(pgconn=HalfAnAnswer(here)), b"SELECT 1", 0.05)  # type: ignore[arg-type]
+        sql.query_with_timeout(SimpleNamespace(pgconn=StalledConnection(here)), b"SELECT 1", 0.05)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What the playground's stage decides without a server, and the ledger that it follows."""
+"""Playground logic that needs no server, and the tailing of the write ledger."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from labkit.errors import RunUnreadable
 from labkit.results.ledger import INTENT, OK, Ledger, LedgerTail
 
 
-def test_a_tail_sees_each_record_once_while_the_ledger_stays_small(tmp_path: Path) -> None:
+def test_ledger_tail_reads_each_record_once_while_the_ledger_stays_small(tmp_path: Path) -> None:
     file = tmp_path / "ledger"
     tail, seen = LedgerTail(file), []
     assert tail.read_new() == []
@@ -36,7 +36,7 @@ def test_a_tail_sees_each_record_once_while_the_ledger_stays_small(tmp_path: Pat
     assert sum(each.stat().st_size for each in tmp_path.iterdir()) < 400
 
 
-def test_a_tail_waits_for_the_rest_of_a_record(tmp_path: Path) -> None:
+def test_ledger_tail_waits_for_the_rest_of_a_partial_record(tmp_path: Path) -> None:
     ledger = Ledger(tmp_path / "whole", ["pg1"], 0)
     ledger.record_intent(7, 1, 0, 0)
     ledger.close()
@@ -54,7 +54,7 @@ def test_a_tail_waits_for_the_rest_of_a_record(tmp_path: Path) -> None:
     tail.close()
 
 
-def test_bad_settings_are_told_at_once() -> None:
+def test_all_invalid_settings_are_reported_together() -> None:
     with pytest.raises(BadInput, match=r"(?s)'moon'.*colour.*'win'"):
         Settings.from_options("lose, win", distance="moon", colour="red")
     assert Settings.from_options(confirm=None) == Settings()
@@ -66,16 +66,24 @@ def test_each_quest_has_a_lesson() -> None:
 
 
 @pytest.mark.parametrize("manager", ["", "Patroni"])
-def test_in_every_situation_the_hint_names_a_button_that_is_there(manager: str) -> None:
+def test_hint_suggests_an_available_action_in_every_cluster_state(manager: str) -> None:
     troubles = (("up", False), ("up", True), ("dead", True), ("frozen", False))
     roles = ((True, False, False), (True, False, True), (True, True, False), (False, False, False))
-    for states, (leads, rival, astray) in itertools.product(itertools.product(troubles, repeat=3), roles):
-        posts = tuple(
-            ServerState(name, state, cut, its, None if its else "pg1", state == "up" and not cut, astray and not its)  # type: ignore[arg-type]
-            for name, (state, cut), its in zip(("pg1", "pg2", "pg3"), states, (leads, rival, False), strict=True)
+    for states, (leads, rival, diverged) in itertools.product(itertools.product(troubles, repeat=3), roles):
+        servers = tuple(
+            ServerState(
+                name,
+                state,
+                cut,
+                is_primary,
+                None if is_primary else "pg1",
+                state == "up" and not cut,
+                diverged and not is_primary,
+            )  # type: ignore[arg-type]
+            for name, (state, cut), is_primary in zip(("pg1", "pg2", "pg3"), states, (leads, rival, False), strict=True)
         )
         now = ClusterState(
-            0, posts, posts[: 1 + rival], Settings().switches, WriterStats(9, 9), ReaderStats((), 0), manager
+            0, servers, servers[: 1 + rival], Settings().switches, WriterStats(9, 9), ReaderStats((), 0), manager
         )
         for names in ((), *((name,) for name in QUESTS)):
             move = QuestBoard(names, managed=bool(manager)).next_step(now)
@@ -86,11 +94,11 @@ def test_in_every_situation_the_hint_names_a_button_that_is_there(manager: str) 
         assert to_plain_text(frame_builder.build_frame(now, move).story)
 
 
-def test_a_manager_is_said_to_wait_for_the_lease_only_while_it_does() -> None:
+def test_hint_mentions_the_lease_only_while_the_manager_waits_for_it() -> None:
     def after(old: ServerState, vacant_s: float = 0.0) -> ClusterState:
-        posts = (old, ServerState("pg2", "up", follows="pg1"), ServerState("pg3", "up", follows="pg1"))
+        servers = (old, ServerState("pg2", "up", follows="pg1"), ServerState("pg3", "up", follows="pg1"))
         switches, readers = Settings().switches, ReaderStats((), 0)
-        return ClusterState(0, posts, posts[:1], switches, WriterStats(9, 0), readers, "Patroni", vacant_s=vacant_s)
+        return ClusterState(0, servers, servers[:1], switches, WriterStats(9, 0), readers, "Patroni", vacant_s=vacant_s)
 
     killed, unplugged, cut = (
         ServerState("pg1", "dead", leads=True),
@@ -104,5 +112,5 @@ def test_a_manager_is_said_to_wait_for_the_lease_only_while_it_does() -> None:
     assert waits == [False, True, True]
     assert re.search("Nobody.*lease", to_plain_text(narration.next_repair_step(after(unplugged, 1)).hint))
     assert narration.next_repair_step(after(unplugged, 30)).click == ("start", "pg1")
-    assert re.search("pg1.*cut off.*Patroni", actions.switch_refusal_reason(after(cut), "confirm"))
+    assert re.search("pg1.*partitioned.*Patroni", actions.switch_refusal_reason(after(cut), "confirm"))
     assert not actions.switch_refusal_reason(after(cut), "distance")

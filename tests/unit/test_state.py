@@ -1,4 +1,4 @@
-"""The record of a cluster on disk."""
+"""The state files of an embedded cluster."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from labkit.errors import ClusterError
 
 
 @pytest.mark.parametrize("content", ["", "[]", "{", '{"schema": 99}', '{"schema": 1}', '{"schema": 1, "nodes": [{}]}'])
-def test_a_damaged_record_says_how_to_get_rid_of_it(tmp_path: Path, content: str) -> None:
+def test_damaged_cluster_json_error_suggests_a_purge(tmp_path: Path, content: str) -> None:
     (tmp_path / "lab").mkdir()
     (tmp_path / "lab" / "cluster.json").write_text(content, encoding="utf-8")
     with pytest.raises(ClusterError, match=r'cluster\.json .*labkit\.down\("lab", purge=True\)'):
         state.read(tmp_path, "lab")
 
 
-def test_passwords_are_long_distinct_and_for_their_owner_only(tmp_path: Path) -> None:
+def test_passwords_are_long_distinct_and_readable_only_by_the_owner(tmp_path: Path) -> None:
     (tmp_path / "lab").mkdir()
     made = state.make_passwords(tmp_path, "lab", ["one", "two"])
     file = tmp_path / "lab" / "passwords.json"

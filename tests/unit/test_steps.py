@@ -1,4 +1,4 @@
-"""The steps of a failover: their order, what each says, and what cannot be asked before it."""
+"""Failover steps: their order, their descriptions, and findings that are requested too early."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from labkit.results.event_types import build_event
 from labkit.results.store import Run, RunStore
 
 
-def test_each_step_needs_only_steps_before_it_and_notes_that_it_ended() -> None:
+def test_each_step_depends_only_on_earlier_steps_and_has_a_completion_event() -> None:
     for place, step in enumerate(failover_steps.FAILOVER):
         assert set(step.needs) <= set(failover_steps.FAILOVER[:place])
         assert step.name in [moment.default_kind() for moment in step.moments]
@@ -28,7 +28,7 @@ def test_each_step_needs_only_steps_before_it_and_notes_that_it_ended() -> None:
     assert len(set(kinds)) == len(kinds)
 
 
-def test_each_step_has_the_method_that_takes_it_and_a_verb_that_explains_itself() -> None:
+def test_each_step_has_an_implementation_and_a_documented_drill_method() -> None:
     for step in failover_steps.TRIAL:
         assert hasattr(FailoverSteps if step in failover_steps.FAILOVER else TrialSteps, step.name)
         assert step.name in dir(FailoverDrill)
@@ -40,7 +40,7 @@ def test_each_step_has_the_method_that_takes_it_and_a_verb_that_explains_itself(
 
 
 @pytest.mark.parametrize(
-    ("found", "said"),
+    ("found", "expected"),
     [
         ({}, "nothing to repair"),
         ({"synchronous_standby_names": "", "synchronous_commit": "on"}, ": commits wait for no replica"),
@@ -51,10 +51,10 @@ def test_each_step_has_the_method_that_takes_it_and_a_verb_that_explains_itself(
         ({"synchronous_standby_names": "ANY 1 (pg3)", "synchronous_commit": "local"}, ": commits wait for no replica"),
     ],
 )
-def test_where_nothing_was_to_repair_it_says_what_the_server_is_set_to(found: dict[str, str], said: str) -> None:
-    """A failover that goes on where another was cut off finds what that one has set."""
+def test_repair_without_changes_describes_the_current_settings(found: dict[str, str], expected: str) -> None:
+    """A failover that resumes an interrupted one finds the settings already applied."""
     repaired = build_event(failover_steps.REPAIR.name, took_ms=1.0, settings={}, found=found)
-    assert repaired.describe() == (f"nothing to repair{said}" if found else said)
+    assert repaired.describe() == (f"nothing to repair{expected}" if found else expected)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_where_nothing_was_to_repair_it_says_what_the_server_is_set_to(found: di
     ],
     ids=lambda each: getattr(each, "__name__", each),
 )
-def test_a_table_asked_too_early_says_which_step_comes_first(
+def test_table_requested_too_early_names_the_required_step(
     tmp_path: Path, table: Callable[[Run], object], first: str
 ) -> None:
     run = RunStore(tmp_path).create("failover", Failover().as_dict())

@@ -1,4 +1,4 @@
-"""Ranges of rounds that end as soon as the range is narrow."""
+"""Confidence intervals under sequential stopping: rounds end as soon as the interval is narrow enough."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from labkit.experiments.read_scaling.parameters import ReadScaling
 
 
 @pytest.mark.parametrize("scatter", [0.04, 0.09, 0.15])
-def test_they_hold_the_truth_where_plain_ones_do_not(scatter: float) -> None:
+def test_sequential_intervals_keep_coverage_where_plain_t_intervals_do_not(scatter: float) -> None:
     found = stopping.held(stopping.NOISES["lognormal"], scatter, 8000)
     assert found["holds"] > 94 > found["plain t from 3 rounds holds"]
     assert found["false gain"] < 3.2
 
 
 @pytest.mark.parametrize("given", [{"rate": 100}, {"arms": "primary-only"}])
-def test_a_width_is_refused_where_there_is_no_change_of_throughput(given: dict[str, Any]) -> None:
+def test_within_percent_is_rejected_without_a_throughput_comparison(given: dict[str, Any]) -> None:
     with pytest.raises(BadInput, match="within_percent"):
         ReadScaling.build(given | {"within_percent": 5})

@@ -1,4 +1,4 @@
-"""Run directories: found again, readable after a failure, and clear about what is wrong with them."""
+"""Run directories: lookup, reading and writing parts, and errors for damaged runs."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ with PartWriter(Path(sys.argv[1]), "ops") as writer:
 
 
 @pytest.mark.parametrize("read", [lambda run: run.table("ops"), lambda run: list(run.batches("ops", ["rows"]))])
-def test_a_part_with_wrong_columns_is_named_with_them(store: RunStore, read: Callable[[Run], object]) -> None:
+def test_part_with_wrong_columns_is_reported_with_file_and_columns(
+    store: RunStore, read: Callable[[Run], object]
+) -> None:
     run = store.create("read-scaling", {})
     with run.writer("ops", "a") as writer:
         writer.write(OPS)
@@ -56,10 +58,10 @@ def test_a_part_with_wrong_columns_is_named_with_them(store: RunStore, read: Cal
     frame.drop(columns=["block", "outcome"]).astype({"rows": "float64"}).to_parquet(file)
     with pytest.raises(RunUnreadable) as caught:
         read(run)
-    said = str(caught.value)
-    assert str(file) in said
-    assert re.search("block is missing.*outcome is missing", said)
-    assert re.search("rows.*double, not int32", said)
+    message = str(caught.value)
+    assert str(file) in message
+    assert re.search("block is missing.*outcome is missing", message)
+    assert re.search("rows.*double, not int32", message)
 
 
 @pytest.fixture
@@ -67,13 +69,13 @@ def store(tmp_path: Path) -> RunStore:
     return RunStore(tmp_path / "runs")
 
 
-def test_the_first_row_group_of_a_process_imports_nothing(tmp_path: Path) -> None:
-    """It is written in the middle of a load, where an import would be a stall of every user. Least of all pandas."""
+def test_writing_the_first_row_group_imports_no_modules(tmp_path: Path) -> None:
+    """The write happens under load, where an import (above all of pandas) would stall every user."""
     words = [sys.executable, "-c", FIRST_WRITE, str(tmp_path / "part.parquet")]
     assert subprocess.check_output(words, text=True, timeout=60).strip() == "[]"
 
 
-def test_a_run_is_found_by_id_by_part_by_path_and_as_latest(store: RunStore) -> None:
+def test_run_is_found_by_id_suffix_path_or_latest(store: RunStore) -> None:
     first = store.create("read-scaling", {"vus": 1})
     second = store.create("failover", {"vus": 2})
     for name in (first.id, first.path.name, first.path.name[-6:], first.path, "read-scaling/latest"):
@@ -83,12 +85,12 @@ def test_a_run_is_found_by_id_by_part_by_path_and_as_latest(store: RunStore) -> 
     assert (first.path.parent / "latest").resolve() == first.path
 
 
-def test_what_was_written_is_read_and_parts_are_joined(store: RunStore) -> None:
+def test_table_concatenates_all_written_parts(store: RunStore) -> None:
     run = store.create("read-scaling", {})
     for part in ("a", "b"):
         with run.writer("ops", part) as writer:
             writer.write(OPS)
-    assert len(run.table("ops")) == 4, "who makes a part reads it before its block has ended"
+    assert len(run.table("ops")) == 4, "the writer can read a part before its block has ended"
     run.mark("measured")
     frame = store.open(run.id).table("ops")
     assert list(frame["start_ns"]) == [10, 20, 10, 20]
@@ -98,10 +100,10 @@ def test_what_was_written_is_read_and_parts_are_joined(store: RunStore) -> None:
 
 
 @contextlib.contextmanager
-def no_room() -> Iterator[None]:
-    """No file may grow beyond 16 kB, which fails as a full disk does: with an OSError in the middle of a write.
+def full_disk() -> Iterator[None]:
+    """Limit files to 16 kB, so that a write fails midway with an OSError, as on a full disk.
 
-    No fixture: pytest itself writes, perhaps into a long file, before fixtures are undone.
+    This is not a fixture, because pytest may write to a large file before fixtures are torn down.
     """
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (16 * 1024, before[1]))
@@ -111,10 +113,10 @@ def no_room() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def test_a_part_that_cannot_be_written_says_why_every_time_and_leaves_nothing(tmp_path: Path) -> None:
+def test_failed_part_write_keeps_raising_and_leaves_no_file(tmp_path: Path) -> None:
     numbers = np.random.default_rng(1).integers(0, 2**60, 10_000)
     rows = {name: value * (len(numbers) // 2) for name, value in OPS.items()} | {"start_ns": numbers}
-    with no_room(), PartWriter(tmp_path / "ops" / "a.parquet", "ops") as writer:
+    with full_disk(), PartWriter(tmp_path / "ops" / "a.parquet", "ops") as writer:
         with pytest.raises(OSError, match="too large") as first:
             writer.write(rows)
         with pytest.raises(OSError, match="too large") as again:
@@ -145,7 +147,7 @@ def test_a_run_of_a_newer_labkit_is_refused(store: RunStore) -> None:
         store.open(run.id)
 
 
-def test_a_directory_that_is_no_run_is_refused(store: RunStore, tmp_path: Path) -> None:
+def test_directory_without_a_run_is_rejected(store: RunStore, tmp_path: Path) -> None:
     with pytest.raises(RunUnreadable, match="not a run"):
         store.open(tmp_path)
 
@@ -156,7 +158,7 @@ def test_numpy_values_become_plain_numbers(store: RunStore) -> None:
     assert isinstance(run, Run)
 
 
-def test_an_unknown_status_is_a_bug(store: RunStore) -> None:
+def test_unknown_status_raises_value_error(store: RunStore) -> None:
     with pytest.raises(ValueError, match="finished"):
         store.create("read-scaling", {}).mark("finished")
 

@@ -1,4 +1,4 @@
-"""What the report of streaming-replication looks like: panels that can be read, and an answer that counts."""
+"""The streaming-replication report: legible figures, and an answer with exact counts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ REPLICAS = ("pg2", "pg3")
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """A run as a busy machine makes it: rows become visible from 3 ms before to 300 ms after their commit."""
+    """A synthetic run of a busy machine: rows become visible from 3 ms before to 300 ms after their commit."""
     root: Path = tmp_path_factory.mktemp("streaming")
     made = RunStore(root).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
     rng = np.random.default_rng(1)
@@ -68,18 +68,18 @@ def sheet(request: pytest.FixtureRequest, run: Run) -> Sheet:
     return getattr(figures, request.param)(run)
 
 
-def test_each_replica_has_its_panel_and_none_is_empty(sheet: Sheet) -> None:
+def test_each_replica_has_a_nonempty_panel(sheet: Sheet) -> None:
     assert len(sheet.axes) == len(REPLICAS)
     for ax, node in zip(sheet.axes, REPLICAS, strict=True):
         assert node in ax.get_title(loc="left")
         assert len(ax.lines) >= 3
 
 
-def test_no_label_is_printed_over_another_nor_cut_off(sheet: Sheet) -> None:
+def test_labels_do_not_overlap_and_are_not_clipped(sheet: Sheet) -> None:
     check_legible(sheet)
 
 
-def test_lines_are_told_apart_by_colour_and_by_dashes(sheet: Sheet) -> None:
+def test_lines_differ_in_colour_and_dash_style(sheet: Sheet) -> None:
     lines = [line for line in sheet.axes[0].lines if not str(line.get_label()).startswith("_")]
     colours = [to_hex(line.get_color()) for line in lines]
     assert len(set(colours)) == len(lines)
@@ -87,8 +87,8 @@ def test_lines_are_told_apart_by_colour_and_by_dashes(sheet: Sheet) -> None:
     assert len({str(line.get_linestyle()) for line in lines}) >= 3
 
 
-def test_text_table_and_figure_of_own_writes_say_the_same(run: Run) -> None:
-    """The share at zero of the figure is the table's, and the answer's."""
+def test_answer_table_and_figure_agree_on_read_your_writes(run: Run) -> None:
+    """The plotted share at zero delay equals the share in the table and in the answer."""
     table, missed = findings.table(run), {row.label: row.value or 0 for row in answer(run).rows}
     for row in findings.differences(run).itertuples():
         panel = figures.visible(run).axes[REPLICAS.index(row.node)]
@@ -104,8 +104,8 @@ def test_text_table_and_figure_of_own_writes_say_the_same(run: Run) -> None:
     assert missed == dict.fromkeys(LEVELS, 0)
 
 
-def test_a_row_that_no_later_read_missed_was_found_at_once_however_late_its_first_answer(tmp_path: Path) -> None:
-    """remote_apply: half of the first answers come after the commit, as reads are made one after the other."""
+def test_row_counts_as_immediately_visible_if_no_read_after_commit_missed_it(tmp_path: Path) -> None:
+    """With remote_apply, half of the first successful reads return after the commit, since reads are sequential."""
     made = RunStore(tmp_path).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
     answered = np.linspace(-0.2, 0.3, 40)
     made.note(CommitLatencies(level="remote_apply", synchronous="pg2", latency_ms=[1.0] * 40, seconds=2.0))
@@ -122,7 +122,7 @@ def test_a_row_that_no_later_read_missed_was_found_at_once_however_late_its_firs
 
 @pytest.mark.parametrize(("commits", "missed"), [(2000, 1), (50, 2), (50, 50), (50, 0)])
 def test_rows_that_were_missed_are_counted_and_never_rounded_away(tmp_path: Path, commits: int, missed: int) -> None:
-    """Of a run that was cut off after its first level."""
+    """The run was interrupted after its first commit level."""
     made = RunStore(tmp_path).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
     made.note(CommitLatencies(level="local", synchronous="pg2", latency_ms=[1.0] * commits, seconds=2.0))
     assert answer(made).says.startswith("Unknown")
@@ -136,7 +136,7 @@ def test_rows_that_were_missed_are_counted_and_never_rounded_away(tmp_path: Path
     assert ("7 ms" in found.adds) == bool(missed)
 
 
-def test_the_answer_is_of_the_default_level_and_goes_on_to_the_long_read_and_the_slot(run: Run) -> None:
+def test_answer_covers_the_default_level_the_recovery_conflict_and_the_slot(run: Run) -> None:
     assert "synchronous_commit = on" in answer(run).says
     promise, read, slot = (asked.answer for asked in answer(run).next)
     assert "20 of 40 reads missed" in promise

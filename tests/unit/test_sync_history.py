@@ -1,4 +1,4 @@
-"""What a primary's log proves about the commits that no replica has."""
+"""Proving from a primary's log that commits waited for a synchronous replica."""
 
 import pytest
 
@@ -42,7 +42,7 @@ RESET = 'parameter "synchronous_standby_names" removed from configuration file, 
         ([START, SYNC, f"statement: SELECT 'LOG:  {names('')}'"], 55, True),
     ],
 )
-def test_a_commit_is_covered_only_since_the_setting_was_last_raised(messages, commit_second, proven):
+def test_commit_is_proven_synchronous_only_after_the_setting_was_last_raised(messages, commit_second, proven):
     assert is_proven(messages, commit_second) == proven
 
 
@@ -50,6 +50,6 @@ def test_raising_the_number_of_replicas_does_not_cover_earlier_commits():
     assert not is_proven([START, names("ANY 1 (pg2, pg3)"), SYNC, names("ANY 2 (pg2, pg3)")], 25, needed=2)
 
 
-def test_a_change_without_a_time_proves_nothing():
+def test_setting_change_without_a_timestamp_proves_nothing():
     log = f"{at(0)} LOG:  {START}\n{at(1)} LOG:  {SYNC}\nLOG:  {names('')}\nLOG:  {names('pg2')}"
     assert parse(log, ["pg2"], 1).why_unproven(parse_timestamp(at(59)), parse_timestamp(at(58)))

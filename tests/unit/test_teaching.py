@@ -1,4 +1,4 @@
-"""What docs/teaching.md tells those who grade does what it says."""
+"""The grading scripts in docs/teaching.md work as documented."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LABKIT = '#!/bin/sh\ncat "$ANSWERS/$(basename "${LABKIT_DATA%/labkit}")"\n'
 
 
 def documented(first: str) -> str:
-    """The block of the page that begins with that line."""
+    """Return the code block of docs/teaching.md that begins with the given line."""
     page = (paths.docs() / "teaching.md").read_text(encoding="utf-8")
     found = re.search(rf"^    {first}\n(?:    .*\n|\n)+", page, re.MULTILINE)
     assert found, first
@@ -28,7 +28,7 @@ def documented(first: str) -> str:
 
 
 def graded(cell: str) -> object:
-    """The value of the last line, as nbgrader takes it."""
+    """Run a cell and return the value of its last line, as nbgrader does."""
     *before, last = ast.parse(cell).body
     assert isinstance(last, ast.Expr)
     names: dict[str, object] = {}
@@ -36,7 +36,7 @@ def graded(cell: str) -> object:
     return eval(compile(ast.Expression(last.value), "cell", "eval"), names)
 
 
-def test_each_student_is_graded_by_what_was_judged_of_them(
+def test_documented_grading_scripts_score_each_student(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Ann has solved the exercise, Bob has not, and Cem has no cluster."""

@@ -1,4 +1,4 @@
-"""Thresholds and labels, on runs whose truths are known."""
+"""Thresholds and labels, on synthetic runs with known values."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
 
 
-def said(found: ThresholdReport) -> list[str]:
+def verdicts_of(found: ThresholdReport) -> list[str]:
     return [row.verdict for row in found.rows]
 
 
@@ -49,19 +49,19 @@ def said(found: ThresholdReport) -> list[str]:
         ("errors == 0 %", 0, "value"),
     ],
 )
-def test_a_threshold_is_read_as_people_write_it(text: str, limit: float, of: str) -> None:
+def test_threshold_parser_accepts_common_notations(text: str, limit: float, of: str) -> None:
     (found,), _ = parser.parse_thresholds([text])
     assert (found.limit, found.of) == (pytest.approx(limit), of)
 
 
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(st.lists(st.sampled_from([*"<>=+-%:,.e01 ", "p", "p99", "errors", "lost", "ms", "1e999", "٣"]), max_size=8))
-def test_any_text_is_a_threshold_or_has_one_problem(parts: list[str]) -> None:
+def test_any_text_yields_one_threshold_or_one_problem(parts: list[str]) -> None:
     found, problems = parser.parse_thresholds(["".join(parts)])
     assert len(found) + len(problems) == 1
 
 
-def test_all_that_is_wrong_is_said_before_anything_starts(tmp_path: Path) -> None:
+def test_all_threshold_problems_are_reported_before_the_run_starts(tmp_path: Path) -> None:
     bad = ["p99 < 10 %", "p99 < 1,5 ms", "errors < 0.01", "lost = 0", "replica: p50 < 1", "primary: p50 < +1 %", "p99"]
     words = [word for text in bad for word in ("--expect", text)]
     done = invoke("run", "read-scaling", *words, "--expect", "p99 < 5 ms", "--label", "latest")
@@ -73,12 +73,12 @@ def test_all_that_is_wrong_is_said_before_anything_starts(tmp_path: Path) -> Non
     assert not (tmp_path / "runs").exists()
 
 
-def test_the_range_decides_and_ci_is_told(make_run: MakeRun, tmp_path: Path) -> None:
+def test_verdicts_follow_the_interval_and_set_exit_code_and_junit_report(make_run: MakeRun, tmp_path: Path) -> None:
     with labels.label_new_runs("<b> & co"):
         run = make_run(workloads=ONE, rates={REPLICAS: 1500})
     p50 = run.table()["p50_ms"][0]
     texts = ["replicas: requests/s > +20 %", f"primary: p50 < {p50:.3f} ms", "primary: requests/s > 1200"]
-    assert said(labkit.expect(run, *texts)) == ["held", "cannot tell", "broken"]
+    assert verdicts_of(labkit.expect(run, *texts)) == ["held", "cannot tell", "broken"]
     assert labkit.expect(run, *texts[:2])
     assert not labkit.expect(run, *texts[:2], strict=True)
     file = tmp_path / "new" / "junit.xml"
@@ -97,7 +97,7 @@ def test_the_range_decides_and_ci_is_told(make_run: MakeRun, tmp_path: Path) -> 
         labkit.run("read-scaling", run_id=run.id, expect=texts)
 
 
-def test_a_threshold_on_errors_replaces_the_limit_of_one_percent_and_nothing_else(make_run: MakeRun) -> None:
+def test_error_threshold_overrides_only_the_default_error_limit(make_run: MakeRun) -> None:
     run = make_run(workloads=ONE, failures={REPLICAS: 60})
     assert run.answer.problems
     done = invoke("report", run.id, "--no-report", "--expect", "errors < 5 %", "--strict")
@@ -106,13 +106,13 @@ def test_a_threshold_on_errors_replaces_the_limit_of_one_percent_and_nothing_els
     assert "Passed: 2 held" in render_page(
         {"cells": [], "metadata": {}}, FrontMatter(judged=labkit.expect(run, "errors < 5 %"))
     )
-    assert said(labkit.expect(run, "replicas: errors < 2 %")) == ["broken"]
+    assert verdicts_of(labkit.expect(run, "replicas: errors < 2 %")) == ["broken"]
     assert not labkit.expect(run, "primary: errors < 5 %")
-    assert said(labkit.expect(run, "replicas: p99 < 1 s")) == ["cannot tell"]
+    assert verdicts_of(labkit.expect(run, "replicas: p99 < 1 s")) == ["cannot tell"]
     assert not labkit.expect(make_run(workloads=ONE, wrong=1), "errors < 5 %")
 
 
-def test_labels_name_the_sides_and_a_regression_is_stopped(make_run: MakeRun) -> None:
+def test_comparison_by_label_fails_on_a_regression(make_run: MakeRun) -> None:
     def runs(label: str, rate: float, server: ServerConfiguration) -> list[Run]:
         with labels.label_new_runs(label):
             made = [make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0, rate=rate, seed=n) for n in range(3)]
@@ -131,25 +131,25 @@ def test_labels_name_the_sides_and_a_regression_is_stopped(make_run: MakeRun) ->
     printed = " ".join(done.stdout.split())
     assert "“main” has 50 % lower throughput" in printed
     assert "index by_day (orders (day) → none), work_mem (64MB → 4MB)" in printed
-    # One run a side shows what is larger than the noise between runs, and no more.
-    assert said(labkit.expect(new[0], "requests/s > -5 %", against=old[0])) == ["broken"]
-    assert said(labkit.expect(old[1], "requests/s > -5 %", against=old[0])) == ["cannot tell"]
+    # With one run per side, only a change larger than the noise between runs is significant.
+    assert verdicts_of(labkit.expect(new[0], "requests/s > -5 %", against=old[0])) == ["broken"]
+    assert verdicts_of(labkit.expect(old[1], "requests/s > -5 %", against=old[0])) == ["cannot tell"]
     full = invoke("compare", old[0].id, new[0].id, "--expect", "requests/s > -5 %", "--no-report", "--full").stdout
     assert "“main” breaks requests/s > -5 %. That assumes 10 %" in " ".join(full.split())
-    assert not {"Cannot", "A", "B"} & set(full.split())
+    assert not {"Inconclusive", "Inconclusive.", "A", "B"} & set(full.split())
     with pytest.raises(BadInput, match="named twice"):
         labkit.expect(old[0], "requests/s > -5 %", against=old[0])
 
 
-def test_a_label_hides_neither_its_newest_run_nor_another_one(make_run: MakeRun) -> None:
+def test_label_resolves_to_its_newest_run_and_cannot_shadow_a_run_id(make_run: MakeRun) -> None:
     with labels.label_new_runs("main"):
         old, _ = (make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0, rate=rate) for rate in (2000, 500))
-    assert said(labkit.expect("main", "requests/s > 900")) == ["broken"]
+    assert verdicts_of(labkit.expect("main", "requests/s > 900")) == ["broken"]
     assert labels.find_problems(old.id)
     assert labels.find_problems(old.id[-6:])
 
 
-def test_no_other_run_is_judged_in_the_place_of_one_that_is_missing(make_run: MakeRun) -> None:
+def test_thresholds_never_fall_back_to_a_sample_or_a_partial_id(make_run: MakeRun) -> None:
     sample = sample_of("durability-matrix")
     for name in ("latest", "durability-matrix/latest", sample.id[-5:], sample.id[-3:]):
         done = invoke("report", name, "--no-report", "--expect", "outage < 10 min")
@@ -163,7 +163,7 @@ def test_no_other_run_is_judged_in_the_place_of_one_that_is_missing(make_run: Ma
         labkit.run("read-scaling", run_id=run.id[-5:], expect="p50 < 1 min")
 
 
-def test_an_edited_script_and_another_version_are_named_and_no_default_is_guessed(make_run: MakeRun) -> None:
+def test_comparison_lists_script_version_and_setting_changes_without_guessing_defaults(make_run: MakeRun) -> None:
     old, new = (make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0) for _ in range(2))
     tuned = {
         "effective_io_concurrency": NonDefaultSetting(value="16", default="1")
@@ -180,25 +180,33 @@ def test_an_edited_script_and_another_version_are_named_and_no_default_is_guesse
     ]
 
 
-def test_a_side_that_other_programs_slowed_down_is_not_blamed(make_run: MakeRun) -> None:
+def test_slowdown_caused_by_other_programs_is_inconclusive(make_run: MakeRun) -> None:
     busy = HostCpu(cores=2, servers={}, generator=0.5, lab=0.0, kernel=0.0, others=1.5, idle=0.0, stolen=0.0)
     quiet, slowed = (
         make_run(workloads=ONE, arms=ARMS[:1]),
         make_run(workloads=ONE, arms=ARMS[:1], rate=400, host_cpu=busy),
     )
-    assert said(labkit.expect(slowed, "requests/s > -5 %", against=quiet)) == ["cannot tell"]
-    assert said(labkit.expect(slowed, "requests/s > -90 %", against=quiet)) == ["held"]
+    assert verdicts_of(labkit.expect(slowed, "requests/s > -5 %", against=quiet)) == ["cannot tell"]
+    assert verdicts_of(labkit.expect(slowed, "requests/s > -90 %", against=quiet)) == ["held"]
 
 
-def test_failovers_are_held_against_lost_rows_and_outages() -> None:
+def test_failover_thresholds_check_lost_rows_and_outage() -> None:
     run = sample_of("durability-matrix")
     safe, unsafe = "ANY 1, on, kill-all-behind", "async, on, kill-all-behind"
     texts = [f"{safe}: lost = 0", f"{unsafe}: lost = 0", f"{safe}: losing < 5 %", f"{unsafe}: losing < 5 %"]
     texts += [f"{safe}: outage < 1 min", f"{safe}: outage < 1 ms", f"{safe}: mean outage < 1 min"]
-    assert said(labkit.expect(run, *texts)) == ["held", "broken", "cannot tell", "broken", "held", "broken", "held"]
+    assert verdicts_of(labkit.expect(run, *texts)) == [
+        "held",
+        "broken",
+        "cannot tell",
+        "broken",
+        "held",
+        "broken",
+        "held",
+    ]
 
 
-def test_a_limit_at_the_true_figure_seldom_gets_a_verdict() -> None:
+def test_threshold_at_the_true_value_rarely_gets_a_verdict() -> None:
     rng = np.random.default_rng(2)
     for case in verdicts.cases():
         if case.noise in ("rounds scatter by 10 %", "runs scatter by 10 %", "one at a time"):

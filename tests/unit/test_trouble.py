@@ -1,4 +1,4 @@
-"""What a failure meant for reads, judged from requests whose truth is known."""
+"""The impact of a fault on reads, measured on synthetic requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TROUBLE, BACK, END = 1000 * MS, 3000 * MS, 6000 * MS
 def reads(
     failing: tuple[int, int] = (0, 0), hanging: tuple[int, int] = (0, 0), away: tuple[int, int] = (0, 0)
 ) -> RouteRequests:
-    """A request every 10 ms for 6 s, by two nodes in turn; spans in ms, of what fails, hangs, goes to the other."""
+    """Build 6 s of round-robin requests, 10 ms apart, that fail, hang or avoid one node in these spans (ms)."""
     asked = np.arange(0, 6000, 10)
 
     def during(span: tuple[int, int]) -> np.ndarray:  # type: ignore[type-arg]
@@ -26,14 +26,14 @@ def reads(
     return RouteRequests(asked * MS, latency, ~during(failing), (np.arange(len(asked)) % 2 == 0) & ~during(away))
 
 
-def test_nothing_happened() -> None:
+def test_fault_free_requests_show_no_impact() -> None:
     found = measure_impact(reads(), TROUBLE, BACK, END, replicas=2)
     assert (found.requests, found.errors, found.hanging, found.bad_s, found.even_s) == (500, 0, 0, 0.0, 0.0)
     assert found.misled is None
 
 
 @given(begin=st.integers(100, 250), tenths=st.integers(1, 20))
-def test_bad_seconds_are_those_in_which_a_request_failed_or_hung(begin: int, tenths: int) -> None:
+def test_bad_seconds_cover_failed_and_hanging_requests(begin: int, tenths: int) -> None:
     span = (10 * begin, 10 * begin + 100 * tenths)
     failed = measure_impact(reads(failing=span), TROUBLE, None, END, replicas=2)
     hung = measure_impact(reads(hanging=span), TROUBLE, None, END, replicas=2)
@@ -44,13 +44,13 @@ def test_bad_seconds_are_those_in_which_a_request_failed_or_hung(begin: int, ten
     assert failed.even_s is None
 
 
-def test_the_load_is_even_again_once_the_node_has_its_share() -> None:
+def test_load_is_rebalanced_once_the_node_regains_its_share() -> None:
     found = measure_impact(reads(away=(1000, 4000)), TROUBLE, BACK, END, replicas=2)
     assert found.even_s == pytest.approx(0.8, abs=0.11)  # half a share, in half a second that ends at 4.25 s
     never = measure_impact(reads(away=(1000, 6000)), TROUBLE, BACK, END, replicas=2)
     assert never.even_s is None
 
 
-def test_answers_count_as_misled_only_while_the_node_should_give_none() -> None:
+def test_responses_count_as_misrouted_only_while_the_node_is_ineligible() -> None:
     found = measure_impact(reads(away=(2000, 6000)), TROUBLE, BACK, END, replicas=2, wrong_ns=(TROUBLE, 3000 * MS))
     assert found.misled == pytest.approx(0.25)

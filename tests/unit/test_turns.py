@@ -1,4 +1,4 @@
-"""Requests that take turns for a connection."""
+"""The FIFO semaphore on which requests wait for a connection."""
 
 from __future__ import annotations
 
@@ -9,58 +9,58 @@ import pytest
 from labkit.loadgen.service.pool import FifoSemaphore
 
 
-async def waiting(turns: FifoSemaphore, names: str, had: list[str]) -> list[asyncio.Task[None]]:
-    """A task for each name, in this order, that notes its turn."""
+async def start_waiters(semaphore: FifoSemaphore, names: str, served: list[str]) -> list[asyncio.Task[None]]:
+    """Start one task per name, in order; each records its name once it acquires the semaphore."""
 
     async def wait(name: str) -> None:
-        await turns.acquire()
-        had.append(name)
+        await semaphore.acquire()
+        served.append(name)
 
     tasks = [asyncio.create_task(wait(name)) for name in names]
     await asyncio.sleep(0)
     return tasks
 
 
-def test_first_come_first_served_and_newcomers_wait() -> None:
-    async def story() -> list[str]:
-        turns, had = FifoSemaphore(2, 60), list[str]()
-        early = await waiting(turns, "abcd", had)
-        assert had == ["a", "b"]
-        turns.release()  # c has its turn, but has not run yet
-        late = await waiting(turns, "e", had)
+def test_waiters_are_served_in_order_and_newcomers_queue_behind_them() -> None:
+    async def scenario() -> list[str]:
+        semaphore, served = FifoSemaphore(2, 60), list[str]()
+        early = await start_waiters(semaphore, "abcd", served)
+        assert served == ["a", "b"]
+        semaphore.release()  # c has its turn, but has not run yet
+        late = await start_waiters(semaphore, "e", served)
         for _ in "de":
-            turns.release()
+            semaphore.release()
         await asyncio.gather(*early, *late)
-        return had
+        return served
 
-    assert asyncio.run(story()) == ["a", "b", "c", "d", "e"]
+    assert asyncio.run(scenario()) == ["a", "b", "c", "d", "e"]
 
 
-def test_who_waits_too_long_is_told_so_and_leaves_its_place() -> None:
-    async def story() -> None:
-        turns = FifoSemaphore(1, 0.01)
-        await turns.acquire()
+def test_timed_out_waiter_raises_and_leaves_the_queue() -> None:
+    async def scenario() -> None:
+        semaphore = FifoSemaphore(1, 0.01)
+        await semaphore.acquire()
         with pytest.raises(TimeoutError):
-            await turns.acquire()
-        turns.release()
-        await turns.acquire()
+            await semaphore.acquire()
+        semaphore.release()
+        await semaphore.acquire()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("has_its_turn", [False, True])
-def test_who_gives_up_leaves_its_turn_to_the_next(has_its_turn: bool) -> None:
-    async def story() -> None:
-        turns, had = FifoSemaphore(1, 60), list[str]()
-        await turns.acquire()
-        first, second = await waiting(turns, "ab", had)
+def test_cancelled_waiter_passes_its_turn_to_the_next(has_its_turn: bool) -> None:
+    async def scenario() -> None:
+        semaphore, served = FifoSemaphore(1, 60), list[str]()
+        await semaphore.acquire()
+        first, second = await start_waiters(semaphore, "ab", served)
         if has_its_turn:
-            turns.release()
+            semaphore.release()
         first.cancel()
         await asyncio.gather(first, return_exceptions=True)
         if not has_its_turn:
-            turns.release()
+            semaphore.release()
         await asyncio.wait_for(second, 10)
-        assert had == ["b"]
+        assert served == ["b"]
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -1,4 +1,4 @@
-"""The programs of users pass both type checkers at their strictest."""
+"""Example user programs pass both type checkers in strict mode."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def check(folder: Path, *words: str | Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_mypy() -> None:
-    """In the checkout, whose settings are strict, and whose cache `make check` has filled."""
+def test_user_programs_pass_strict_mypy() -> None:
+    """Run in the checkout, which has strict settings and the cache that `make check` filled."""
     check(paths.home(), "mypy", PROGRAMS)
 
 
-def test_pyright(tmp_path: Path) -> None:
-    """Outside the checkout: to pyright, labkit is then a library, of which only the public names may be used."""
+def test_user_programs_pass_strict_pyright(tmp_path: Path) -> None:
+    """Run outside the checkout, so that pyright treats labkit as a library and allows only public names."""
     shutil.copytree(PROGRAMS, tmp_path, dirs_exist_ok=True)
     settings = {"typeCheckingMode": "strict", "reportUnnecessaryTypeIgnoreComment": "error"}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings), encoding="utf-8")

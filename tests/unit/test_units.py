@@ -1,4 +1,4 @@
-"""Numbers as words: one is one, halves are halves, thousands are apart."""
+"""Number formatting: plurals, significant digits and thousands separators."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from labkit.analysis.formatting import percent
     ("value", "text"),
     [(0, "0 rows"), (1, "1 row"), (1.0, "1 row"), (2, "2 rows"), (6.5, "6.5 rows"), (1719, "1,719 rows")],
 )
-def test_what_is_counted_has_its_noun_in_the_right_number(value: float, text: str) -> None:
+def test_count_pluralizes_its_noun(value: float, text: str) -> None:
     assert units.count(value, "row") == text
 
 
-def test_a_noun_may_carry_its_verb() -> None:
+def test_count_accepts_an_explicit_plural_phrase() -> None:
     assert units.count(1, "answer was wrong", "answers were wrong") == "1 answer was wrong"
     assert units.count(3, "answer was wrong", "answers were wrong") == "3 answers were wrong"
 
@@ -38,12 +38,12 @@ def test_a_noun_may_carry_its_verb() -> None:
         (float("nan"), "–"),
     ],
 )
-def test_what_is_measured_has_three_digits(value: float | None, text: str) -> None:
+def test_number_is_formatted_to_three_significant_digits(value: float | None, text: str) -> None:
     assert units.number(value) == text
 
 
 @pytest.mark.parametrize(
     ("share", "text"), [(0.63, "+63.0 %"), (1.5792, "+157.9 %"), (-0.0001, "+0.0 %"), (-0.066, "−6.6 %")]
 )
-def test_percentages_have_one_decimal_whatever_their_size(share: float, text: str) -> None:
+def test_percentages_always_have_one_decimal(share: float, text: str) -> None:
     assert percent(share) == text

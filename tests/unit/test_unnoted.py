@@ -1,4 +1,4 @@
-"""Evidence that run.json does not note, or notes otherwise: named, never read into figures, without a verdict."""
+"""Files that run.json does not list, or lists with another digest, are reported and yield no figure or verdict."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ from labkit.results.store import Run, RunStore, read_run
 PROMOTED = "survivors/block-00000-promoted.parquet"
 
 
-def test_a_stray_copy_of_a_part_is_named_and_counts_nothing_twice(tmp_path: Path) -> None:
+def test_unlisted_part_is_reported_and_not_counted_as_duplicates(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     stray = run.path / "survivors" / "block-00000-promoted-1.parquet"
     shutil.copy(run.path / PROMOTED, stray)
     (problem,) = completeness.find_problems(read_run(run.path))
-    assert problem.startswith(f"{stray} is not noted")
+    assert problem.startswith(f"{stray} is not listed")
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
     assert f"no verdict, {problem}" in done.stdout
@@ -46,14 +46,14 @@ def test_a_stray_copy_of_a_part_is_named_and_counts_nothing_twice(tmp_path: Path
 
 
 @pytest.mark.parametrize("name", ["load-1", "block-00000", "block-00000-1", "mine"])
-def test_a_stray_copy_of_requests_changes_no_conclusion(name: str, tmp_path: Path) -> None:
+def test_unlisted_requests_part_raises_run_damaged(name: str, tmp_path: Path) -> None:
     run = build(tmp_path, Recipe(rounds=1, rate=200))
     shutil.copy(run.path / "ops" / "load.parquet", run.path / "ops" / f"{name}.parquet")
-    with pytest.raises(RunDamaged, match=f"{name}.parquet .*not noted"):
+    with pytest.raises(RunDamaged, match=f"{name}.parquet .*not listed"):
         frames.headline(read_run(run.path))
 
 
-def test_what_was_put_into_a_run_is_not_noted_later_as_if_it_were_recorded(tmp_path: Path) -> None:
+def test_saving_a_run_again_does_not_adopt_an_unlisted_part(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     stray = run.path / "survivors" / "block-00000-promoted-1.parquet"
     shutil.copy(run.path / PROMOTED, stray)
@@ -61,10 +61,10 @@ def test_what_was_put_into_a_run_is_not_noted_later_as_if_it_were_recorded(tmp_p
     again.note_block(a_trial(mode="ANY 1"))
     again.mark("complete")
     (error,) = read_run(run.path).damaged()
-    assert error.reason.startswith(f"{stray} is not noted")
+    assert error.reason.startswith(f"{stray} is not listed")
 
 
-def test_a_part_whose_digest_was_taken_out_of_run_json_is_not_judged(tmp_path: Path) -> None:
+def test_part_whose_digest_was_removed_from_run_json_is_not_audited(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     keys = np.arange(3, dtype=np.int64)
     (run.path / PROMOTED).unlink()
@@ -77,22 +77,22 @@ def test_a_part_whose_digest_was_taken_out_of_run_json_is_not_judged(tmp_path: P
         assert done.exit_code == 1
         assert f"{run.path / 'run.json'} is not what" in done.stderr
     edit(run, without=("seal",))
-    with pytest.raises(RunDamaged, match=f"{PROMOTED} .*not noted"):
+    with pytest.raises(RunDamaged, match=f"{PROMOTED} .*not listed"):
         audit.audit_run(read_run(run.path), 0)
 
 
-def test_a_verdict_that_was_edited_in_run_json_is_not_told(tmp_path: Path) -> None:
+def test_verdict_edited_in_run_json_is_rejected(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     edit(run)
-    assert read_run(run.path).blocks == run.blocks, "however it is laid out"
+    assert read_run(run.path).blocks == run.blocks, "reformatting run.json is harmless"
     edit(run, lambda content: content["blocks"][0].update(verdict="false", reason="1 lost"))
     with pytest.raises(RunDamaged):
         read_run(run.path)
     assert invoke("report", str(run.path)).exit_code == 1
 
 
-def cut_off_in_the_second_block(root: Path) -> Run:
-    """As a lab leaves it that was killed when it had written of two trials, and finished one."""
+def interrupted_in_second_block(root: Path) -> Run:
+    """Build a run that was killed after writing the parts of two trials and finishing only the first."""
     run = RunStore(root).create("durability-matrix", DurabilityMatrix().as_dict(), planned={"ANY 1/on kill": 2})
     for number in (0, 1):
         keys = np.arange(3, dtype=np.int64) + 10 * number
@@ -106,11 +106,11 @@ def cut_off_in_the_second_block(root: Path) -> Run:
     return read_run(run.path)
 
 
-def test_of_a_block_that_did_not_end_nothing_is_read_and_that_is_said(tmp_path: Path) -> None:
-    run = cut_off_in_the_second_block(tmp_path)
+def test_parts_of_an_unfinished_block_are_reported_and_not_read(tmp_path: Path) -> None:
+    run = interrupted_in_second_block(tmp_path)
     assert run.table("survivors")["key"].tolist() == [0, 1, 2]
     assert audit.audit_run(run, 0).verdict == "true"
-    with pytest.raises(RunDamaged, match=r"00001-promoted.parquet .*not noted.*not end"):
+    with pytest.raises(RunDamaged, match=r"00001-promoted.parquet .*not listed.*not end"):
         run.table("survivors", block=1)
     killed, missing, unread = completeness.find_problems(run)
     assert re.search("not finish.*killed", killed)
@@ -119,28 +119,28 @@ def test_of_a_block_that_did_not_end_nothing_is_read_and_that_is_said(tmp_path: 
     with run.driven():
         running = read_run(run.path)
         assert running.table("survivors")["key"].tolist() == [0, 1, 2]
-        assert not any("not noted" in problem for problem in completeness.find_problems(running)), "it may end yet"
+        assert not any("not listed" in problem for problem in completeness.find_problems(running)), "still running"
     run.drop_unfinished()
     assert not run.has("survivors", 1)
 
 
-def test_the_terminal_names_what_is_missing_of_a_matrix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = cut_off_in_the_second_block(tmp_path / "runs")
+def test_cli_reports_the_missing_blocks_of_a_matrix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = interrupted_in_second_block(tmp_path / "runs")
     document = new_notebook(cells=[new_markdown_cell("# What is lost?")])
     nbformat.write(document, tmp_path / "executed.ipynb")
     drawn = report.ExecutedNotebook(document, tmp_path / "executed.ipynb", run)
     monkeypatch.setattr(report, "execute", lambda *_: drawn)
     missing = "Not valid: 1 of 2 planned blocks is missing: ANY 1/on kill (1 of 2)."
-    told = invoke("report", str(run.path))
-    assert told.exit_code == 1
-    assert told.stdout.count(missing) == 1
-    assert re.search("Not valid.*not finish.*process", told.stdout.splitlines()[1])
+    reported = invoke("report", str(run.path))
+    assert reported.exit_code == 1
+    assert reported.stdout.count(missing) == 1
+    assert re.search("Not valid.*not finish.*process", reported.stdout.splitlines()[1])
     judged = invoke("audit", str(run.path))
     assert judged.exit_code == 1
     assert re.search("trial 0.*passed", judged.stdout)
     assert missing in judged.stderr
     alone = invoke("audit", str(run.path), "--block", "0")
-    assert (alone.exit_code, alone.stderr) == (0, ""), "that trial is whole"
+    assert (alone.exit_code, alone.stderr) == (0, ""), "trial 0 is complete"
 
 
 def with_events(root: Path) -> Run:
@@ -154,7 +154,7 @@ def with_events(root: Path) -> Run:
 
 
 @pytest.mark.parametrize("what", ["a line less", "another line", "the last line cut off", "one more line", "no file"])
-def test_events_that_are_not_those_that_were_recorded_are_named(what: str, tmp_path: Path) -> None:
+def test_modified_events_file_is_reported_as_damaged(what: str, tmp_path: Path) -> None:
     run = with_events(tmp_path)
     assert [stall.from_ns for stall in read_run(run.path).events_of(Stall)] == [1, 2, 3]
     assert completeness.find_problems(run) == []
@@ -183,41 +183,41 @@ def test_events_that_are_not_those_that_were_recorded_are_named(what: str, tmp_p
     assert len(completeness.find_problems(read_run(run.path))) == 1, "no digest is taken of what was damaged before"
 
 
-def test_a_complete_run_of_before_whose_events_are_gone_was_not_cut_off(tmp_path: Path) -> None:
+def test_complete_old_run_without_events_is_damaged_rather_than_interrupted(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("streaming-replication", {})
-    with pytest.raises(RunUnreadable, match=r"cut off.*'node'"):
+    with pytest.raises(RunUnreadable, match=r"interrupted.*'node'"):
         streaming.require_events(run, NodeSnapshot)
     run.mark("complete")
-    run.record.events = None  # it carries no digest of them
+    run.record.events = None  # older runs have no digest of their events
     with pytest.raises(RunDamaged, match=r"complete.*events.jsonl.*'node'") as error:
         streaming.require_events(run, NodeSnapshot)
     assert error.value.exit_code == 1
 
 
-def test_events_of_a_run_that_was_killed_are_known_as_far_as_its_last_block(tmp_path: Path) -> None:
+def test_events_of_a_killed_run_are_verified_up_to_its_last_block(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("failover", {})
     run.note(Stall(node="pg1", from_ns=1, to_ns=2))
     run.note_block(a_trial())
     run.note(Stall(node="pg1", from_ns=2, to_ns=3))
     killed = read_run(run.path)
-    assert [stall.from_ns for stall in killed.events_of(Stall)] == [1, 2], "what came after it is read as well"
+    assert [stall.from_ns for stall in killed.events_of(Stall)] == [1, 2], "later events are read as well"
     file = run.path / "events.jsonl"
     file.write_bytes(file.read_bytes().splitlines(keepends=True)[1])
     with pytest.raises(RunDamaged, match=r"events.jsonl .*sha256"):
         killed.events()
 
 
-def test_rows_that_were_read_back_and_are_not_kept_are_no_zero(tmp_path: Path) -> None:
+def test_deleted_readback_rows_give_an_unknown_verdict_rather_than_zero_loss(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     shutil.rmtree(run.path / "survivors")
     row = findings.headline(run).loc[0]
     assert row["verdict"] == "unknown"
     assert [row[name] for name in ("acknowledged", "lost", "recovered", "gone")] == [None] * 4
     assert "not kept" in audit.audit_run(run, 0).reason
-    assert findings.written(run).loc["acknowledged", "rows"] == f"{ROWS:,}", "what the ledger holds is known"
+    assert findings.written(run).loc["acknowledged", "rows"] == f"{ROWS:,}", "the ledger is still available"
 
 
-def test_a_run_with_nothing_but_a_load_that_was_cut_off_in_its_warm_up_has_no_page(tmp_path: Path) -> None:
+def test_run_interrupted_during_its_first_warm_up_gets_no_report(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {}, planned={"get-user, primary-only": 2})
     run.note_block(a_load(interrupted=True, warm_until_ns=10**9))
     run.mark("failed", "interrupted by SIGTERM")
@@ -228,7 +228,7 @@ def test_a_run_with_nothing_but_a_load_that_was_cut_off_in_its_warm_up_has_no_pa
     assert (run.summary().valid, run.page.exists()) == (False, False)
 
 
-def test_conditions_say_what_carries_a_checksum(tmp_path: Path) -> None:
+def test_conditions_table_lists_the_checksummed_files(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     assert tables.conditions(run).loc["checksums", "value"] == "of 3 files, events.jsonl and run.json"
     edit(run, without=("events", "seal"))

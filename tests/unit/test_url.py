@@ -1,4 +1,4 @@
-"""URLs say what the connection string says, and show no password."""
+"""Connection URLs preserve every connection parameter and hide passwords in their repr."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from labkit.clusters.url import Url
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "/run/Sockets"])
-def test_libpq_and_django_get_what_was_given(host: str) -> None:
+def test_url_round_trips_to_libpq_and_django_and_hides_the_password(host: str) -> None:
     given = {"host": host, "port": "5", "user": "a b", "password": "s3cr:@/%t", "dbname": "d/b", "options": "-c a=b"}
     url = Url.of(given)
     assert conninfo_to_dict(url) == given
@@ -20,7 +20,7 @@ def test_libpq_and_django_get_what_was_given(host: str) -> None:
     assert "s3cr" not in repr([url, url.sqlalchemy(), entry])
 
 
-def test_an_attached_server_keeps_its_owners_options() -> None:
+def test_attached_server_url_keeps_its_connection_options() -> None:
     url = AttachedNode("pg1", "host=127.0.0.1 dbname=shop sslmode=require sslpassword=s3cret").url
     assert conninfo_to_dict(url).items() >= {"dbname": "shop", "sslmode": "require", "sslpassword": "s3cret"}.items()
     assert "s3cret" not in repr(url)

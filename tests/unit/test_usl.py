@@ -1,4 +1,4 @@
-"""The scalability law: parameters that made the points come back, and their intervals hold them."""
+"""The Universal Scalability Law: fits recover known parameters, and their intervals have the stated coverage."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ USERS = np.array([1, 2, 5, 10, 20, 50, 100, 200, 500, 1000], float)
 
 
 @given(lam=st.floats(100, 50_000), sigma=st.floats(0.001, 0.5), kappa=st.floats(1e-7, 1e-3))
-def test_points_of_the_law_give_its_parameters_back(lam: float, sigma: float, kappa: float) -> None:
+def test_fit_recovers_the_parameters_of_exact_points(lam: float, sigma: float, kappa: float) -> None:
     found = scalability_law.fit_usl(USERS.tolist(), scalability_law.usl_throughput(USERS, lam, sigma, kappa).tolist())
     assert found.lam == pytest.approx(lam, rel=0.02)
     assert found.throughput(USERS) == pytest.approx(scalability_law.usl_throughput(USERS, lam, sigma, kappa), rel=0.02)
@@ -31,14 +31,14 @@ def test_points_of_the_law_give_its_parameters_back(lam: float, sigma: float, ka
         assert found.knee == pytest.approx(math.sqrt((1 - found.sigma) / found.kappa))
 
 
-def test_a_block_in_which_nothing_was_answered_is_no_point() -> None:
+def test_fit_ignores_blocks_with_zero_throughput() -> None:
     points = scalability_law.usl_throughput(USERS, 1000, 0.05, 1e-5).tolist()
     assert scalability_law.fit_usl([*USERS, 5.0], [*points, 0.0]).lam == pytest.approx(
         scalability_law.fit_usl(USERS.tolist(), points).lam
     )
 
 
-def test_intervals_hold_the_truth_about_as_often_as_they_say() -> None:
+def test_parameter_intervals_have_nominal_coverage() -> None:
     rng = np.random.default_rng(3)
     users = np.repeat(USERS, 3)
     truth = {"lam": 3000.0, "sigma": 0.05, "kappa": 1e-5}
@@ -56,34 +56,34 @@ def test_intervals_hold_the_truth_about_as_often_as_they_say() -> None:
 
 
 @given(kappa=st.floats(0, 1e-2), sigma=st.floats(0.001, 0.9))
-def test_at_half_a_user_gets_half(kappa: float, sigma: float) -> None:
+def test_throughput_per_user_is_halved_at_the_half_point(kappa: float, sigma: float) -> None:
     found = a_fit(sigma, kappa)
     assert found.throughput([found.half])[0] / found.half == pytest.approx(500, rel=1e-6)
 
 
-def test_too_few_levels_are_refused() -> None:
+def test_fit_rejects_too_few_user_levels() -> None:
     with pytest.raises(ValueError, match=f"at least {scalability_law.MIN_USER_LEVELS} different"):
         scalability_law.fit_usl([1, 2, 3, 3], [1, 2, 3, 3])
 
 
 @pytest.mark.parametrize("scatter", [0.02, 0.05])
-def test_a_knee_is_told_only_where_throughput_was_seen_to_fall(scatter: float) -> None:
-    """Up to 64 users, a curve that becomes flat at once is nearest to a law that bends down."""
+def test_knee_is_reported_only_where_throughput_was_seen_to_fall(scatter: float) -> None:
+    """Up to 64 users, the best fit to a curve that flattens abruptly bends down, although the curve does not."""
     rng = np.random.default_rng(8)
     users = np.tile([1.0, 2, 4, 8, 16, 32, 64], 3)
     truths = {"flat": (users**-4 + 12.0**-4) ** -0.25, "falls": scalability_law.usl_throughput(users, 1.0, 0.02, 2e-3)}
-    told = dict.fromkeys(truths, 0)
+    knees = dict.fromkeys(truths, 0)
     for name, truth in truths.items():
         for _ in range(40):
             found = scalability_law.fit_usl(
                 users.tolist(), (1000 * truth * rng.normal(1, scatter, len(users))).tolist()
             )
-            told[name] += found.knee < 64
-    assert told["flat"] <= 3  # without a look at the rounds it was more than half of them
-    assert told["falls"] >= 36
+            knees[name] += found.knee < 64
+    assert knees["flat"] <= 3  # the fit alone found a knee in more than half
+    assert knees["falls"] >= 36
 
 
-def test_scatter_excuses_what_it_explains_and_not_more() -> None:
+def test_fit_tolerates_noise_but_not_a_systematic_misfit() -> None:
     rng = np.random.default_rng(7)
     users = np.repeat(USERS, 3)
     law = scalability_law.usl_throughput(users, 3000, 0.05, 1e-5)
@@ -96,7 +96,7 @@ def test_scatter_excuses_what_it_explains_and_not_more() -> None:
     ).fits
 
 
-def test_nodes_that_bring_all_of_their_own_add_up() -> None:
+def test_independent_nodes_extrapolate_linearly() -> None:
     found = scalability_law.extrapolate_nodes(1, [100.0, 100.02, 99.98], 2, [200.04, 200.0, 199.96], 8)
     assert isinstance(found, scalability_law.NodeExtrapolation)
     assert found.throughput == pytest.approx(100 * found.nodes, rel=1e-3)
@@ -105,13 +105,13 @@ def test_nodes_that_bring_all_of_their_own_add_up() -> None:
     assert (found.throughput < found.high).all()
 
 
-def test_nodes_that_share_a_machine_add_nothing() -> None:
+def test_nodes_sharing_a_machine_extrapolate_to_no_gain() -> None:
     found = scalability_law.extrapolate_nodes(1, [100.0, 120, 80], 2, [100.0, 121, 79.5], 8)
     assert isinstance(found, scalability_law.NodeExtrapolation)
     assert found.throughput == pytest.approx(np.full(8, found.throughput[0]), rel=0.02)
 
 
-def test_nothing_is_extrapolated_from_rates_that_follow_no_law() -> None:
+def test_extrapolation_is_refused_for_rates_that_do_not_fit_the_law() -> None:
     assert "the same" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [150.0, 153, 147], 8))
     assert "fewer than 3 rounds" in str(scalability_law.extrapolate_nodes(1, [100.0, 100.0], 2, [150.0, 150.0], 8))
     assert "less than 1" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [80.0, 81, 79], 8))

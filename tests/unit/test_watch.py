@@ -1,4 +1,4 @@
-"""Which replicas are fit to serve, from what they said last."""
+"""Which replicas are eligible to serve reads, given their last polled status."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SEEN = st.builds(NodeStatus, at_s=st.floats(0, 10), is_replica=st.booleans(), ls
 
 
 @given(seen=st.dictionaries(st.sampled_from(["pg1", *REPLICAS]), SEEN), limit=st.none() | st.integers(0, 50))
-def test_somebody_is_always_asked_and_the_unfit_only_where_nobody_is_fit(
+def test_ineligible_replicas_are_used_only_when_none_is_eligible(
     seen: dict[str, NodeStatus], limit: int | None
 ) -> None:
     found = eligible_replicas(seen, REPLICAS, now_s=10, silent_s=5, max_lag_bytes=limit)

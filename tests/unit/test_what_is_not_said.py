@@ -1,4 +1,4 @@
-"""What answers leave unsaid: knees of a law that does not fit, differences of too few rounds."""
+"""The answer of a concurrency sweep claims a knee or a decline only where the measurements support one."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from labkit.experiments.concurrency_sweep.answer import answer
 from labkit.results.store import Run
 
 STEEP = {1: 3000, 2: 6100, 5: 14_000, 10: 19_000, 20: 21_544, 50: 9000, 100: 7500, 200: 7000, 500: 6900}
-"""A peak and a fall to a third, as no law of this form has it."""
+"""A peak and a drop to a third, which the Universal Scalability Law cannot fit."""
 SMOOTH = {n: 3000 * n / (1 + 0.05 * (n - 1) + 2e-4 * n * (n - 1)) for n in STEEP}
 FLAT = {n: 3000 * n / (1 + 0.05 * (n - 1)) for n in STEEP}
 
 
 @pytest.fixture
 def measured(make_run: MakeRun, monkeypatch: pytest.MonkeyPatch) -> Callable[[dict[int, float]], Run]:
-    """A sweep whose rounds scatter by 2 % around these requests per second of a number of users, or 1.2 times them."""
+    """Build a sweep from requests/s by number of users, with 2 % noise; replicas are 1.2 times as fast."""
 
     def make(rates: dict[int, float]) -> Run:
         rng = np.random.default_rng(4)
@@ -45,13 +45,13 @@ def measured(make_run: MakeRun, monkeypatch: pytest.MonkeyPatch) -> Callable[[di
     return make
 
 
-def test_where_the_law_does_not_fit_only_what_was_measured_is_told(measured: Callable[..., Run]) -> None:
+def test_only_measured_values_are_reported_when_the_law_does_not_fit(measured: Callable[..., Run]) -> None:
     run = measured(STEEP)
-    said = answer(run)
-    assert said.rows[0].value == pytest.approx(STEEP[20], rel=0.05)
-    assert said.rows[0].remark == "with 20 users"
-    assert re.search("lower.*500 users", said.adds), "the rounds show a fall, but no law says from where on"
-    assert re.search("Not estimated.*not fit", said.next[-1].answer)
+    result = answer(run)
+    assert result.rows[0].value == pytest.approx(STEEP[20], rel=0.05)
+    assert result.rows[0].remark == "with 20 users"
+    assert re.search("lower.*500 users", result.adds), "the rounds show a fall, but no fit locates its start"
+    assert re.search("Not estimated.*not fit", result.next[-1].answer)
     table = sweep.scalability_table(run)["primary alone"]
     assert table["highest requests/s measured"].endswith("at 20 users")
     assert table["the law fits"] == "no"
@@ -63,14 +63,14 @@ def test_where_the_law_does_not_fit_only_what_was_measured_is_told(measured: Cal
     assert not [line for line in drawn.lines if line.get_marker() == "*"]
 
 
-def test_a_knee_is_told_beside_what_was_measured(measured: Callable[..., Run]) -> None:
+def test_knee_is_reported_and_plotted_when_the_law_fits(measured: Callable[..., Run]) -> None:
     run = measured(SMOOTH)
     knee = float(sweep.scalability(run)["knee"].iloc[0])
     assert knee == pytest.approx(np.sqrt(0.95 / 2e-4), rel=0.15)
-    said = answer(run)
-    assert "falls beyond" in said.adds
-    assert str(round(knee)) in said.adds
-    assert said.next[-1].answer.startswith("Not measured. Extrapolated, 8 nodes would give")
+    result = answer(run)
+    assert "falls beyond" in result.adds
+    assert str(round(knee)) in result.adds
+    assert result.next[-1].answer.startswith("Not measured. Extrapolated, 8 nodes would give")
     sheet = sweep_figures.sweep(sweep.levels(run), sweep.laws(run))
     drawn = sheet.axes[0]
     assert [line for line in drawn.lines if line.get_marker() == "*"]
@@ -81,7 +81,7 @@ def test_a_knee_is_told_beside_what_was_measured(measured: Callable[..., Run]) -
     assert all("star: its knee, " in label for label in labels)
 
 
-def test_a_cost_that_may_be_none_is_told_as_at_most(measured: Callable[..., Run]) -> None:
+def test_coherency_cost_that_may_be_zero_is_reported_as_an_upper_bound(measured: Callable[..., Run]) -> None:
     run = measured(FLAT)
     assert "falls" not in answer(run).heading
     table = sweep.scalability_table(run)["primary alone"]
@@ -89,22 +89,22 @@ def test_a_cost_that_may_be_none_is_told_as_at_most(measured: Callable[..., Run]
     assert table["κ, coherency"].startswith("at most")
 
 
-def test_a_curve_that_still_rises_is_not_said_to_be_flat(measured: Callable[..., Run]) -> None:
-    assert re.search("8 users.*more", answer(measured({n: 1000.0 * n for n in (1, 2, 4, 8)})).adds)
+def test_rising_curve_is_not_reported_as_flat(measured: Callable[..., Run]) -> None:
+    assert re.search("More than 8 users", answer(measured({n: 1000.0 * n for n in (1, 2, 4, 8)})).adds)
 
 
 @settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(gains=st.lists(st.floats(1.05, 2.0), min_size=4, max_size=7))
-def test_a_curve_that_never_falls_is_not_said_to_fall(measured: Callable[..., Run], gains: list[float]) -> None:
+def test_monotonic_curve_is_not_reported_as_falling(measured: Callable[..., Run], gains: list[float]) -> None:
     rates = {2**i: 1000 * float(gain) for i, gain in enumerate(np.cumprod(gains))}
     assert not re.search("falls|lower", answer(measured(rates)).heading)
 
 
-def test_a_fall_is_told_also_with_too_few_numbers_of_users_for_the_law(measured: Callable[..., Run]) -> None:
+def test_decline_is_reported_even_with_too_few_levels_for_a_fit(measured: Callable[..., Run]) -> None:
     assert re.search("lower.*500 users", answer(measured({1: 1000.0, 8: 5000.0, 500: 900.0})).adds)
-    assert answer(measured({1: 1000.0, 8: 5000.0, 500: 0.0})).adds.endswith("answered nothing.")
+    assert answer(measured({1: 1000.0, 8: 5000.0, 500: 0.0})).adds.endswith("served no requests.")
 
 
-def test_a_flat_curve_says_how_few_users_got_nearly_all(measured: Callable[..., Run]) -> None:
+def test_flat_curve_reports_the_users_needed_for_90_percent_of_peak(measured: Callable[..., Run]) -> None:
     flat = {1: 1000.0, 2: 2000.0, 4: 3990.0, 8: 4000.0, 16: 4100.0}
     assert answer(measured(flat)).adds == "It took 4 users to get 90 % of that."

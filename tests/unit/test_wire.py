@@ -1,4 +1,4 @@
-"""Answers that are read without libpq: only a whole plain one is taken, and it says what was sent."""
+"""Parsing responses without libpq: only a complete, plain result is accepted, and its values are exact."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ def ending(rows: int, state: bytes = b"I") -> list[bytes]:
     return [message(b"C", b"SELECT %d\0" % rows), message(b"Z", state)]
 
 
-def answer(rows: Rows, columns: int) -> list[bytes]:
+def response(rows: Rows, columns: int) -> list[bytes]:
     described = message(b"T", struct.pack(">H", columns) + (b"name\0" + bytes(18)) * columns)
     return [message(b"2"), described, *map(row, rows), *ending(len(rows))]
 
 
-def some_rows(chance: Random) -> tuple[Rows, int]:
-    """Their values look like rows, and like the end of an answer."""
-    columns, count = chance.randint(1, 3), chance.choice([0, 1, 1, 2, 5])
+def some_rows(rng: Random) -> tuple[Rows, int]:
+    """Generate rows whose values mimic DataRow messages and the end of a response."""
+    columns, count = rng.randint(1, 3), rng.choice([0, 1, 1, 2, 5])
 
     def value() -> bytes | None:
-        end = b"".join(ending(chance.randint(0, count)))
-        return chance.choice([None, b"", chance.randbytes(chance.randrange(300)), end, row([b"x"] * columns) + end])
+        end = b"".join(ending(rng.randint(0, count)))
+        return rng.choice([None, b"", rng.randbytes(rng.randrange(300)), end, row([b"x"] * columns) + end])
 
     return [[value() for _ in range(columns)] for _ in range(count)], columns
 
@@ -53,11 +53,11 @@ OTHERS = [
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_whole_plain_answer_is_read_and_nothing_else(seed: int) -> None:
-    chance, found = Random(seed), SimpleResponse()
+def test_only_a_complete_plain_response_is_parsed(seed: int) -> None:
+    rng, found = Random(seed), SimpleResponse()
     for _ in range(50):
-        rows, columns = some_rows(chance)
-        messages = answer(rows, columns)
+        rows, columns = some_rows(rng)
+        messages = response(rows, columns)
         whole = b"".join(messages)
         assert found.read(whole)
         assert [[found.get_value(r, c) for c in range(found.nfields)] for r in range(found.ntuples)] == rows
@@ -70,26 +70,26 @@ def test_a_whole_plain_answer_is_read_and_nothing_else(seed: int) -> None:
         assert not found.read(b"".join(messages[:-2] + ending(len(rows), b"T")))
 
 
-def test_many_rows_are_left_to_libpq() -> None:
-    assert SimpleResponse().read(b"".join(answer([[b"1"]] * MAX_ROWS, 1)))
-    assert not SimpleResponse().read(b"".join(answer([[b"1"]] * (MAX_ROWS + 1), 1)))
+def test_responses_above_the_row_limit_are_left_to_libpq() -> None:
+    assert SimpleResponse().read(b"".join(response([[b"1"]] * MAX_ROWS, 1)))
+    assert not SimpleResponse().read(b"".join(response([[b"1"]] * (MAX_ROWS + 1), 1)))
 
 
 @pytest.mark.parametrize("key", [b"", b"key"])
-def test_no_piece_of_a_longer_answer_has_the_frame_of_one_row(key: bytes) -> None:
-    found, whole = SimpleResponse(), b"".join(answer([[b"key", b"12345"]], 2))
+def test_truncated_longer_response_does_not_match_the_single_row_frame(key: bytes) -> None:
+    found, whole = SimpleResponse(), b"".join(response([[b"key", b"12345"]], 2))
     assert found.read(whole)
     begins = found.row_prefix(key) + key
     assert whole.startswith(begins)
     assert found.row_prefix(b"yek") == b""
-    longer = b"".join(answer([[b"key", b"12345" + ONE_ROW_SUFFIX]], 2))[: len(whole)]
+    longer = b"".join(response([[b"key", b"12345" + ONE_ROW_SUFFIX]], 2))[: len(whole)]
     assert longer.endswith(ONE_ROW_SUFFIX)
     assert not longer.startswith(begins)
 
 
 @pytest.mark.parametrize("first", [message(b"1"), b"\x17\x03\x03\x00\x1c", b"\x00\x00\x00\x47\x05"])
-def test_an_encrypted_connection_is_left_to_libpq_with_all_its_bytes(first: bytes) -> None:
-    """The answer to a Parse as it is, in a record of TLS, and in a packet of GSSAPI."""
+def test_encrypted_connection_is_detected_without_consuming_bytes(first: bytes) -> None:
+    """The cases are a plain ParseComplete message, a TLS record and a GSSAPI packet."""
     client, server = socket.socketpair()
     with client, server:
         assert not is_unencrypted(client.fileno())

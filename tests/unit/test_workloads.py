@@ -1,4 +1,4 @@
-"""What every read workload must be, whichever are declared."""
+"""Requirements that every declared read workload must meet."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from labkit.loadgen.workloads import SERVICE_ENDPOINTS, create_workload
 from labkit.loadgen.workloads.base import BATCH_SIZE, HttpWorkload
 
 
-def test_parameters_and_the_service_import_all_workloads_without_numpy_or_a_driver() -> None:
+def test_importing_workloads_loads_no_numpy_or_database_driver() -> None:
     script = (
         "import sys, labkit.loadgen.workloads; assert not {'numpy', 'faker', 'pandas', 'psycopg'} & set(sys.modules)"
     )
@@ -23,7 +23,7 @@ def test_parameters_and_the_service_import_all_workloads_without_numpy_or_a_driv
 
 
 @pytest.mark.parametrize("name", SERVICE_ENDPOINTS)
-def test_a_workload_asks_for_the_paths_that_the_service_has_for_it(name: str) -> None:
+def test_workload_requests_only_paths_that_the_service_serves(name: str) -> None:
     load = create_workload(name, DatasetSpec(100), hit_ratio=0.5)
     assert isinstance(load, HttpWorkload)
     served = re.compile("|".join(re.sub(r"\{\w+\}", "[^/]+", path) for path in SERVICE_ENDPOINTS[name].paths))
