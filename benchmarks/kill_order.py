@@ -14,7 +14,7 @@ import psutil
 
 import labkit
 from labkit.analysis.frames import failover_trials
-from labkit.clusters.system import processes as one_moment
+from labkit.clusters.system import processes
 
 ORDERS = ("WAL senders first", "WAL senders last")
 
@@ -25,14 +25,14 @@ def main(kills: int) -> None:
     """Print how many kills lost rows in each order."""
     turns, taken = itertools.cycle(ORDERS), []
 
-    def in_turns(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
-        if not any(map(one_moment.is_wal_sender, processes)):  # a replica, ended after its trial
-            return list(processes)
+    def in_turns(targets: Sequence[psutil.Process]) -> list[psutil.Process]:
+        if not any(map(processes.is_wal_sender, targets)):  # a replica, ended after its trial
+            return list(targets)
         taken.append(next(turns))
-        return sorted(processes, key=one_moment.is_wal_sender, reverse=taken[-1] == ORDERS[0])
+        return sorted(targets, key=processes.is_wal_sender, reverse=taken[-1] == ORDERS[0])
 
     asked = {"modes": "async", "levels": "on", "faults": "kill", "kills": 2 * kills, "before_s": 0.3, "after_s": 0.2}
-    with mock.patch.object(one_moment, "balanced_signal_order", in_turns):
+    with mock.patch.object(processes, "balanced_signal_order", in_turns):
         run = labkit.durability_matrix(labkit.DurabilityMatrix.build(asked))
     click.echo(f"run {run.id}; `labkit export {run.id} --format trials` writes its trials")
     for order, trials in failover_trials.trials(run).assign(order=taken).groupby("order"):

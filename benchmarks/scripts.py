@@ -26,7 +26,7 @@ from labkit.clusters import providers
 from labkit.clusters.node import Node
 from labkit.clusters.providers.attach.node import AttachedNode
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.loadgen.dataset import pgbench as tables
+from labkit.loadgen.dataset import pgbench as pgbench_tables
 from labkit.loadgen.workloads.script.builtin_scripts import BUILTINS
 
 SCRIPTS = {
@@ -73,7 +73,7 @@ def lines(script: str, measured: list[Round], rate: float) -> Iterator[str]:
     yield _line(script, "client CPU, µs", measured, rounds.cpu_us, 1)
     for name in ("mean", *(f"p{p}" for p in PERCENTILES)):
         yield _line(script, f"{name}, ms", measured, itemgetter(f"{name}_ms"), 3)
-    yield _line(script, "requests under way", measured, lambda f: rounds.per_second(f) * f["mean_ms"] / 1e3, 1)
+    yield _line(script, "requests in flight", measured, lambda f: rounds.per_second(f) * f["mean_ms"] / 1e3, 1)
     if rate:
         yield _line(script, "sent late by, p50, ms", measured, itemgetter("late_ms"), 3)
 
@@ -91,7 +91,7 @@ def _embedded(scale: int) -> Iterator[tuple[Node, str]]:
     provider, settings = providers.get_provider("embedded"), {"shared_preload_libraries": "pg_stat_statements"}
     cluster = provider.up(ClusterSpec(name="bench-scripts", replicas=0, settings=settings))
     try:
-        tables.create_tables(cluster.primary(), scale)
+        pgbench_tables.create_tables(cluster.primary(), scale)
         with cluster.primary().session() as connection:
             connection.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
         yield cluster.primary(), cluster.binaries
@@ -129,7 +129,7 @@ def main(
     table, kept = [f"| script | | {' | '.join(columns)} |", "|---|---|" + "---:|" * len(columns)], {}
     given = contextlib.nullcontext((AttachedNode("pg1", server), programs)) if server else _embedded(scale)
     with given as (node, binaries), versions("labkit_script", before) as own:
-        if not (scale := tables.read_scale(node) or 0):
+        if not (scale := pgbench_tables.read_scale(node) or 0):
             raise click.ClickException("the server has no tables of pgbench; make them with pgbench -i")
         with node.session() as connection:
             version, tls = connection.info.parameter_status("server_version"), connection.pgconn.ssl_in_use

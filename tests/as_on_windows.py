@@ -1,6 +1,6 @@
-"""`python as_on_windows.py SCRIPT`: executes it in a Python that lacks what Python's manual says Windows lacks.
+"""`python as_on_windows.py SCRIPT`: run SCRIPT without the modules and functions that Python lacks on Windows.
 
-An imitation: paths, and what packages do on Windows, stay as they are here.
+This is only an imitation: paths and third-party packages behave as on this system.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ NAMES = {
     signal: "SIGALRM SIGCHLD SIGCONT SIGHUP SIGKILL SIGPIPE SIGQUIT SIGSTOP SIGUSR1 SIGUSR2 pthread_sigmask",
     time: "CLOCK_MONOTONIC clock_gettime clock_gettime_ns tzset",
 }
-# As they are imported they take this system for what it is; on Windows they ask for other things.
+# Import these before hiding anything: they detect the real platform, and would use other APIs on Windows.
 FIRST = ("asyncio", "psutil", "subprocess", "pandas", "matplotlib.font_manager")
 
 
@@ -54,7 +54,7 @@ def imitate() -> None:
     for module, names in NAMES.items():
         for name in names.split():
             vars(module).pop(name, None)
-    # There, neither files nor pipes are UTF-8 unless they are told so. Python warns with -X warn_default_encoding.
+    # On Windows, files and pipes do not default to UTF-8. Python warns with -X warn_default_encoding.
     warnings.filterwarnings("ignore", category=EncodingWarning)
     warnings.filterwarnings("error", category=EncodingWarning, module="labkit")
     sys.stdout.reconfigure(encoding="cp1252")

@@ -18,18 +18,18 @@ pytest_plugins = ["fix_cluster", "fix_consistency", "fix_driven", "fix_http", "f
 pytest_plugins += ["fix_managers", "fix_providers", "fix_runs", "fix_service", "fix_browser", "fix_neighbours"]
 pytest_plugins += ["fix_attached", "fix_mending", "fix_notebooks"]
 
-# A shell starts what it runs in the background with Ctrl-C ignored, and every program started from there inherits that.
+# A shell starts background jobs with SIGINT ignored, and their child processes inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# How long one example takes depends on what else the machine does; the time limits of the tests stand. Every run draws
-# the same examples; `--hypothesis-profile=default` draws others, and more.
+# No deadline per example, because timing depends on machine load; the test timeouts still apply. Every run generates
+# the same examples; `--hypothesis-profile=default` generates more, and different ones.
 hypothesis.settings.register_profile("labkit", deadline=None, max_examples=25, derandomize=True)
 hypothesis.settings.load_profile("labkit")
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """What is imported now stays: looking for garbage in it would take a third of the time."""
+    """Disable garbage collection during imports: their objects stay alive, and scanning takes a third of the time."""
     gc.disable()
     try:
         return (yield)

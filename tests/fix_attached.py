@@ -1,4 +1,4 @@
-"""Servers of another owner, and the connection strings by which labkit knows them."""
+"""Servers for the attach provider, and their connection strings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ GUEST, DATABASE = "guest", "guests"
 
 @pytest.fixture(scope="module")
 def owned(lab_data: Path) -> Iterator[Cluster]:
-    """A primary and two replicas of another owner, with a database and a user with the least rights labkit needs."""
+    """Yield a primary and two replicas to attach to, with a database and a least-privilege user for labkit."""
     assert lab_data
     made = EmbeddedProvider().up(ClusterSpec(name="owned"))
     with made.primary().connect() as connection:
@@ -42,7 +42,7 @@ def owned(lab_data: Path) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def stranger(lab_data: Path) -> Iterator[Cluster]:
-    """A primary of its own, made by another initdb: with a setting of its own it is no copy."""
+    """Yield an unrelated primary. Its custom setting forces a new initdb instead of a copy of the template."""
     assert lab_data
     yield EmbeddedProvider().up(ClusterSpec(name="stranger", replicas=0, settings={"work_mem": "5MB"}))
     EmbeddedProvider().down("stranger", purge=True)
@@ -58,7 +58,7 @@ def uri(owned: Cluster, node: str, *, password: str = PASSWORD, database: str = 
 
 
 def own_uri(cluster: Cluster, node: str) -> str:
-    """As the owner of the servers connects."""
+    """Return the URI that the owner of the servers connects with."""
     return uri(
         cluster,
         node,
@@ -70,13 +70,13 @@ def own_uri(cluster: Cluster, node: str) -> str:
 
 @pytest.fixture
 def attached(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """The three servers, named by connection strings."""
+    """Attach to the three servers by their connection strings."""
     monkeypatch.setenv("LABKIT_ATTACH", " ".join(uri(owned, node.name) for node in owned.nodes))
     return AttachProvider().up(ClusterSpec())
 
 
 def refusal(monkeypatch: pytest.MonkeyPatch, *strings: str, **spec: object) -> BadInput:
-    """The message of `up` for these connection strings."""
+    """Return the error that `up` raises for these connection strings."""
     monkeypatch.setenv("LABKIT_ATTACH", " ".join(strings))
     asked = ClusterSpec(**({"replicas": len(strings) - 1} | spec))  # type: ignore[arg-type]
     with pytest.raises(BadInput) as refused:

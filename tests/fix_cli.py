@@ -1,4 +1,4 @@
-"""The command line: called in this process, where starting another would take most of the time, or as a shell does."""
+"""Helpers that run the CLI, either in this process (which saves the startup time) or as a subprocess."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from labkit.cli import main
 
 LABKIT = str(Path(sys.executable).parent / "labkit")
 CHECKS = int(os.environ.get("LABKIT_CHECKS", "1"))
-"""How often each answer to an exercise is judged: with `LABKIT_CHECKS=35 pytest -k exercises` no verdict may change."""
+"""How often each exercise solution is checked: with `LABKIT_CHECKS=35 pytest -k exercises` no verdict may change."""
 
 CHECKED_WITHIN_S = 30.0
-"""By itself a check takes a few seconds; here others run beside it."""
+"""A check takes a few seconds alone, but here other tests run in parallel."""
 
 
 def invoke(*words: str) -> Result:
@@ -27,12 +27,12 @@ def invoke(*words: str) -> Result:
 
 
 def on_own(*words: str) -> Result:
-    """A command on the cluster named `own`."""
+    """Run a command on the cluster named `own`."""
     return invoke(*words, "--name", "own")
 
 
 def judged(exercise: str, *words: str) -> list[bool]:
-    """What `labkit check` finds right, point by point, every time that it is asked."""
+    """Return whether each point of `labkit check` passes, and assert that repeated checks agree."""
     every = [_judged(exercise, *words) for _ in range(CHECKS)]
     assert all(found == every[0] for found in every), every
     return every[0]
@@ -50,7 +50,7 @@ def _judged(exercise: str, *words: str) -> list[bool]:
 
 
 def shell(*words: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """The installed command in a process of its own."""
+    """Run the installed command in a subprocess."""
     return subprocess.run(
         [LABKIT, *words], capture_output=True, text=True, timeout=120, check=False, env=os.environ | environment
     )

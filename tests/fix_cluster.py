@@ -45,7 +45,7 @@ SMALL_REPLICAS = 3
 
 @pytest.fixture(scope="session", autouse=True)
 def own_ports() -> Iterator[None]:
-    """Ports of its own for every process that runs tests: a free port may be another's before its server listens."""
+    """Give each test worker its own port range, so that no other worker takes a port before its server listens."""
     number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     every = local_ports.port_range()
     each = len(every) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
@@ -56,7 +56,7 @@ def own_ports() -> Iterator[None]:
 
 
 def in_memory() -> Path | None:
-    """A file system in memory, where there is one with room for the servers of a test session."""
+    """Return an in-memory file system with room for the servers of a test session, or None."""
     memory = Path("/dev/shm")
     has_room = memory.is_dir() and os.access(memory, os.W_OK) and shutil.disk_usage(memory).free > MEMORY_BYTES
     return memory if has_room else None
@@ -64,10 +64,10 @@ def in_memory() -> Path | None:
 
 @contextlib.contextmanager
 def folder_for_servers(place: Path | None) -> Iterator[Path]:
-    """A folder below `place`, or among temporary files, that is deleted at the end.
+    """Yield a temporary folder under `place`, or under the system's temporary folder.
 
-    A cluster is three thousand files that are made, synced and soon deleted. In memory that costs next to nothing, and
-    what a server does is the same: fsync is on, and a server that is killed loses nothing that its files have.
+    A cluster is three thousand files that are created, synced and soon deleted. In memory that costs almost nothing,
+    and servers behave the same: fsync is on, and a killed server loses nothing that it has written.
     """
     # Not pytest's own temporary folder: only its owner may enter that, and servers may run as another user.
     folder = Path(tempfile.mkdtemp(prefix="labkit-test-", dir=place)).resolve()
@@ -80,7 +80,7 @@ def folder_for_servers(place: Path | None) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def data_in(folder: Path) -> Iterator[Path]:
-    """Have $LABKIT_DATA name a folder."""
+    """Point $LABKIT_DATA at a folder."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LABKIT_DATA", str(folder))
         yield folder
@@ -88,7 +88,7 @@ def data_in(folder: Path) -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def lab_data(prepared: ClusterTemplate) -> Iterator[Path]:
-    """A data folder for the whole session, which $LABKIT_DATA names. New clusters are copies of the prepared one."""
+    """Point $LABKIT_DATA at a folder for the whole session. New clusters are copies of the template."""
     assert prepared
     with folder_for_servers(in_memory()) as folder, data_in(folder):
         yield folder
@@ -96,7 +96,7 @@ def lab_data(prepared: ClusterTemplate) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def disk_data() -> Iterator[Path]:
-    """One for a module, on a disk: only there is counted what a server writes."""
+    """Yield a data folder on disk for one module: a server's writes are counted only on a real disk."""
     with folder_for_servers(None) as folder, data_in(folder):
         yield folder
 
@@ -109,15 +109,18 @@ def shared_cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="session")
 def cluster(lab_data: Path) -> Iterator[Cluster]:
-    """A primary and two replicas, for tests that leave them as they were."""
+    """Yield a shared primary and two replicas, for tests that leave them unchanged."""
     assert paths.clusters().is_relative_to(lab_data)
     with shared_cluster() as made:
         yield made
 
 
 def _put_cheap_login(connection: Connection, name: str, password: str, attributes: LiteralString = "") -> None:
-    """The password gets one iteration, not the 4,096 that a client works out at every login: a quarter of the CPU of a
-    manager's tests. PostgreSQL 15 has no setting for that, so the verifier is made here (RFC 5803)."""
+    """Create a login role whose SCRAM verifier has one iteration instead of 4,096.
+
+    Clients compute the iterations at every login, which took a quarter of the CPU of a manager's tests. PostgreSQL 15
+    has no setting for the count, so the verifier is built here (RFC 5803).
+    """
     _PUT_LOGIN(connection, name, password, attributes)
     salt = os.urandom(16)
     salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, 1)
@@ -157,10 +160,10 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
 def prepare(
     name: str, replicas: int, settings: Mapping[str, str] | None = None, *, small: bool = False
 ) -> ClusterTemplate:
-    """A cluster whose copies cost little.
+    """Create a cluster template that is cheap to copy and to log in to.
 
-    It lacks the WAL from before its last checkpoint, which is half of its bytes. Its logins are cheap.
-    A `small` one also lacks the databases template0 and postgres, and its WAL segments are sparse files.
+    The WAL from before the last checkpoint, half of the cluster's size, is removed. A `small` template also lacks the
+    databases template0 and postgres, and its WAL segments are sparse files.
     """
     made = EmbeddedProvider().up(ClusterSpec(name, replicas, settings=settings or {}))
     with made.primary().session() as connection:
@@ -205,9 +208,10 @@ def _copying(template: ClusterTemplate) -> Callable[[EmbeddedProvider, ClusterSp
 
 @pytest.fixture(scope="session")
 def prepared() -> Iterator[ClusterTemplate]:
-    """A cluster that is copied where this process is asked for a new one like it, which takes a third of the time.
+    """Make this process create default clusters by copying a template, which takes a third of the time.
 
-    Other new clusters get cheap logins and a cached initdb. They share a system identifier, but not with the copies.
+    Other new clusters get cheap logins and a cached initdb. They share a system identifier with each other, but not
+    with the copies.
     """
     with folder_for_servers(in_memory()) as folder, pytest.MonkeyPatch.context() as patch:
         with data_in(folder):
@@ -240,7 +244,7 @@ def small_clusters(prepared_small: ClusterTemplate) -> Iterator[None]:
 
 @contextlib.contextmanager
 def from_scratch() -> Iterator[None]:
-    """New clusters are made as `labkit up` makes them, by initdb and base backups."""
+    """Create new clusters as `labkit up` does, with initdb and base backups."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(EmbeddedProvider, "_create", _CREATE)
         patch.setattr(creation, "initdb", _INITDB)
@@ -250,7 +254,7 @@ def from_scratch() -> Iterator[None]:
 
 @pytest.fixture
 def provider(lab_data: Path) -> Iterator[EmbeddedProvider]:
-    """The embedded provider; every cluster that a test makes with it is removed afterwards, but not the shared one."""
+    """Yield the embedded provider, and afterwards purge every cluster except the shared one."""
     assert paths.clusters().is_relative_to(lab_data)
     made = EmbeddedProvider()
     yield made
@@ -270,20 +274,20 @@ def _maker(provider: EmbeddedProvider) -> MakeCluster:
 
 @pytest.fixture
 def make_cluster(provider: EmbeddedProvider) -> MakeCluster:
-    """`make_cluster(replicas=0, …)`: a cluster named `own`, to do anything to."""
+    """Return a factory, as in `make_cluster(replicas=0)`, for a disposable cluster named `own`."""
     return _maker(provider)
 
 
 @pytest.fixture
 def initdb_cluster(provider: EmbeddedProvider) -> Iterator[MakeCluster]:
-    """The same, made as `labkit up` makes it."""
+    """Yield a factory like `make_cluster` that uses initdb and base backups."""
     with from_scratch():
         yield _maker(provider)
 
 
 @pytest.fixture
 def own_cluster(make_cluster: MakeCluster) -> Cluster:
-    """A primary and two replicas, to do anything to."""
+    """Return a disposable primary and two replicas."""
     return make_cluster()
 
 
@@ -292,7 +296,7 @@ paused = frozen_server
 
 @contextlib.contextmanager
 def taken_port(port: int = 0) -> Iterator[int]:
-    """A port that this process listens on: this one, or any that is free."""
+    """Listen on `port`, or on any free port, and yield its number."""
     with socket.socket() as holder:
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # connections of its server may linger there
         holder.bind((HOST, port))
@@ -301,7 +305,7 @@ def taken_port(port: int = 0) -> Iterator[int]:
 
 
 def write_wal(node: Node, records: int, *, record_bytes: int = 1000) -> None:
-    """So many records of WAL, on the node's disk when this returns, whichever replicas have received them."""
+    """Write WAL records and flush them locally, without waiting for replicas."""
     with node.session() as connection:
         connection.execute("SET synchronous_commit = local")
         message = f"pg_logical_emit_message(true, 'filler', repeat('x', {record_bytes}))"
@@ -309,7 +313,7 @@ def write_wal(node: Node, records: int, *, record_bytes: int = 1000) -> None:
 
 
 def insert(node: Node, rows: int = 1, table: str = "kept") -> None:
-    """So many commits, each on the node's disk before it is acknowledged."""
+    """Insert rows, one commit each, with synchronous_commit = on."""
     with node.session() as connection:
         connection.execute("SET synchronous_commit = on")
         connection.execute(f"CREATE TABLE IF NOT EXISTS {table} (n int)")

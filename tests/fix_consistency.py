@@ -1,4 +1,4 @@
-"""Synthetic runs of read-consistency whose truths are known, noted as the experiment notes them."""
+"""Synthetic read-consistency runs with known results, recorded as the experiment records them."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ WITNESSES: dict[Anomaly, list[ExampleOperation]] = {
 def a_policy(
     policy: ReadPolicy = "round-robin", reads_per_s: float = 9000.0, seen: dict[Any, int] | None = None, **facts: Any
 ) -> ConsistencyBlock:
-    """Ten seconds under one policy; `seen`: anomaly -> how often, of `CHANCES` operations each."""
+    """Return a ten-second block under one policy. `seen` maps anomalies to their counts in `CHANCES` operations."""
     found = [
         AnomalySummary(anomaly=anomaly, chances=CHANCES, count=many)
         if not (many := (seen or {}).get(anomaly, 0))
@@ -85,7 +85,7 @@ def a_policy(
 
 
 def served(*commits_s: tuple[float, float], reads_s: tuple[float, float] = (0, 11)) -> list[ServingSpan]:
-    """Reads on a replica in one span, commits on the primary in these."""
+    """Return one span of reads on a replica, and the given spans of commits on the primary."""
     spans = [("pg2", "reads", reads_s), *(("pg1", "commits", span) for span in commits_s)]
     return [
         ServingSpan(node=node, what=what, from_ns=int(begin * SECOND), to_ns=int(end * SECOND), operations=9)  # type: ignore[arg-type]
@@ -94,7 +94,7 @@ def served(*commits_s: tuple[float, float], reads_s: tuple[float, float] = (0, 1
 
 
 def held(from_s: float, to_s: float) -> list[Disturbance]:
-    """What the scenario replay-held does."""
+    """Return the disturbance that the replay-held scenario records."""
     return [
         Disturbance(cause="replay held by a query", node="pg2", from_ns=int(from_s * SECOND), to_ns=int(to_s * SECOND))
     ]

@@ -1,4 +1,4 @@
-"""`labkit run` with a data folder of its own, which is cleared away with its servers."""
+"""Helpers for `labkit run` in a temporary data folder, which is removed together with its servers."""
 
 from __future__ import annotations
 
@@ -31,8 +31,7 @@ def with_parameters(*pairs: str) -> list[str]:
 
 @pytest.fixture
 def data(prepared: ClusterTemplate) -> Iterator[Path]:
-    """The data folder of these commands, which $LABKIT_DATA names. A cluster named `driven` was up before in it, and is
-    stopped."""
+    """Point $LABKIT_DATA at a temporary folder that holds a stopped cluster named `driven`."""
     with folder_for_servers(in_memory()) as folder, data_in(folder):
         prepared.copy(folder / "clusters", "driven")
         yield folder
@@ -40,7 +39,7 @@ def data(prepared: ClusterTemplate) -> Iterator[Path]:
 
 
 def nodes_running() -> list[bool]:
-    """Of every cluster, node by node."""
+    """Return whether each node of every cluster is running."""
     status = json.loads(invoke("status", "--json").stdout)
     return [node["running"] for cluster in status for node in cluster["nodes"]]
 
@@ -52,20 +51,20 @@ def interrupted(
     end_s: float,
     send: Callable[[int], None] = lambda pid: os.kill(pid, signal.SIGINT),
 ) -> tuple[subprocess.CompletedProcess[str], Run]:
-    """A command that drives a run, with a Ctrl-C as soon as its run has come `so_far`: how it ended, and the run.
+    """Start a command, send SIGINT once `so_far` is true of its run, and return the ended process and the run.
 
-    It leads a group of processes. `begin_s` and `end_s` are the deadlines of the one and of the other; `send` is what
-    interrupts it instead.
+    The command leads its own process group. `begin_s` is the deadline for `so_far`, and `end_s` for the exit. `send`
+    replaces the SIGINT.
     """
     store = RunStore(paths.runs())
     process = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True)
 
     def begun() -> Run | None:
-        assert process.poll() is None, f"it ended before, with exit code {process.returncode}"
+        assert process.poll() is None, f"the command exited early, with exit code {process.returncode}"
         return next((run for run in map(store.open, store.paths()) if so_far(run)), None)
 
     try:
-        run = wait_until(begun, begin_s, "the run to come so far", interval_s=0.1)
+        run = wait_until(begun, begin_s, "the run to reach the point of interruption", interval_s=0.1)
         assert run is not None
         send(process.pid)
         stdout, stderr = process.communicate(timeout=end_s)

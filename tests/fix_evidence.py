@@ -1,4 +1,4 @@
-"""A recorded failover, written through the store and whole, for tests that damage it."""
+"""An intact recorded failover, written through the run store, for tests that corrupt it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROWS = 1500
 
 
 def a_failover(root: Path) -> Run:
-    """A recorded failover in which every row was acknowledged and is there; two more on the old primary alone."""
+    """Record a failover in which every acknowledged row survived, and two other rows are only on the old primary."""
     run = RunStore(root).create("failover", {"mode": "ANY 1", "level": "on"})
     rng = np.random.default_rng(1)
     keys = rng.permutation(ROWS).astype(np.int64) + 10**12

@@ -1,4 +1,4 @@
-"""What every figure keeps to."""
+"""Legibility checks for every figure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from labkit.analysis.plots import Sheet
 
 
 def check_legible(sheet: Sheet) -> None:
-    """It describes itself; its text can be read, stays inside, and lies on no other."""
+    """Assert that a figure has alt text, and that its labels are large enough, inside it and do not overlap."""
     assert sheet.alt
     sheet.draw_without_rendering()  # lays it out
     assert not [text for text in sheet.findobj(Text) if text.get_text() and text.get_fontsize() < SMALL_FONT_PT]
@@ -23,7 +23,7 @@ def check_legible(sheet: Sheet) -> None:
         texts += [ax.title, ax.xaxis.label, ax.yaxis.label, *ax.texts]
     boxes = [(text.get_text(), text.get_window_extent()) for text in texts if text.get_text() and text.get_visible()]
     for (one, box), (other, beside) in itertools.combinations(boxes, 2):
-        assert not box.overlaps(beside), f"{one!r} lies on {other!r}"
+        assert not box.overlaps(beside), f"{one!r} overlaps {other!r}"
     drawn, (width, height) = sheet.get_tightbbox(), sheet.get_size_inches()
     assert -0.01 <= drawn.x0 < drawn.x1 <= width + 0.01, sheet.alt
     assert -0.01 <= drawn.y0 < drawn.y1 <= height + 0.01, sheet.alt

@@ -1,4 +1,4 @@
-"""Services that behave as a test wants, for load over HTTP."""
+"""Scripted HTTP servers for tests of HTTP load."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import pytest
 from labkit.loadgen.workloads.base import HttpResponse
 
 Behaviour = Callable[[socket.socket, bytes], None]
-"""Answers one request, given its path, on a connection; it may hang up."""
+"""Responds to one request, given the connection and the path. It may close the connection."""
 
 
 def answer(body: bytes, status: str = "200 OK", headers: bytes = b"") -> bytes:
-    """An answer of a length that it says."""
+    """Build an HTTP response with a Content-Length header."""
     return b"HTTP/1.1 %b\r\n%bContent-Length: %d\r\n\r\n%b" % (status.encode(), headers, len(body), body)
 
 
@@ -42,7 +42,7 @@ class Scripted:
         threading.Thread(target=self._accept, args=(self._listening,), daemon=True).start()
 
     def stop(self) -> None:
-        """As when its process dies: everything is closed at once."""
+        """Close every socket at once, as if the process had died."""
         for one in (self._listening, *self._open):
             with contextlib.suppress(OSError):  # the other side may have closed it
                 one.shutdown(socket.SHUT_RDWR)
@@ -69,7 +69,7 @@ class Scripted:
 
 @pytest.fixture
 def scripted() -> Iterator[Callable[[Behaviour], Scripted]]:
-    """Starts servers with a behaviour, and stops them."""
+    """Yield a factory for scripted servers, and stop them afterwards."""
     with contextlib.ExitStack() as stack:
 
         def start(behaviour: Behaviour) -> Scripted:
@@ -81,7 +81,7 @@ def scripted() -> Iterator[Callable[[Behaviour], Scripted]]:
 
 
 class Echo:
-    """A workload whose right answer is the path that was asked for."""
+    """A workload whose correct response is the requested path."""
 
     name, writes = "echo", False
 

@@ -1,4 +1,4 @@
-"""One load of 20 users on the shared cluster's primary, for tests to change and to drive."""
+"""A load of 20 users on the shared cluster's primary, for tests to modify and run."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class SteadyGenerator:
     def __init__(self, generators: GeneratorPool, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self._generators, self._patch = generators, patch
         self.hold_blocks, self.hold_turns = folder / "hold-blocks", folder / "hold-turns"
-        """No block ends while the one file exists, and no comparison in turns while the other does."""
+        """No block ends while `hold_blocks` exists, and no interleaved comparison while `hold_turns` does."""
 
     def set_terms(self, **terms: Any) -> None:
         """Replace the defaults of `steady_generator.Terms` for this test."""
@@ -97,30 +97,32 @@ def a_spec(workload: Any, to: Iterable[Target], when: Arrivals, folder: Path, **
 
 
 def load_on(url: str, workload: Any, folder: Path, users: int = 5, **changes: Any) -> LoadSpec:
-    """Users who ask a service for half a second, on a connection each; its tables go into `folder`."""
+    """Return a half-second HTTP load with one connection per user, whose tables go into `folder`."""
     changes = {"timeout_s": 20, "beside": folder / "timings" / "part.parquet"} | changes
     return a_spec(workload, ServiceEndpoint(url, users).targets, ClosedLoop(users), folder, **changes)
 
 
 def targets(nodes: Iterable[Node], connections: int = 4) -> tuple[Target, ...]:
-    """So many connections to each node."""
+    """Return a target for each node, with `connections` connections."""
     return tuple(Target(node.name, node.conninfo("app"), connections) for node in nodes)
 
 
 def with_connections(spec: LoadSpec, connections: int) -> tuple[Target, ...]:
-    """The targets of a load with so many connections to each."""
+    """Return the targets of a load, with `connections` connections each."""
     return tuple(replace(target, connections=connections) for target in spec.targets)
 
 
 def drive(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> tuple[LoadFigures, pd.DataFrame]:
-    """Run it here and read its records; once it is connected, `meet` says when to begin."""
+    """Run a load in this process and read its records. Once it is connected, `meet` returns the start time."""
     result = run_load(spec, meet)
     return result, Tables(spec.part.parent.parent).table("ops")
 
 
 def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadFigures, pd.DataFrame]]:
-    """Begin it in a thread, connected when this returns; the function that waits for its end, and fails after a minute,
-    because the load hangs."""
+    """Start a load in a thread and wait until it is connected.
+
+    Return a function that waits for the result, and fails if the load has not ended after a minute.
+    """
     done: list[tuple[LoadFigures, pd.DataFrame]] = []
     begun = threading.Event()
 

@@ -1,4 +1,4 @@
-"""Synthetic runs of managed-failover whose truths are known, noted as the experiment notes them."""
+"""Synthetic managed-failover runs with known results, recorded as the experiment records them."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ def a_managed(rto_s: float | None = 20.0, **facts: Any) -> ManagedBlock:
 
 
 def lost(rows: int) -> dict[str, Any]:
-    """What a trial says that lost some of its acknowledged rows."""
+    """Return the fields of a trial that lost acknowledged rows."""
     return {"verdict": "false", "reason": f"{rows} lost", "counts": RowCounts(**COUNTS | {"lost": rows})}
 
 
 def two_primaries(old: int, new: int, **survived: int) -> dict[str, Any]:
-    """What a trial says in which the old primary went on for 10 s beside the new one. `survived`: rows, by node."""
+    """Return the fields of a trial with a 10 s split brain. `survived` gives the surviving rows by node."""
     claims = [PrimaryClaim(node="pg1", from_ns=BEGAN, to_ns=FAULT + 31 * SECOND)]
     claims.append(PrimaryClaim(node="pg2", from_ns=FAULT + 20 * SECOND, to_ns=FAULT + 60 * SECOND))
     served = [

@@ -1,4 +1,4 @@
-"""What every manager guarantees of its clusters, through the commands and the front door that users have."""
+"""Contract tests and helpers for every cluster manager, through the CLI and the public API."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
 SERVES_AGAIN_S = 60.0
-"""At the fastest timings it is some seconds on an idle machine."""
+"""With the fastest timings, recovery takes a few seconds on an idle machine."""
 ROWS = 1000
 
 
 @contextlib.contextmanager
 def to_take_over(name: str, replicas: int = 2, *, extension: str = "") -> Iterator[Cluster]:
-    """A cluster with rows, for a manager to take over; nothing of it is left afterwards."""
+    """Yield a cluster with rows for a manager to take over, and assert that purging it leaves nothing behind."""
     plain = EmbeddedProvider(extension).up(ClusterSpec(name, replicas))
     with plain.primary().session() as connection:
         connection.execute(f"CREATE TABLE kept AS SELECT generate_series(1, {ROWS}) AS number")
@@ -48,14 +48,14 @@ def to_take_over(name: str, replicas: int = 2, *, extension: str = "") -> Iterat
 
 @contextlib.contextmanager
 def asking_for_passwords(port: int) -> Iterator[list[bytes]]:
-    """A mock on the port of something dead, which asks as PostgreSQL does for clear text; what each caller sent."""
+    """Listen on a dead server's port, request cleartext passwords as PostgreSQL does, and yield what clients send."""
     heard: list[bytes] = []
 
     class Asks(socketserver.BaseRequestHandler):
         def handle(self) -> None:
             with contextlib.suppress(OSError):
                 self.request.settimeout(5)
-                while len(first := self.request.recv(4096)) == 8:  # it asks for encryption
+                while len(first := self.request.recv(4096)) == 8:  # the client requests encryption
                     self.request.sendall(b"N")
                 heard.append(first)
                 if b"HTTP/" not in first:
@@ -74,14 +74,14 @@ def asking_for_passwords(port: int) -> Iterator[list[bytes]]:
 
 
 def folder_of(name: str) -> Path:
-    """That of all servers of a cluster."""
+    """Return the folder that holds all servers of a cluster."""
     known = state.read(paths.clusters(), name)
     assert known is not None
     return known.servers
 
 
 def working_in(folder: Path) -> list[str]:
-    """Command lines of programs that work in a folder, or name it."""
+    """Return the command lines of processes that run in a folder or mention it."""
     found = []
     for process in psutil.process_iter(["cmdline", "cwd", "status"]):
         words = " ".join(process.info["cmdline"] or [])
@@ -91,7 +91,7 @@ def working_in(folder: Path) -> list[str]:
 
 
 def left_of(servers: Path) -> list[str]:
-    """Programs and files that a cluster which is gone has left behind."""
+    """Return the processes and files that a purged cluster has left behind."""
     home = paths.clusters() / servers.parent.name
     return working_in(servers) + [str(path) for path in (servers, home) if path.exists()]
 
@@ -104,7 +104,7 @@ def rows(cluster: Cluster) -> int:
 
 
 def write(cluster: Cluster) -> None:
-    """One row, as an application's user would that knows all hosts."""
+    """Insert one row on the current primary as the application user."""
     with psycopg.connect(cluster.primary().conninfo("app"), autocommit=True) as connection:
         connection.execute("INSERT INTO kept VALUES (0)")
 
@@ -127,7 +127,7 @@ def seen(node: Node) -> set[str]:
 
 
 def new_primary(cluster: ManagedCluster, old: str, deadline_s: float = 30.0) -> str:
-    """Which other node is primary, once one is."""
+    """Wait until a node other than `old` is primary, and return its name."""
     others = [node for node in cluster.nodes if node.name != old]
     promoted = wait_until(
         lambda: [node.name for node in others if role_or_none(node) == "primary"], deadline_s, "another primary"
@@ -137,7 +137,7 @@ def new_primary(cluster: ManagedCluster, old: str, deadline_s: float = 30.0) -> 
 
 
 def another_than(cluster: ManagedCluster, old: str) -> Node:
-    """The node that takes writes in place of `old`, by the manager's word and by its own."""
+    """Wait for a node other than `old` that both the manager and the node itself report as primary."""
 
     def other() -> str | None:
         with contextlib.suppress(ClusterError):
@@ -149,10 +149,12 @@ def another_than(cluster: ManagedCluster, old: str) -> Node:
 
 
 class ManagedContract:
-    """Tests that each manager's file inherits and runs on its `cluster`: one of `to_take_over`, whole at the beginning
-    of each test. Another node may be primary afterwards."""
+    """Tests that each manager's test file inherits and runs on its `cluster` fixture.
 
-    def test_one_primary_by_everybody_s_word_takes_writes_for_a_password_alone(self, cluster: ManagedCluster) -> None:
+    The cluster comes from `to_take_over` and is healthy at the start of each test. A test may change the primary.
+    """
+
+    def test_manager_and_nodes_agree_on_one_primary_and_logins_need_a_password(self, cluster: ManagedCluster) -> None:
         assert [member.node for member in cluster.members() if member.role == "primary"] == [cluster.primary().name]
         assert {lag.state for lag in cluster.lag()} == {"streaming"}
         known = manager_record.read(cluster.name)
@@ -164,7 +166,7 @@ class ManagedContract:
         assert f"says: {cluster.primary().name} is primary" in shown
         assert "!" not in shown
         before = rows(cluster)
-        assert before >= ROWS, "rows of before the takeover"
+        assert before >= ROWS, "rows from before the takeover are kept"
         write(cluster)
         assert rows(cluster) == before + 1
         for node in cluster.nodes:
@@ -172,7 +174,7 @@ class ManagedContract:
                 with pytest.raises(psycopg.OperationalError, match=r"password"):
                     psycopg.connect(node.conninfo("app"), password=wrong, passfile="/dev/null")
 
-    def test_what_would_work_against_it_is_refused_with_the_next_step(self, cluster: ManagedCluster) -> None:
+    def test_commands_that_conflict_with_the_manager_are_refused_with_a_remedy(self, cluster: ManagedCluster) -> None:
         name = cluster.name
         helps = {
             "failover": f"`labkit switchover --name {name}`",
@@ -204,21 +206,21 @@ class ManagedContract:
         assert cluster.leader() == cluster.primary().name == wanted
         assert rows(cluster) == before
 
-    def test_after_a_killed_server_writes_go_on(self, cluster: ManagedCluster) -> None:
-        """Only the manager does anything."""
+    def test_writes_resume_after_the_primary_is_killed(self, cluster: ManagedCluster) -> None:
+        """The manager recovers without help from the test."""
         before = rows(cluster)
         cluster.inject(ManagedFault.parse("postgres-killed"), cluster.primary())
 
         def written() -> bool:
             try:
                 write(cluster)
-                return rows(cluster) > before  # it may be replaced yet
+                return rows(cluster) > before  # the primary may still be replaced
             except (ClusterError, psycopg.Error):
                 return False
 
         wait_until(written, SERVES_AGAIN_S, "a write that is acknowledged, and there", interval_s=0.1)
 
-    def test_down_stops_everything_and_up_brings_it_back_with_its_manager(self, cluster: ManagedCluster) -> None:
+    def test_down_stops_all_processes_and_up_restores_the_managed_cluster(self, cluster: ManagedCluster) -> None:
         before, primary, servers = rows(cluster), cluster.primary().name, folder_of(cluster.name)
         up_down.down(cluster.name)
         assert working_in(servers) == []

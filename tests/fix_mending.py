@@ -1,4 +1,4 @@
-"""A test that fails may leave a shared cluster broken. It is mended; if that fails, its later tests fail at once."""
+"""Repair a shared cluster after a failed test. If the repair fails, later tests on that cluster fail at once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _BROKEN: WeakKeyDictionary[Cluster, str] = WeakKeyDictionary()
 
 
 def mend(shared: Cluster) -> None:
-    """Undo every fault, and start what is down. Raises LabkitError unless the cluster is whole then."""
+    """Undo every fault and start stopped nodes. Raise LabkitError unless the cluster is then healthy."""
     cluster = up_down.find(shared.name, provider=shared.provider) or shared  # a manager may have taken it over
     for control in (node.control for node in cluster.nodes if node.control.running()):
         if isinstance(control, Killable):
@@ -43,7 +43,7 @@ def mended(request: pytest.FixtureRequest) -> Iterator[None]:
     """Only fixtures of a wider scope are set up before this one, so the clusters that it finds are shared."""
     given = request.node.funcargs.values()
     shared = [each for each in given if isinstance(each, Cluster) and each.provider != "attach"]
-    shared = [each for each in shared if not isinstance(each, TemporaryCluster)]  # its `reset` mends it
+    shared = [each for each in shared if not isinstance(each, TemporaryCluster)]  # its `reset` repairs it
     for cluster in shared:
         if cluster in _BROKEN:
             pytest.fail(_BROKEN[cluster], pytrace=False)

@@ -31,7 +31,7 @@ class User:
         return self.home / "labkit"
 
     def options(self, **environment: str) -> dict:
-        """What subprocess needs to start a program as this user."""
+        """Return the subprocess arguments that start a program as this user."""
         kept = {name: os.environ[name] for name in ("PATH", "LABKIT_PORTS", "LABKIT_PG_BIN") if name in os.environ}
         own = {"HOME": str(self.home), "USER": self.name, "LANG": "C.UTF-8", "LABKIT_DATA": str(self.data)}
         who = {"user": self.uid, "group": self.gid, "extra_groups": [], "umask": 0o022}

@@ -1,4 +1,4 @@
-"""Cells that are executed in this process, and what an executed notebook shows."""
+"""Helpers that execute cells in this process and inspect the outputs of executed notebooks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Jupyter = Callable[..., str]
 
 @pytest.fixture
 def jupyter(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Jupyter]:
-    """Executes cells one after another, and gives what the last one showed."""
+    """Yield a function that executes cells in order and returns the output of the last one."""
     from IPython.core.interactiveshell import InteractiveShell  # slow to load, and few tests need it
     from traitlets.config import Config
 
@@ -38,7 +38,7 @@ def jupyter(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pyt
 
 
 def figures(document: nbformat.NotebookNode) -> list[nbformat.NotebookNode]:
-    """Its figures, in order."""
+    """Return the SVG outputs of a notebook, in order."""
     return [
         output
         for cell in document.cells
@@ -48,7 +48,7 @@ def figures(document: nbformat.NotebookNode) -> list[nbformat.NotebookNode]:
 
 
 def smallest_px(svg: str, page_px: int) -> float:
-    """The smallest text of a figure as a report shows it on a page of that width."""
+    """Return the size of a figure's smallest text in a report of the given width."""
     found = re.search(r'width="([\d.]+)pt"', svg)
     assert found
     shown = max(page_px, min_figure_width(svg)) / float(found[1])

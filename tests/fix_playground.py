@@ -1,4 +1,4 @@
-"""`labkit playground` in a process of its own, and what its page would get."""
+"""Run `labkit playground` in a subprocess, and use it over HTTP as its page does."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ class Served:
         return self.url.copy_with(path=path)
 
     def act(self, verb: str, argument: str) -> str:
-        """The refusal; empty if the verb has begun."""
+        """Post an action. Return the reason for a refusal, or an empty string if the action has started."""
         click = {"verb": verb, "argument": argument}
         return httpx.post(self.at("/act"), json=click, trust_env=False, timeout=30).raise_for_status().text
 
     def frames(self, headers: Mapping[str, str] | None = None) -> Iterator[dict[str, Any]]:
-        """The first of each event, which is whole, with the event's `id`."""
+        """Yield the first frame of each server-sent event, which is complete, with the event's `id`."""
         with httpx.stream("GET", self.at("/events"), headers=headers, trust_env=False, timeout=60) as events:
             number = ""
             for line in events.iter_lines():
@@ -57,13 +57,13 @@ class Served:
                     yield json.loads(value)[0] | {"id": number}
 
     def until(self, holds: Callable[[dict[str, Any]], object], what: str, within_s: float = 60) -> dict[str, Any]:
-        """The first frame from now on of which that holds."""
+        """Return the first new frame that satisfies `holds`."""
         with contextlib.closing(self.frames()) as frames:
             next(frames)  # the past
             return wait_until(lambda: frame if holds(frame := next(frames)) else None, within_s, what, interval_s=0)
 
     def family(self) -> list[psutil.Process]:
-        """What works for it: its children, and the servers and relays, which have no parent."""
+        """Return the playground's child processes, and its servers and relays, which are detached."""
         own = f"-{self.process.pid}-"
         found = psutil.Process(self.process.pid).children(recursive=True)
         return [*found, *(each for each in psutil.process_iter(["cwd"]) if own in (each.info["cwd"] or ""))]
@@ -84,7 +84,7 @@ def is_gone(process: psutil.Process) -> bool:
 
 @contextlib.contextmanager
 def served(*options: str, left_s: float = 600, patience_s: float = 10, browser: Path | None = None) -> Iterator[Served]:
-    """`browser` is the program that it opens its page with; without one it opens none."""
+    """Start a playground. It opens its page with the program `browser`, if one is given."""
     command = [sys.executable, "-c", _WITH_SHORTER_WAITS, str(left_s), str(patience_s), "playground", *options]
     with subprocess.Popen(
         command if browser else [*command, "--no-browser"],

@@ -1,4 +1,4 @@
-"""Programs that labkit can do without. A test that asks for one is marked with it: `@needs("patroni")`.
+"""Optional external programs. A test that needs one is marked with it: `@needs("patroni")`.
 
 Where the program is missing the test is skipped; in CI, which has all of them, it fails.
 """
@@ -58,7 +58,7 @@ def network_namespaces() -> None:
 
 
 def postgres_19() -> Path:
-    """The folder of its programs: where .ci/postgres-19 puts them, or Debian's package."""
+    """Return the binary folder of PostgreSQL 19, from .ci/postgres-19 or from Debian's package."""
     for folder in map(Path, ("/opt/labkit-postgres-19.0/bin", "/usr/lib/postgresql/19/bin")):
         if (folder / "postgres").is_file():
             return folder
@@ -81,7 +81,7 @@ PROGRAMS: dict[str, Callable[[], object]] = {
 
 @functools.cache
 def missing(program: str) -> str:
-    """What is missing for it and what installs it, in one line; empty if it is here."""
+    """Return one line on why a program is unavailable and how to install it, or an empty string."""
     try:
         PROGRAMS[program]()
     except LabkitError as error:

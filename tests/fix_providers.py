@@ -1,4 +1,4 @@
-"""The same cluster from every provider, for tests of what all of them guarantee."""
+"""The same cluster from every provider, for the provider contract tests."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def docker_engine() -> str:
 
 @pytest.fixture(scope="session")
 def python_image(docker_engine: str) -> str:
-    """The image that the service's is built on."""
+    """Return the base image of the service's image."""
     assert docker_engine
     return _base("LABKIT_PYTHON_IMAGE", "python:3.13-slim")
 
 
 @pytest.fixture(scope="session")
 def debian_image(docker_engine: str) -> str:
-    """The image that the balancers' is built on."""
+    """Return the base image of the balancers' image."""
     assert docker_engine
     return _base("LABKIT_DEBIAN_IMAGE", "debian:trixie-slim")
 
@@ -73,7 +73,7 @@ def temporary_cluster(owner: Provider, prefix: str) -> Iterator[Cluster]:
 
 @pytest.fixture
 def make_each(each_provider: Provider) -> Iterator[Callable[..., Cluster]]:
-    """`make_each(replicas=1, …)`: a cluster of one's own, to do anything to."""
+    """Yield a factory, as in `make_each(replicas=1)`, for a disposable cluster."""
     name = f"own-{os.getpid()}"
 
     def make(**spec: object) -> Cluster:

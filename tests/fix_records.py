@@ -1,4 +1,4 @@
-"""Records of run.json, whole ones, in which a test changes what it is about."""
+"""Complete run.json records with defaults, so that a test overrides only the fields that it is about."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Synthetic run directories whose truths are known, written through the store as an experiment writes them."""
+"""Synthetic run directories with known results, written through the run store as an experiment writes them."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Recipe:
     rates: Mapping[tuple[str, str], float] = field(default_factory=dict)  # (workload, arm) -> requests per second
     rate: float = 1000.0
     failures: Mapping[tuple[str, str], int] = field(default_factory=dict)  # (workload, arm) -> in each block
-    wrong: int = 0  # wrong answers in the first block
+    wrong: int = 0  # wrong responses in the first block
     host_cpu_percent: float = 50.0
     generator_cpu_percent: float = 40.0
     pool_busy_fraction: float = 0.5
@@ -58,8 +58,8 @@ class Recipe:
     sqlstate: str = "57P01"  # of the failures
     offered_per_s: float | None = None  # the requests per second that an open workload asked for
     think_s: float = 0.0
-    host_cpu: HostCpu | None = None  # what every block notes of it
-    # of short rounds -> the rate, as a factor, or one for each round
+    host_cpu: HostCpu | None = None  # recorded in every block
+    # intervention -> factor on the rate, or one factor for each short round
     changes: Mapping[Intervention, float | tuple[float, ...]] = field(default_factory=dict)
     short_rounds: int = 4
     status: str = "complete"
@@ -97,7 +97,7 @@ def build(root: Path, recipe: Recipe) -> Run:
 
 
 def _short_rounds(run: Run, recipe: Recipe, rng: np.random.Generator, blocks: list[LoadBlock], now: int) -> int:
-    """After the measured rounds: in each, one of the changes or none, on the first arm of every workload."""
+    """Append the intervention rounds: each change and a control, on the first arm of every workload."""
     changes = {"nothing": 1.0, **recipe.changes} if recipe.changes else {}
     for workload in recipe.workloads:
         for turn in range(recipe.short_rounds):
@@ -140,7 +140,7 @@ def _facts() -> RunFields:
 
 
 def as_if_asked(run: Run, experiment: str, **parameters: Any) -> Run:
-    """The same run, as if it had been made for that experiment, with these parameters instead of its own."""
+    """Relabel a run as one of `experiment`, overriding the given parameters."""
     asked = {"experiment": experiment, "parameters": run.parameters | parameters}
     other = Run(run.path, run.record.model_copy(update=asked))
     other.update()
@@ -148,7 +148,7 @@ def as_if_asked(run: Run, experiment: str, **parameters: Any) -> Run:
 
 
 def sample_of(experiment: str) -> Run:
-    """The first of its recorded runs that come with labkit, read anew."""
+    """Read the first bundled sample of an experiment, without caching."""
     return read_run(min((paths.sample_runs() / experiment).iterdir()))
 
 
@@ -180,7 +180,7 @@ def shares_samples(test: Test) -> Test:
 
 
 def edit(run: Run, change: Callable[[dict[str, Any]], object] = id, without: tuple[str, ...] = ()) -> None:
-    """Change run.json by hand, and take these fields out of it."""
+    """Edit run.json directly, and remove the fields in `without`."""
     file = run.path / "run.json"
     content = json.loads(file.read_text(encoding="utf-8"))
     change(content)
@@ -188,7 +188,7 @@ def edit(run: Run, change: Callable[[dict[str, Any]], object] = id, without: tup
 
 
 def requests(block: int, start_ns: np.ndarray, latency_ns: Any, failed: Any = 0, **columns: Any) -> dict[str, Any]:
-    """Rows of the table ops: pg1 has answered each without a wait, and rightly unless `failed` says otherwise."""
+    """Return rows of the ops table, served by pg1 without a wait, and successful unless `failed` is set."""
     none = np.zeros(len(start_ns), np.int32)
     rows = {"block": none + block, "node": (none, ["pg1"]), "start_ns": start_ns, "wait_ns": 0 * start_ns}
     rows |= {"latency_ns": 0 * start_ns + latency_ns, "rows": none + 1}
@@ -224,7 +224,7 @@ def _block(recipe: Recipe, number: int, workload: str, arm: str, turn: int, now:
 def _requests(recipe: Recipe, block: LoadBlock, rng: np.random.Generator) -> dict[str, Any]:
     key = (block.workload, block.arm)
     rate = recipe.rates.get(key, recipe.rate) * rng.normal(1, 0.01)
-    # Answers come evenly from the start of the warm-up until after the end of the block.
+    # Responses arrive evenly from the start of the warm-up until after the end of the block.
     done = np.arange(block.from_ns, block.to_ns + SECOND // 4, SECOND / rate).astype(np.int64)
     mean_s = recipe.vus / rate - recipe.think_s
     latency = rng.gamma(20, mean_s / 20 * SECOND, len(done)).astype(np.int64)
@@ -281,7 +281,7 @@ def _samples(recipe: Recipe, end: int) -> dict[str, Any]:
 
 @pytest.fixture
 def make_run(tmp_path: Path) -> MakeRun:
-    """`make_run(rounds=4, …)`: a run directory with the truths of that `Recipe`."""
+    """Return a factory, as in `make_run(rounds=4)`, that writes a run from `Recipe` fields."""
 
     def make(**changes: Any) -> Run:
         return build(tmp_path / "runs", Recipe(**changes))

@@ -1,4 +1,4 @@
-"""A service over the shared cluster, for tests to ask."""
+"""An HTTP service on the shared cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from labkit.loadgen.service import ServedNode, Service, ServiceSpec, run_service
 
 
 def spec_for(nodes: Iterable[Node], connections: int = 4, **changes: Any) -> ServiceSpec:
-    """A service with so many connections to each node."""
+    """Return the spec of a service with `connections` connections to each node."""
     return ServiceSpec(tuple(ServedNode(n.name, n.conninfo("app"), connections) for n in nodes), **changes)
 
 
@@ -30,7 +30,7 @@ def served(cluster: Cluster) -> Cluster:
 
 @pytest.fixture(scope="module")
 def service(served: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
-    """One over both replicas."""
+    """Yield a service that reads from both replicas."""
     with run_service(spec_for(served.replicas()), tmp_path_factory.mktemp("service") / "service.log") as started:
         yield started
 
@@ -42,7 +42,7 @@ def client(service: Service) -> Iterator[httpx.Client]:
 
 
 def metric(client: httpx.Client, name: str, **labels: str) -> float:
-    """The sum of the samples of that name whose labels are these, as /metrics says it now."""
+    """Return the current sum of the /metrics samples with this name and these labels."""
     from prometheus_client.parser import text_string_to_metric_families
 
     return sum(

@@ -1,4 +1,4 @@
-"""Synthetic runs through a service whose truths are known, written through the store as the experiment writes them."""
+"""Synthetic runs of the service experiment with known results, written through the run store."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def _block(recipe: Served, number: int, cell: Cell, now: int, rate: float) -> Lo
 
 
 def _write(run: Run, recipe: Served, block: LoadBlock, rate: float, rng: np.random.Generator) -> None:
-    # The last answers come after the end.
+    # The last responses arrive after the end.
     done = np.arange(block.from_ns, block.to_ns + SECOND // 2, SECOND / rate).astype(np.int64)
     latency = (recipe.vus / rate * SECOND * rng.gamma(50, 1 / 50, len(done))).astype(np.int64)
     none = np.zeros(len(done), np.int32)

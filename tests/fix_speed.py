@@ -1,4 +1,4 @@
-"""How fast the machine is at this moment, for limits of CPU: a shared core takes twice as long for the same work."""
+"""The machine's current speed, for scaling CPU limits: a shared core takes twice as long for the same work."""
 
 from __future__ import annotations
 

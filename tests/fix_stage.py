@@ -1,4 +1,4 @@
-"""Playing on the playground's stage as its page does, and walks over its buttons.
+"""Helpers that operate the playground's engine as its page does, and random walks over its buttons.
 
 python tests/fix_stage.py FIRST_SEED WALKS STEPS     longer walks than the tests take
 """
@@ -17,14 +17,14 @@ from labkit.course.playground.settings import Settings
 
 
 def until(stage: PlaygroundEngine, holds: Callable[[Frame], object], deadline_s: float = 60.0) -> Frame:
-    """The first frame from now on of which it holds."""
+    """Return the first new frame that satisfies `holds`."""
     give_up = time.monotonic() + deadline_s
     since, frames = stage.frames(sys.maxsize)
     while time.monotonic() < give_up and stage.failure is None:
         since, frames = stage.frames(since, 1.0)
         if frames and holds(frames[-1]):
             return frames[-1]
-    raise AssertionError(f"it did not come: {stage.failure or stage.situation}")
+    raise AssertionError(f"no frame met the condition: {stage.failure or stage.situation}")
 
 
 def idle(stage: PlaygroundEngine) -> Frame:
@@ -32,7 +32,7 @@ def idle(stage: PlaygroundEngine) -> Frame:
 
 
 def click(stage: PlaygroundEngine, verb: str, target: str) -> Frame:
-    """The first frame after a verb, which must succeed."""
+    """Perform an action, which must succeed, and return the first frame after it."""
     assert stage.act(verb, target) == ""
     frame = idle(stage)
     assert frame.doing is None, (verb, target, frame.doing)
@@ -50,7 +50,7 @@ def buttons(frame: Frame, *, urged: bool = False) -> list[tuple[str, str]]:
 
 
 def make_whole(stage: PlaygroundEngine) -> None:
-    """Follow the hints of repair. Then every server has as many orders as it is said to have."""
+    """Follow the repair hints, then assert that every server has at least the orders that its card shows."""
     for _ in range(12):
         until(stage, lambda _: stage.situation.is_healthy or narration.next_repair_step(stage.situation).click)
         if (now := stage.situation).is_healthy:
@@ -70,7 +70,7 @@ def make_whole(stage: PlaygroundEngine) -> None:
 
 
 def walk(stage: PlaygroundEngine, seed: int, steps: int, say: Callable[[str], object] = print) -> None:
-    """Press buttons at random: none fails, each promotion costs what it said, and in the end all comes back."""
+    """Press random buttons: none may fail, each promotion loses the predicted rows, and the cluster recovers."""
     rng = random.Random(seed)
     for _ in range(steps):
         frame = idle(stage)
@@ -90,7 +90,7 @@ def walk(stage: PlaygroundEngine, seed: int, steps: int, say: Callable[[str], ob
 
 
 def settled_price(stage: PlaygroundEngine, name: str) -> int:
-    """The price on a copy when nothing is confirmed any more, and the wires have delivered what they will."""
+    """Return the rows that promoting a replica would lose, once writes have stopped and WAL in flight has arrived."""
     price = shown(until(stage, lambda frame: frame.writers and not frame.writers.per_s), name).price
     assert price is not None
     return price.rows

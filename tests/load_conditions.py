@@ -120,11 +120,11 @@ def running_load(spec: LoadSpec) -> Iterator[RunningLoad]:
 
 def watch_until_written(monkeypatch: pytest.MonkeyPatch, find: Callable[[], Cluster], primaries: int) -> None:
     """End a managed failover's `watch_s=WATCH_S` early: when `primaries` nodes, one of them new, all take writes."""
-    go_on = TrialObserver.keep_writing
+    keep_writing = TrialObserver.keep_writing
 
     def until_written(seen: TrialObserver, duration_s: float, *rest: Any) -> None:
         if duration_s != WATCH_S:
-            go_on(seen, duration_s, *rest)
+            keep_writing(seen, duration_s, *rest)
             return
 
         def has_failed_over() -> bool:

@@ -48,7 +48,7 @@ def _copy(name: str, lacks: int, follows: str = "pg1") -> ServerView:
 
 
 def running(time_s: float, copies: int = 2) -> Frame:
-    """pg1 takes orders; its copies are some orders behind."""
+    """Return a frame in which pg1 takes orders and its replicas lag a little."""
     confirmed, wobble = round(180 * time_s), round(time_s * 10) % 5
     offers = (replace(UNPLUG, tone="bad", urged=True), *HARMS[1:])
     primary = ServerView("pg1", "primary", timeline=1, wal_lsn=0x5091830 + confirmed, has=confirmed, offers=offers)
@@ -137,6 +137,6 @@ def failover() -> list[Frame]:
 
 
 def recorded(frame: Frame) -> Frame:
-    """Without what only a live playground has."""
+    """Return a frame without the parts that only a live playground has."""
     servers = tuple(replace(each, offers=()) for each in frame.servers)
     return replace(frame, servers=servers, readers=None, switches=(), quests=(), noun="row")

@@ -111,6 +111,6 @@ def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved
 
 
 def merge_despite_delay(shards: Sequence[LoadFigures]) -> LoadFigures:
-    """Merge shards over the time in which any of them ran: `merge` refuses a shard that a busy machine started late."""
+    """Merge shards over the time in which any of them ran: the real merge refuses a shard that started late."""
     warm_until_ns, to_ns = min(shard.warm_until_ns for shard in shards), max(shard.to_ns for shard in shards)
     return merge_shard_results([shard.changed(warm_until_ns=warm_until_ns, to_ns=to_ns) for shard in shards])

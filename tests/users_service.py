@@ -1,6 +1,6 @@
 """A service of users without a database, for load over HTTP: `python users_service.py USERS LOCALE SOCKET`.
 
-The first part of the path says how it answers: `/right`, `/closing` (the connection ends with each answer), `/chunked`,
+The first part of the path selects the response: `/right`, `/closing` (closes the connection each time), `/chunked`,
 `/other` (another user than the one asked for), `/changed` (the right id, a wrong name), `/busy` (503), `/absent` (404).
 """
 

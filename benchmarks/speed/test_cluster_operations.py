@@ -23,7 +23,7 @@ from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.store import RunStore
 
 COMMIT_NS = 50_000
-"""The quickest commit takes as long: within that, two things happen at one moment."""
+"""The duration of the fastest commit. Events closer together than this count as simultaneous."""
 
 
 def test_up_takes_no_longer_than_three_seconds(initdb_cluster: MakeCluster) -> None:
@@ -35,11 +35,13 @@ def test_up_takes_no_longer_than_three_seconds(initdb_cluster: MakeCluster) -> N
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="some kernels let other programs interrupt a kill that is not root's")
 @pytest.mark.parametrize("senders_first", [False, True])
-def test_no_order_of_signals_lets_a_killed_server_go_on_acknowledging(
+def test_killed_server_acknowledges_no_later_commit_in_either_signal_order(
     make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, senders_first: bool
 ) -> None:
-    """After the first signal a writer may read the one answer that was on its way to it. A second one would be of a
-    server that died bit by bit; whether it is lost would depend on which processes came last.
+    """After the first signal, a writer may read only the one response that was in flight.
+
+    A second response would mean that the server died gradually. Whether that commit is lost would then depend on which
+    processes were signalled last.
     """
     monkeypatch.setattr(
         processes, "balanced_signal_order", partial(sorted, key=processes.is_wal_sender, reverse=senders_first)
@@ -47,7 +49,7 @@ def test_no_order_of_signals_lets_a_killed_server_go_on_acknowledging(
     made = make_cluster(replicas=1)
     old, workload = made.primary(), AppendRows()
     run = RunStore(tmp_path / "runs").create("failover", {})
-    went_on, took_ms = [], []
+    acknowledged_later, took_ms = [], []
     with GeneratorPool() as generators:
         for kill in range(5):
             old.control.start()
@@ -59,10 +61,10 @@ def test_no_order_of_signals_lets_a_killed_server_go_on_acknowledging(
             load.stop()
             writes = run.table("writes", block=kill)
             sent_later = writes[writes["intent_ns"] > killed.first_ns - run.epoch_ns + COMMIT_NS]
-            went_on.append((sent_later["outcome"] == "ok").any())
+            acknowledged_later.append((sent_later["outcome"] == "ok").any())
             took_ms.append(killed.took_ms)
-    assert not any(went_on)
-    assert statistics.median(took_ms) < 2, "22 processes in turn, with Python between them, took 15"
+    assert not any(acknowledged_later)
+    assert statistics.median(took_ms) < 2, "signalling 22 processes one by one from Python took 15 ms"
 
 
 def test_up_does_not_wait_for_an_old_primary_to_stream(own_cluster):
@@ -73,7 +75,7 @@ def test_up_does_not_wait_for_an_old_primary_to_stream(own_cluster):
     assert time.monotonic() - began < 20
 
 
-def test_the_survey_does_not_wait_for_the_segment_after_the_primary_s_last(make_cluster):
+def test_survey_does_not_wait_for_a_wal_segment_that_the_primary_never_wrote(make_cluster):
     cluster = make_cluster(replicas=1)
     faults.inject(cluster.node("pg1"), "kill")
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"))) as steps:
@@ -83,7 +85,7 @@ def test_the_survey_does_not_wait_for_the_segment_after_the_primary_s_last(make_
     assert json.loads(on_own("failover", "--json").stdout)["took_ms"]["survey"] < 3_000
 
 
-def test_the_survey_gives_up_on_an_open_session_to_a_frozen_replica(own_cluster):
+def test_survey_times_out_on_an_open_session_to_a_frozen_replica(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     with FailureDetector(pg1, [pg2, pg3]) as watch:
         faults.inject(pg1, "kill")

@@ -3,7 +3,7 @@
 import contextlib
 import time
 
-from cluster.test_temporary import DAMAGES, ask
+from cluster.test_temporary import DAMAGES, query
 from fix_cluster import data_in, folder_for_servers, in_memory
 
 import labkit
@@ -11,7 +11,7 @@ import labkit
 
 def test_a_reset_takes_two_seconds_at_most():
     with folder_for_servers(in_memory()) as folder, data_in(folder), labkit.cluster() as cluster:
-        ask(cluster.url, "CREATE TABLE orders (n int)")
+        query(cluster.url, "CREATE TABLE orders (n int)")
         cluster.snapshot()
         for damage in DAMAGES:
             with contextlib.ExitStack() as left_open:

@@ -60,7 +60,7 @@ def test_a_run_under_a_budget_records_no_more_cpu_than_the_budget(cluster):
 
 
 @needs("docker")
-def test_the_quota_agrees_with_dockers_within_15_percent(node, docker_name):
+def test_embedded_cpu_quota_matches_docker_within_15_percent(node, docker_name):
     used = []
     for each in (node, labkit.up(docker_name, replicas=0, provider="docker").primary()):
         with kept_busy(each):
@@ -70,7 +70,7 @@ def test_the_quota_agrees_with_dockers_within_15_percent(node, docker_name):
 
 
 @needs("docker")
-def test_cpu_under_load_is_what_docker_stats_shows(docker_name):
+def test_cpu_reading_under_load_matches_docker_stats(docker_name):
     """The tolerance is 8 % of a core, because the two sampling windows do not coincide."""
     node = labkit.up(docker_name, replicas=0, provider="docker").primary()
     command = ["docker", "stats", "--no-stream", "--format", "{{.CPUPerc}}", f"{docker_name}-pg1"]

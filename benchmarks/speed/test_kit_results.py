@@ -12,7 +12,7 @@ import labkit
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("lab_data")
 @pytest.mark.parametrize("provider", ["embedded", pytest.param("docker", marks=needs("docker"))])
-def test_the_programs_show_their_differences_in_speed(provider, tmp_path, monkeypatch):
+def test_kit_programs_show_the_documented_speed_differences(provider, tmp_path, monkeypatch):
     monkeypatch.setitem(kit_programs.SHORTER, "1_000_000", "300_000")
     name = f"homework-{os.getpid()}"
     try:

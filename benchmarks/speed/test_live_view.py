@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from labkit.loadgen.generator import live_view as live
+from labkit.loadgen.generator import live_view
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.live_stats import LiveWriter
 from labkit.loadgen.generator.records import OK, Recorder
@@ -14,11 +14,11 @@ from labkit.results.schema import Cell
 
 
 def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> None:
-    """A second of 40,000 requests, written by the generator, read and drawn by the kernel: under 20 ms of CPU."""
+    """Writing, reading and rendering one second of 40,000 requests takes under 20 ms of CPU."""
     rng = np.random.default_rng(0)
     path = tmp_path / "live.jsonl"
     shown: list[object] = []
-    view = live.LiveView(tmp_path, lambda picture, **_: shown.append(picture) or Updated(shown))
+    view = live_view.LiveView(tmp_path, lambda picture, **_: shown.append(picture) or FakeDisplayHandle(shown))
     spent = []
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = Recorder(writer, 0, ["pg1"], keep_fresh=True)
@@ -39,6 +39,6 @@ def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> 
     assert np.median(spent[60:]) < 0.02
 
 
-class Updated:
+class FakeDisplayHandle:
     def __init__(self, shown: list[object]) -> None:
         self.update = shown.append

@@ -21,13 +21,13 @@ def test_twenty_users_on_four_connections_obey_littles_law(load):
     assert result.pool_busy_fraction > 0.9
 
 
-def test_a_request_is_given_up_soon_after_its_deadline(load):
+def test_slow_request_times_out_soon_after_its_deadline(load):
     slow_seventh = Ask("SELECT pg_sleep(CASE WHEN $1::int4 % 7 = 3 THEN 30 ELSE 0.001 END)")
     _, ops = drive(replace(load, workload=slow_seventh, duration_s=1, timeout_s=0.3))
     assert 0.3e9 <= ops.loc[ops["sqlstate"] == records.DEADLINE, "latency_ns"].max() <= 0.6e9
 
 
-def test_requests_at_a_low_rate_leave_when_they_are_due(load):
+def test_requests_at_a_low_rate_are_sent_on_schedule(load):
     """Waits that were rounded up to milliseconds would make half of them later than 0.5 ms."""
     _, ops = drive(replace(load, arrivals=OpenLoop(97), warmup_s=0, duration_s=2))
     assert ops["wait_ns"].quantile(0.4) < 400_000

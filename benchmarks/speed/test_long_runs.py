@@ -1,4 +1,4 @@
-"""What millions of requests cost: memory that does not grow with them, and seconds."""
+"""Memory and CPU time for runs of millions of requests. Memory must not grow with the number of requests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from fix_speed import slowness
-from unit.test_recorded_blocks import FRAMES, written
+from unit.test_recorded_blocks import FRAMES, write_run
 
 from labkit._internal import paths
 from labkit.analysis.frames import measured_blocks
@@ -19,7 +19,7 @@ from labkit.results.store import read_run
 REQUESTS = 4_000_000  # ten million take 30 MB more
 
 
-def test_four_million_requests_are_recorded_in_little_memory_and_drawn_in_seconds() -> None:
+def test_four_million_requests_are_recorded_and_rendered_within_memory_and_cpu_limits() -> None:
     words = [sys.executable, "-m", "benchmarks.memory", "--requests", str(REQUESTS)]
     before = slowness()
     done = subprocess.run(words, cwd=paths.home(), stdout=subprocess.PIPE, check=True, timeout=600)
@@ -29,8 +29,8 @@ def test_four_million_requests_are_recorded_in_little_memory_and_drawn_in_second
     assert found["record"]["bytes_per_request"] <= 12
     assert found["read"]["peak_rss_mb"] <= 350
     assert any("labkit.over_time(run)" in cell for cell in found["read"]["cells"])
-    # Half of that is Matplotlib's, whatever the number of requests. A neighbour who fills the caches slows it down more
-    # than he does the probe.
+    # Matplotlib takes half of this, whatever the number of requests. Other programs that fill the CPU caches slow
+    # rendering more than they slow the probe.
     assert sum(found["read"]["cells"].values()) <= 20 * max(before, slowness())
 
 
@@ -47,5 +47,5 @@ def test_memory_does_not_grow_with_the_length_of_a_run(tmp_path: Path, monkeypat
         tracemalloc.stop()
         return most
 
-    short, long = (written(tmp_path, total, together=10_000) for total in (80_000, 400_000))
+    short, long = (write_run(tmp_path, total, together=10_000) for total in (80_000, 400_000))
     assert peak_bytes(long) < peak_bytes(short) + 2_000_000  # 13 bytes of each request would be 4 MB more

@@ -43,7 +43,7 @@ from labkit.results.store import RunStore
 
 @pytest.fixture
 def load(load: LoadSpec) -> LoadSpec:
-    """pgbench's query by 8 users on 8 connections, for longer."""
+    """Run pgbench's query with 8 users on 8 connections, for longer than the default load."""
     return replace(
         load,
         workload=GetUserByNumber(DATA),
@@ -65,8 +65,8 @@ def latencies_ms(spec: LoadSpec) -> np.ndarray:
     return ops["latency_ns"][inside].to_numpy() / 1e6
 
 
-def test_half_a_second_of_standstill_is_in_the_open_p99_and_not_in_the_closed(load: LoadSpec, cluster: Cluster) -> None:
-    """Both ask 500 times a second; the closed loop's users wait for their answers."""
+def test_half_second_stall_shows_in_open_loop_p99_but_not_in_closed_loop_p99(load: LoadSpec, cluster: Cluster) -> None:
+    """Both loops send 500 requests/s, but closed-loop users wait for their responses (coordinated omission)."""
     lasted_ms = []
 
     def stalled(arrivals: OpenLoop | ClosedLoop) -> np.ndarray:
@@ -84,19 +84,21 @@ def test_half_a_second_of_standstill_is_in_the_open_p99_and_not_in_the_closed(lo
             timer.join()
 
     opened, closed = stalled(OpenLoop(500, "constant")), stalled(ClosedLoop(4, think_s=4 / 500))
-    assert closed.max() > 450  # it was there
+    assert closed.max() > 450  # the stall did occur
     # 500 ms of 4 s: an eighth of the requests were due in it, the slowest hundredth waited for all of it but 40 ms
     assert np.percentile(opened, 99) == pytest.approx(lasted_ms[0] - 0.01 * 4000, rel=0.1)
     assert (opened > 50).mean() == pytest.approx((lasted_ms[0] - 50) / 4000, rel=0.25)
     assert np.percentile(closed, 99) < 0.1 * np.percentile(opened, 99)
 
 
-def test_percentiles_agree_with_pgbench_s_own_log(load: LoadSpec, cluster: Cluster, tmp_path: Path) -> None:
-    """A statement that takes a known while, 8 connections each: the two see the same percentiles within 5 %.
+def test_latency_percentiles_match_the_pgbench_log_within_5_percent(
+    load: LoadSpec, cluster: Cluster, tmp_path: Path
+) -> None:
+    """Both clients run a statement of known duration on 8 connections.
 
-    It sleeps for 4 to 12 ms, so that the distribution has a shape and its tail is the server's own and not what the
-    machine's other work adds to a microsecond. pg_sleep waits for whole milliseconds, rounded up: with 4.4 rather than
-    4 none of the percentiles lies where one millisecond gives way to the next, and chance would decide which it is.
+    The statement sleeps for 4 to 12 ms, so that the tail comes from the server and not from machine noise. pg_sleep
+    rounds up to whole milliseconds. With a minimum of 4.4 ms rather than 4, no percentile falls on the boundary between
+    two milliseconds, where chance would decide its value.
     """
     statement = "SELECT pg_sleep(0.0044 + 0.008 * random() ^ 3) WHERE {}::text IS NOT NULL"
     script = tmp_path / "sleep.sql"
@@ -123,8 +125,8 @@ class Sleeps(GetUserByNumber):
         return lambda result, _: result.ntuples == 1
 
 
-def test_a_server_rarely_differs_from_itself(lab_data: Path) -> None:
-    """8 comparisons of 5 short pairs each, by `compare.paired`: one of 20 is expected, many more are a fault."""
+def test_comparing_a_server_with_itself_rarely_gives_a_false_positive(lab_data: Path) -> None:
+    """Run 8 comparisons of 5 short pairs with `compare.paired`. One false positive in 20 is expected."""
     del lab_data
     p = MeasuringHonestly.build(
         {"cluster": "own-honest", "replicas": 0, "users": 2000, "connections": 8, "vus": 2, "rate": 500}
@@ -140,13 +142,11 @@ def test_a_server_rarely_differs_from_itself(lab_data: Path) -> None:
     assert figures.loc[findings.CLOSED, "p99_ms"] < 100
 
 
-def test_the_highest_rate_is_found_where_the_server_s_pace_is_known(
-    lab_data: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """4 connections, 10 ms per request: 400 per second are possible, and just below that p99 grows beyond the limit.
+def test_max_throughput_search_finds_a_known_capacity(lab_data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """4 connections at 10 ms per request serve 400 requests/s, and p99 exceeds its limit just below that.
 
-    No rate that the search tries lies between 390 and 427 per second: in a short trial a rate a little above the pace
-    makes no queue that is long enough to be seen.
+    The search tries no rate between 390 and 427 requests/s: in a short trial, a rate slightly above capacity builds too
+    short a queue to detect.
     """
     del lab_data
     monkeypatch.setattr("labkit.experiments.read_load.create_workload", lambda _, data, **__: Slow(data))

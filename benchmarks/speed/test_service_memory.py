@@ -11,5 +11,5 @@ def test_clients_that_do_not_read_cost_less_than_60_mb(served):
     with run_service(spec_for([served.primary()], client_timeout_s=1.0, max_clients=clients.CLIENTS)) as service:
         process = psutil.Process(service.pid)
         before = process.memory_info().rss
-        clients.test_clients_that_do_not_read_and_that_go_away_leave_nothing(service, process)
+        clients.test_stalled_and_disconnected_clients_leak_no_connections(service, process)
         assert process.memory_info().rss - before < 60_000_000

@@ -1,4 +1,4 @@
-"""How long a server that hangs delays those who watch it."""
+"""How long an unresponsive server delays the failure detector, the WAL position recorder and the sampler."""
 
 import contextlib
 import time
@@ -12,14 +12,14 @@ from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.store import RunStore
 
 
-def test_a_watch_notices_it_sooner_than_libpq_s_shortest_connect_timeout(cluster):
+def test_frozen_primary_is_detected_within_the_minimum_libpq_connect_timeout(cluster):
     with FailureDetector(cluster.primary(), patience_s=0.1) as watch, paused(watch.node):
         began = time.monotonic()
         assert watch.detect_failure()
         assert time.monotonic() - began < 2
 
 
-def test_the_position_recorder_exits_at_once(cluster, tmp_path):
+def test_position_recorder_exits_promptly_despite_a_frozen_replica(cluster, tmp_path):
     recorder = WalPositionRecorder(cluster.nodes, RunStore(tmp_path).create("failover", {}), 0)
     with contextlib.ExitStack() as hanging:
         with recorder:
@@ -31,7 +31,7 @@ def test_the_position_recorder_exits_at_once(cluster, tmp_path):
         assert time.monotonic() - began < 1.5
 
 
-def test_the_sampler_exits_within_six_seconds(cluster, tmp_path):
+def test_sampler_exits_within_six_seconds_despite_a_frozen_replica(cluster, tmp_path):
     with contextlib.ExitStack() as hanging:
         with Sampler(cluster.nodes, RunStore(tmp_path).create("sampling", {}), 0.2) as sampler:
             hanging.enter_context(paused(cluster.node("pg2")))

@@ -13,7 +13,7 @@ from labkit.clusters.cluster import Cluster
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
-def test_a_reading_of_a_hundred_backends_costs_less_than_half_of_what_psutil_would(cluster: Cluster) -> None:
+def test_reading_usage_of_100_backends_takes_under_half_the_cpu_of_psutil(cluster: Cluster) -> None:
     server = control(cluster)
     sessions = [cluster.node("pg1").connect("app") for _ in range(100)]
     postmaster = psutil.Process(server.pid())
@@ -29,7 +29,7 @@ def test_a_reading_of_a_hundred_backends_costs_less_than_half_of_what_psutil_wou
         return time.thread_time() - started
 
     try:
-        # In turns, so that whatever slows this machine down slows both.
+        # Interleave the readings, so that machine noise affects both equally.
         ours, theirs = zip(*[(cpu_s(server.usage), cpu_s(through_psutil)) for _ in range(20)], strict=True)
     finally:
         for session in sessions:

@@ -1,4 +1,4 @@
-"""The programs that anybody would write, with labkit installed from its wheel. `.ci/installed` runs these."""
+"""Typical user programs, with labkit installed from its wheel. `.ci/installed` runs these."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", os.fspath(tmp_path))
 
 
-def test_the_wheel_has_its_types_and_what_a_checkout_links_to() -> None:
+def test_wheel_includes_py_typed_and_the_files_that_a_checkout_symlinks() -> None:
     assert paths.home().name == "_project"
     assert Path(labkit.__file__).with_name("py.typed").exists()
     notebook, preset = paths.notebooks() / "failover.ipynb", paths.configs() / "experiments/sample/failover.yaml"
@@ -29,7 +29,7 @@ def test_the_wheel_has_its_types_and_what_a_checkout_links_to() -> None:
     assert labkit.Failover.load(preset) != labkit.Failover()
 
 
-def test_a_run_from_standard_input_passes_and_is_the_latest(capsys: pytest.CaptureFixture[str]) -> None:
+def test_script_on_stdin_records_a_passing_run_that_opens_as_latest(capsys: pytest.CaptureFixture[str]) -> None:
     subprocess.run([sys.executable, "-"], input=(PROGRAMS / "run_and_assert.py").read_bytes(), timeout=200, check=True)
     assert labkit.open_run("latest").path.is_relative_to(paths.runs())
     runpy.run_path(str(PROGRAMS / "own_figure.py"))
@@ -37,7 +37,7 @@ def test_a_run_from_standard_input_passes_and_is_the_latest(capsys: pytest.Captu
     assert "pg1" in capsys.readouterr().out
 
 
-def test_two_runs_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compare_finds_no_p99_regression_in_the_faster_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two samples, of which the second is clearly faster."""
     monkeypatch.setattr(sys, "argv", ["two_runs.py", "777bd0", "bda1f1"])
     runpy.run_path(str(PROGRAMS / "two_runs.py"))
@@ -48,8 +48,8 @@ def test_the_report_of_a_sample_is_not_written_into_the_package(tmp_path: Path) 
     assert run.report().is_relative_to(tmp_path)
 
 
-def test_the_service_answers() -> None:
-    """It alone uses asyncpg, Starlette, uvicorn, httptools and Prometheus' client."""
+def test_service_experiment_serves_every_request() -> None:
+    """Only the service imports asyncpg, Starlette, uvicorn, httptools and the Prometheus client."""
     small = {"users": 500, "vus": 4, "connections": 2, "duration_s": 1, "rounds": 1, "warmup_s": 0.1}
     no_more = {"pool_sizes": "2", "policies": "round-robin", "step_s": 0.5, "step_rounds": 1, "repeat_disturbed": 0}
     run = labkit.run("service", workloads="get-user", replicas=1, **small, **no_more)

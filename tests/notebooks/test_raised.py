@@ -1,4 +1,4 @@
-"""Executed notebooks. An error of labkit's is short in the copy, and has all its fields for the command line."""
+"""Errors in executed notebooks: a LabkitError is brief in the saved notebook, and reaches the CLI with all fields."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def notebook(source: str) -> dict[str, Any]:
     return dict(nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(source)]))
 
 
-def test_it_comes_back_with_its_fields_and_in_the_shell_s_words(tmp_path: Path) -> None:
+def test_labkit_error_from_a_cell_keeps_its_fields_and_formats_its_remedy_for_the_shell(tmp_path: Path) -> None:
     copy = tmp_path / "copy.ipynb"
     with pytest.raises(LabkitError) as caught:
         report.execute(notebook(RAISES), {}, output=copy)
@@ -60,7 +60,7 @@ def test_it_comes_back_with_its_fields_and_in_the_shell_s_words(tmp_path: Path) 
     assert shown.traceback[1].startswith('ClusterError: pg1: it hangs; `labkit.command("rejoin pg1 --name own")` helps')
 
 
-def test_a_bug_keeps_its_traceback(tmp_path: Path) -> None:
+def test_unexpected_exception_keeps_its_traceback_in_the_saved_notebook(tmp_path: Path) -> None:
     copy = tmp_path / "copy.ipynb"
     with pytest.raises(RunError, match=r"cell \d of the report: ZeroDivisionError: .*executed notebook, ") as bug:
         report.execute(notebook("1 / 0"), {}, output=copy)
@@ -68,16 +68,16 @@ def test_a_bug_keeps_its_traceback(tmp_path: Path) -> None:
     assert "Traceback" in copy.read_text(encoding="utf-8")
 
 
-def test_sigterm_ends_a_notebook_as_it_ends_a_command(tmp_path: Path) -> None:
+def test_sigterm_interrupts_a_notebook_with_exit_code_143(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt) as caught, interrupts.raise_on_sigterm(then_end=False):
         report.execute(notebook(INTERRUPTED), {}, output=tmp_path / "copy.ipynb")
     assert interrupts.exit_code(caught.value) == 143
 
 
-def test_cells_run_in_this_process_and_the_copy_is_for_its_user_alone(
+def test_cells_run_in_process_and_the_saved_notebook_is_private(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """No kernel, so no port on which others could read them."""
+    """Without a kernel, there is no port on which other users could read the cells."""
     copy = tmp_path / "drawn" / "copy.ipynb"
     report.execute(notebook("import os; print('said'); os.getpid(), vus"), {"vus": 3}, copy)
     made = nbformat.read(copy, as_version=4)

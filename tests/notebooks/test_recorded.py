@@ -1,4 +1,4 @@
-"""The notebooks on recorded runs: no server is driven, by papermill and by labkit alike."""
+"""Notebooks executed on recorded runs, by papermill and by labkit, without a server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ from labkit.analysis.report import report
 from labkit.course.site import lessons
 from labkit.results.store import RUN_MIME, Run
 
-ANYWHERE_ELSE = re.compile(r"""(?:src|href)\s*=\s*["'](?!data:|\#)|url\(\s*["']?(?!data:|\#)|@import""", re.IGNORECASE)
+EXTERNAL_RESOURCE = re.compile(
+    r"""(?:src|href)\s*=\s*["'](?!data:|\#)|url\(\s*["']?(?!data:|\#)|@import""", re.IGNORECASE
+)
 
 
 @pytest.fixture(scope="module")
@@ -37,13 +39,13 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Run, Run]:
 
 @pytest.fixture(scope="module")
 def reported(runs: tuple[Run, Run]) -> Result:
-    """What `labkit report` says of the first run, of which three answers were wrong."""
+    """Run `labkit report` on the first run, which has three wrong responses."""
     return invoke("report", str(runs[0].path), "-o", str(runs[0].path.with_suffix(".html")))
 
 
 @pytest.fixture(scope="module")
 def executed(reported: Result, runs: tuple[Run, Run]) -> nbformat.NotebookNode:
-    """The executed copy, which lies with the run that it shows."""
+    """Read the executed notebook, which is stored in the run's folder."""
     assert reported.output
     return nbformat.read(runs[0].path / "derived" / "notebook.ipynb", as_version=4)
 
@@ -54,31 +56,31 @@ def page(reported: Result, runs: tuple[Run, Run]) -> str:
     return runs[0].path.with_suffix(".html").read_text(encoding="utf-8")
 
 
-def test_a_misspelt_parameter_is_refused_where_papermill_only_warns(runs: tuple[Run, Run], tmp_path: Path) -> None:
+def test_misspelt_papermill_parameter_fails_with_a_suggestion(runs: tuple[Run, Run], tmp_path: Path) -> None:
     notebook, asked = paths.notebooks() / "01_read_scaling.ipynb", {"run_id": str(runs[0].path), "vsu": 5}
     with pytest.raises(PapermillExecutionError, match=r"'vsu'.*'vus'"):
         papermill.execute_notebook(notebook, tmp_path / "out.ipynb", asked, kernel_name="python3", progress_bar=False)
 
 
-def test_the_page_asks_no_other_host_for_anything(page: str) -> None:
-    assert not ANYWHERE_ELSE.findall(page)
+def test_report_loads_no_external_resources(page: str) -> None:
+    assert not EXTERNAL_RESOURCE.findall(page)
     assert page.count("<script") == 1
     assert "default-src 'none'" in page
 
 
-def test_text_from_a_server_is_text_in_the_page(page: str) -> None:
+def test_report_escapes_html_from_a_server(page: str) -> None:
     assert "&lt;script&gt;alert(1)&lt;/script&gt;" in page
     assert "alert(1)</script>" not in page
 
 
-def test_a_run_that_is_not_valid_is_reported_and_ends_with_exit_code_1(reported: Result, page: str) -> None:
+def test_invalid_run_gets_a_report_and_exit_code_1(reported: Result, page: str) -> None:
     assert reported.exit_code == 1, reported.output
-    assert "3 answers were wrong" in reported.output
-    assert "3 answers were wrong" in page
+    assert "3 responses were wrong" in reported.output
+    assert "3 responses were wrong" in page
     assert "LK003" in page
 
 
-def test_the_executed_notebook_is_one_that_jupyter_reads(
+def test_executed_notebook_is_valid_nbformat_and_names_its_run(
     executed: nbformat.NotebookNode, runs: tuple[Run, Run]
 ) -> None:
     nbformat.validate(executed)
@@ -88,7 +90,7 @@ def test_the_executed_notebook_is_one_that_jupyter_reads(
     assert shown[RUN_MIME]["path"] == str(runs[0].path)
 
 
-def test_the_page_begins_with_the_answer_then_shows_the_arms_over_time(page: str, runs: tuple[Run, Run]) -> None:
+def test_report_shows_the_answer_then_a_time_series_per_arm(page: str, runs: tuple[Run, Run]) -> None:
     found, answer = BeautifulSoup(page, "html.parser"), runs[0].answer
     assert found.title.text == found.h1.text == answer.question
     assert found.find(class_="says").text.split() == answer.heading.split()
@@ -102,20 +104,20 @@ def test_the_page_begins_with_the_answer_then_shows_the_arms_over_time(page: str
     assert len(found.select("form.choice")) == 1
 
 
-def test_code_is_there_but_folded_and_figures_describe_themselves(page: str) -> None:
+def test_report_collapses_code_and_gives_every_figure_an_aria_label(page: str) -> None:
     assert page.count('<details class="code">') >= 10
     assert "<details open" not in page
     assert page.count("<svg") == len(re.findall(r'<svg[^>]*aria-label="[^"]+"', page)) >= 14
 
 
-def test_the_report_has_what_the_lesson_leaves_out_and_no_guesses(page: str) -> None:
+def test_report_includes_the_extra_sections_and_omits_the_lesson_quiz(page: str) -> None:
     for words in ("What was the bottleneck?", "labkit.tables.littles_law(run)", "max_in_flight = 10000"):
         assert words in page
     assert "lesson.guess()" not in page
     assert page.count("<h3>The run<") == 1
 
 
-def test_the_raw_data_is_in_the_page(page: str) -> None:
+def test_report_embeds_its_data_as_csv_downloads(page: str) -> None:
     links = {link["download"]: link["href"] for link in BeautifulSoup(page, "html.parser").select("a[download]")}
     assert set(links) == {"headline.csv", "differences.csv", "blocks.csv", "seconds.csv"}
     blocks = list(csv.DictReader(unquote(links["blocks.csv"].partition(",")[2]).splitlines()))
@@ -123,16 +125,16 @@ def test_the_raw_data_is_in_the_page(page: str) -> None:
     assert sum(int(block["errors"]) for block in blocks) == 3
 
 
-def test_a_report_of_read_scaling_loads_nothing_slow(runs: tuple[Run, Run]) -> None:
-    """Each of them would take a good part of the four seconds that a report may take."""
+def test_read_scaling_report_imports_no_slow_modules(runs: tuple[Run, Run]) -> None:
+    """Each of these imports would use much of a report's four-second budget."""
     code = "import sys, labkit; labkit.report(labkit.open_run(sys.argv[1])); print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code, runs[1].path], capture_output=True, text=True, check=True)
     assert not {"matplotlib", "papermill", "nbconvert", "nbformat", "IPython"} & set(done.stdout.split())
     assert "labkit.course" not in done.stdout.split()
 
 
-def test_two_runs_side_by_side(runs: tuple[Run, Run], tmp_path: Path) -> None:
-    """As `labkit compare` shows them, and the site as soon as it has two samples of the same load."""
+def test_comparison_report_and_lesson_page_show_both_runs(runs: tuple[Run, Run], tmp_path: Path) -> None:
+    """`labkit compare` renders this page, and so does the site once it has two samples of the same load."""
     notebook = paths.notebooks() / "16_compare_runs.ipynb"
     assert lessons.choose_sample_runs(notebook, runs[:1]) == {}
     assert lessons.choose_sample_runs(notebook, runs[::-1]) == {"runs_a": runs[0], "runs_b": runs[1]}
@@ -141,7 +143,7 @@ def test_two_runs_side_by_side(runs: tuple[Run, Run], tmp_path: Path) -> None:
     found = BeautifulSoup(text, "html.parser")
     assert found.find(class_="says").text.split() == run_comparison.build_answer(*runs).heading.split()
     assert [plot["data-name"] for plot in found.find(class_="in-line").select(".plot")] == ["A", "B"]
-    assert not ANYWHERE_ELSE.findall(text)
+    assert not EXTERNAL_RESOURCE.findall(text)
     shown = [lessons.ShownRun("a/1", "1.html"), lessons.ShownRun("a/2", "2.html")]
     lessons.write_page(written.with_suffix(".ipynb"), tmp_path / "lesson.md", shown)
     lesson = (tmp_path / "lesson.md").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""A report's replay in a browser: offline, and moved by the slider."""
+"""The failover replay in a report, tested in a browser: offline use, the slider and trial selection."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ pytestmark = needs("chromium")
 PICTURE = "document.querySelector('[data-labkit-replay] labkit-picture').shadowRoot"
 
 
-def page_of(run: Run, folder: Path, *shown: str) -> Path:
-    """Its report, from a notebook that has only these outputs."""
+def export_report(run: Run, folder: Path, *shown: str) -> Path:
+    """Export the run's report from a notebook that has only the given outputs."""
     outputs = [{"output_type": "display_data", "data": {"text/html": each}, "metadata": {}} for each in shown]
     cells = [{"cell_type": "code", "metadata": {}, "source": "", "outputs": outputs}]
     (notebook := folder / "notebook.ipynb").write_text(json.dumps({"cells": cells, "metadata": {}}), encoding="utf-8")
@@ -47,39 +47,39 @@ def point(browser: Browser, selector: str, across: float = 0.5) -> tuple[float, 
     return box["x"] + across * box["width"], box["y"] + box["height"] / 2
 
 
-def shows(browser: Browser, words: str) -> None:
-    wait_until(lambda: words in text(browser), 20, f"the replay to say {words!r}")
+def wait_for_text(browser: Browser, words: str) -> None:
+    wait_until(lambda: words in text(browser), 20, f"the replay to show {words!r}")
 
 
-def test_the_slider_goes_through_a_recorded_failover_offline(lossy: Run, browser: Browser, tmp_path: Path) -> None:
+def test_slider_seeks_through_a_recorded_failover_offline(lossy: Run, browser: Browser, tmp_path: Path) -> None:
     (trial,) = lossy.trials
     assert trial.counts is not None
-    page = page_of(lossy, tmp_path)
+    page = export_report(lossy, tmp_path)
     assert page.stat().st_size < 200_000
     browser.call("Network.emulateNetworkConditions", offline=True, latency=0, downloadThroughput=0, uploadThroughput=0)
     browser.open(page, 1200)
     assert browser.value("document.querySelector('#replay').getBoundingClientRect().top") < 900
-    shows(browser, f"If it took over now: {trial.counts.lost:,} rows lost")
+    wait_for_text(browser, f"If it took over now: {trial.counts.lost:,} rows lost")
     browser.drag(point(browser, "[role=slider]"), point(browser, "[role=slider]", 0.1))
-    shows(browser, f"{trial.old} takes the rows")
+    wait_for_text(browser, f"{trial.old} takes the writes")
     assert f"{trial.counts.lost:,} rows lost" not in text(browser)
     browser.drag(point(browser, "[role=slider]", 0.1), point(browser, "[role=slider]", 0.9))
-    shows(browser, f"{trial.counts.lost:,} confirmed rows are gone")
+    wait_for_text(browser, f"{trial.counts.lost:,} acknowledged rows are lost")
     browser.look(400)
-    wait_until(lambda: browser.value("document.documentElement.scrollWidth") <= 400, 20, "it to fit a phone")
+    wait_until(lambda: browser.value("document.documentElement.scrollWidth") <= 400, 20, "the page to fit a phone")
     assert browser.complaints == []
     assert set(browser.requests) == {page.as_uri()}
 
 
-def test_another_trial_is_chosen_and_a_cell_may_have_its_own(browser: Browser, tmp_path: Path) -> None:
+def test_button_switches_trial_and_a_cell_can_embed_a_second_replay(browser: Browser, tmp_path: Path) -> None:
     run = sample_of("durability-matrix")
-    page = page_of(run, tmp_path, labkit.replay(run, trial=3).html())
+    page = export_report(run, tmp_path, labkit.replay(run, trial=3).html())
     assert page.read_text(encoding="utf-8").count("globalThis.labkitPicture =") == 1
     browser.open(page, 1200)
     first, second, *_ = labkit.replay(run).reels
-    shows(browser, first.note)
+    wait_for_text(browser, first.note)
     browser.drag(at := point(browser, ".reels button:nth-child(2)"), at)
-    shows(browser, second.note)
+    wait_for_text(browser, second.note)
     started = (
         "[...document.querySelectorAll('[data-labkit-replay] labkit-picture')].filter((each) => each.shadowRoot).length"
     )

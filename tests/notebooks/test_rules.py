@@ -1,4 +1,4 @@
-"""The rules that every notebook keeps. `make check` runs this file by itself."""
+"""Conventions for every notebook. `make check` runs this file by itself."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
 
 NOTEBOOKS = sorted(path for path in paths.notebooks().glob("*.ipynb") if not path.is_symlink())
-DRIVING = [path for path in outline.notebooks() if "run_id" in outline.parameter_defaults(path)]
-EACH = pytest.mark.parametrize("path", outline.notebooks(), ids=lambda path: path.stem)
-MOST_LINES = 10
-MOST_LINES_OF_KIT_CELL = 16  # with its own imports
-# Showing a frame or a figure: what the sentence before it should prepare for.
+EXPERIMENT_NOTEBOOKS = [path for path in outline.notebooks() if "run_id" in outline.parameter_defaults(path)]
+EACH_LESSON = pytest.mark.parametrize("path", outline.notebooks(), ids=lambda path: path.stem)
+MAX_CELL_LINES = 10
+MAX_KIT_CELL_LINES = 16  # with its own imports
+# Calls that show a figure, and so need an introductory sentence.
 FIGURES = ("plots.", "figures.", "lesson.picture(")
 
 
@@ -43,13 +43,13 @@ def tagged(notebook: nbformat.NotebookNode, *tags: str) -> list[nbformat.Noteboo
     return [cell for cell in notebook.cells if {*tags} & {*cell.metadata.get("tags", [])}]
 
 
-def with_more(path: Path) -> list[nbformat.NotebookNode]:
-    """The cells of a lesson, then those that open on request."""
+def cells_with_extra_sections(path: Path) -> list[nbformat.NotebookNode]:
+    """Return the cells of a lesson, followed by those of its optional sections."""
     more = read_cells(outline.extra_sections_template(path.name))
     return [*nbformat.read(path, as_version=4).cells, *map(nbformat.from_dict, more)]
 
 
-def test_there_are_notebooks() -> None:
+def test_every_experiment_has_a_notebook() -> None:
     assert set(NOTEBOOKS) >= {experiment.notebook_path for experiment in EXPERIMENTS.values()}
 
 
@@ -60,8 +60,8 @@ def test_the_first_heading_is_a_question(notebook: nbformat.NotebookNode) -> Non
     assert first.source.splitlines()[0].endswith("?")
 
 
-@EACH
-def test_a_lesson_asks_three_questions_shows_one_picture_and_answers(path: Path) -> None:
+@EACH_LESSON
+def test_lesson_has_three_questions_one_picture_and_answers_in_order(path: Path) -> None:
     notebook, lesson = nbformat.read(path, as_version=4), load_lesson(path.name)
     text = "\n".join(cell.source for cell in code(notebook))
     assert f'lesson = labkit.lesson("{path.name.partition("_")[0]}", globals())' in text
@@ -71,16 +71,16 @@ def test_a_lesson_asks_three_questions_shows_one_picture_and_answers(path: Path)
     assert all(not (each.unit and each.choices) for each in lesson.questions)
 
 
-@EACH
-def test_its_code_cell_of_parameters_begins_with_three_to_five_and_comments_on_all(path: Path) -> None:
+@EACH_LESSON
+def test_parameter_cell_leads_with_three_to_five_parameters_and_documents_all(path: Path) -> None:
     (cell,) = tagged(nbformat.read(path, as_version=4), "parameters")
     assert cell.cell_type == "code"
     assert 3 <= len(cell.source.partition("\n\n")[0].splitlines()) <= 5
     assert all(each.help for each in PythonTranslator.inspect(cell))
 
 
-@pytest.mark.parametrize("path", DRIVING, ids=lambda path: path.stem)
-def test_papermill_knows_every_parameter(path: Path) -> None:
+@pytest.mark.parametrize("path", EXPERIMENT_NOTEBOOKS, ids=lambda path: path.stem)
+def test_parameter_cell_matches_the_experiment_defaults(path: Path) -> None:
     (cell,), lesson = tagged(nbformat.read(path, as_version=4), "parameters"), load_lesson(path.name)
     assert {
         each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(cell)
@@ -92,37 +92,37 @@ def test_papermill_knows_every_parameter(path: Path) -> None:
     }
 
 
-@EACH
-def test_it_shows_its_sql_as_labkit_sends_it(path: Path) -> None:
+@EACH_LESSON
+def test_sql_shown_in_a_lesson_matches_the_workload_statements(path: Path) -> None:
     text = "\n".join(cell.source for cell in nbformat.read(path, as_version=4).cells)
     (shown,) = re.findall(r"(?s)```postgresql\n(.*?)```", text)
     sent = {GetUser.statement, SearchUsers.statement, AppendRows().statement, registers.READ, registers.WRITE}
     assert set(re.findall(r"(?m)^(.*(?:FROM users|INTO appended|labkit_registers)\b.*?);", shown)) <= sent
 
 
-@EACH
-def test_cells_are_short_and_define_nothing(path: Path) -> None:
-    for cell in (cell for cell in with_more(path) if cell.cell_type == "code"):
+@EACH_LESSON
+def test_cells_are_short_and_define_no_functions_or_classes(path: Path) -> None:
+    for cell in (cell for cell in cells_with_extra_sections(path) if cell.cell_type == "code"):
         tree = ast.parse(cell.source)
         made = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Try, ast.Lambda)
         assert not [node for node in ast.walk(tree) if isinstance(node, made)], cell.source
         tags = cell.metadata.get("tags", [])
-        most = MOST_LINES_OF_KIT_CELL if "skip-execution" in tags else MOST_LINES
+        most = MAX_KIT_CELL_LINES if "skip-execution" in tags else MAX_CELL_LINES
         assert len(cell.source.splitlines()) <= most or "parameters" in tags, cell.source
 
 
-@EACH
-def test_a_figure_follows_a_sentence_that_says_what_to_look_for(path: Path) -> None:
-    for before, cell in itertools.pairwise(with_more(path)):
+@EACH_LESSON
+def test_every_figure_has_an_introductory_markdown_cell(path: Path) -> None:
+    for before, cell in itertools.pairwise(cells_with_extra_sections(path)):
         if cell.cell_type == "code" and any(name in cell.source for name in FIGURES):
             assert before.cell_type == "markdown", cell.source
             assert len(before.source.split()) >= 10, before.source
 
 
-@pytest.mark.parametrize("path", DRIVING, ids=lambda path: path.stem)
-def test_a_batch_ends_with_the_verdicts_and_no_cell_takes_the_name_of_a_parameter(path: Path) -> None:
-    """The check of the parameters would take that variable for one when it is run again."""
-    assert with_more(path)[-1].source == "labkit.verdicts(run)"
+@pytest.mark.parametrize("path", EXPERIMENT_NOTEBOOKS, ids=lambda path: path.stem)
+def test_notebook_ends_with_verdicts_and_no_cell_reassigns_a_parameter(path: Path) -> None:
+    """On a second execution, parameter validation would mistake such a variable for the parameter."""
+    assert cells_with_extra_sections(path)[-1].source == "labkit.verdicts(run)"
     notebook = nbformat.read(path, as_version=4)
     later = ast.parse("\n".join(cell.source for cell in code(notebook) if cell not in tagged(notebook, "parameters")))
     names = {node.id for node in ast.walk(later) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
@@ -135,11 +135,11 @@ def test_a_report_states_the_declared_duration(name: str) -> None:
     assert f"takes about {experiment.duration}" in experiment.report_template.read_text(encoding="utf-8")
 
 
-def test_the_short_versions_together_take_a_quarter_of_an_hour_at_most() -> None:
+def test_quick_lessons_take_at_most_15_minutes_in_total() -> None:
     assert sum(load_lesson(path.name).quick_s for path in outline.notebooks()) <= 15 * 60
 
 
-def test_git_holds_no_outputs_and_any_python_runs_it(notebook: nbformat.NotebookNode) -> None:
+def test_notebook_is_committed_without_outputs_and_uses_the_python3_kernel(notebook: nbformat.NotebookNode) -> None:
     for cell in code(notebook):
         assert not cell.outputs
         assert cell.execution_count is None

@@ -1,4 +1,4 @@
-"""The site of a class: every page in a browser, from the disk, on a phone and on a wide screen."""
+"""The class site: every page is opened from disk in a browser, at phone and desktop widths."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ from labkit.experiments import catalogue
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.results.store import Run, RunStore, read_run
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]  # the first one waits for the site to be built
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]  # the first test waits for the site to be built
 WIDTHS = (400, 1200)
 THEMES = ("light", "dark")
 SAMPLE, MEASURED = (
     next(path for path in RunStore(paths.sample_runs()).paths() if path.parent.name == name)
     for name in ("promotion-crash", "quorum-commit")
 )
-# What scrolls by itself may be wider than the screen, and so may menus that wait beside it.
-CUT_OFF = """[...document.querySelectorAll("main *, article *")]
+# Scrollable elements and off-screen menus may extend beyond the viewport.
+OVERFLOWING = """[...document.querySelectorAll("main *, article *")]
   .filter((each) => !each.closest("pre, .scrolls, .table-wrapper, figure"))
   .filter((each) => each.getBoundingClientRect().right > innerWidth + 1).map((each) => each.outerHTML.slice(0, 80))"""
-# An element in its colour against what is behind it, as WCAG 2.1 measures it.
+# The WCAG 2.1 contrast ratio between an element and its background.
 CONTRAST = """
   const numbers = (colour) => colour.match(/[\\d.]+/g)
     .map((each, i) => each * (colour.startsWith("color(") && i < 3 ? 255 : 1));
@@ -72,7 +72,7 @@ TOO_FAINT = """(() => {CONTRAST
     return contrast(each, each instanceof SVGElement ? style.fill : style.color, behind(each)) < least;
   }).map((each) => each.outerHTML.slice(0, 80));
 })()""".replace("CONTRAST", CONTRAST)
-# What is a figure needs 3 to 1 (1.4.11).
+# Graphics need 3 to 1 (1.4.11).
 FAINTEST_DOT = """(() => {CONTRAST
   return Math.min(...[...document.querySelectorAll("#strips .dot")]
     .map((each) => contrast(each, getComputedStyle(each).backgroundColor, behind(each.parentElement))));
@@ -84,8 +84,8 @@ SCROLL_HINTS = f"""[...{MAY_SCROLL}]
   .map((each) => getComputedStyle(each, "::before").content).filter((said) => said !== "none")"""
 # Text that would end a block of Markdown, a script or a line, wherever it is not escaped.
 HOSTILE = "a\n```\n````\n```{literalinclude} /etc/passwd\n```\n<!--<script></script>\u2028\x85`"
-SAID = "[...document.querySelectorAll('figure title')].map((title) => title.textContent)"
-BELOW_THE_MOUSE = """[...document.querySelectorAll("figure title")].map((title) => {
+TOOLTIPS = "[...document.querySelectorAll('figure title')].map((title) => title.textContent)"
+HOVERED_TOOLTIPS = """[...document.querySelectorAll("figure title")].map((title) => {
   title.parentElement.scrollIntoView({ block: "center" });
   const { x, y, width, height } = title.parentElement.getBoundingClientRect();
   return document.elementFromPoint(x + width / 2, y + height / 2).closest("g:has(> title)")?.textContent.trim();
@@ -98,9 +98,11 @@ FOCUSED = "getComputedStyle(document.activeElement).outlineStyle"
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Two samples, which are drawn in a few seconds. And a class
-    of two: Ann has measured the same, tries to break the page, and her `latest` came as a folder; Ben's run was cut off
-    on its way."""
+    """Build a site from two samples that render quickly, and from the runs of two students.
+
+    Ann's run has text that would break an unescaped page, and her `latest` is a folder instead of a symlink. Ben's
+    run.json is truncated.
+    """
     folder = tmp_path_factory.mktemp("site")
     for sample in (SAMPLE, MEASURED):
         copy(sample, folder / "sample")
@@ -122,8 +124,10 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
         patch.setattr(paths, "sample_runs", lambda: folder / "sample")
         patch.setenv("LABKIT_DATA", str(folder / "data"))
         said = invoke("site", str(folder / "class"), "-o", str(folder / "link"), "--own", "ann")
-    cut_off, page = (line for line in said.output.splitlines() if not line.startswith(("drawing runs", "writing rep")))
-    assert cut_off.startswith(f"ben, {MEASURED.parent.name}/{MEASURED.name}: cannot be read: run.json is not JSON")
+    truncated, page = (
+        line for line in said.output.splitlines() if not line.startswith(("rendering runs", "writing rep"))
+    )
+    assert truncated.startswith(f"ben, {MEASURED.parent.name}/{MEASURED.name}: cannot be read: run.json is not JSON")
     assert page == f"site  {folder / 'out' / 'index.html'}"
     return folder / "out"
 
@@ -137,7 +141,7 @@ def lesson(run: Run) -> str:
 
 
 def elements(page: Path) -> list[tuple[str, dict[str, str | None]]]:
-    """All elements of a page, with their attributes."""
+    """Return all elements of a page, with their attributes."""
     found = []
     parser = HTMLParser()
     parser.handle_starttag = lambda name, given: found.append((name, dict(given)))  # type: ignore[method-assign]
@@ -145,7 +149,7 @@ def elements(page: Path) -> list[tuple[str, dict[str, str | None]]]:
     return found
 
 
-def test_every_link_leads_to_a_page_and_to_a_place_on_it(site: Path) -> None:
+def test_every_internal_link_and_anchor_resolves(site: Path) -> None:
     pages = {page: elements(page) for page in site.rglob("*.html")}
     assert len(pages) > 30
     places = {page: {given["id"] for _, given in found if "id" in given} for page, found in pages.items()}
@@ -187,7 +191,9 @@ def joined(pages: Iterable[Path], folder: Path) -> Iterator[Path]:
 
 
 @needs("chromium")
-def test_pages_fit_every_screen_and_complain_of_nothing(site: Path, browser: Browser, tmp_path: Path) -> None:
+def test_pages_fit_the_viewport_are_accessible_and_log_no_console_errors(
+    site: Path, browser: Browser, tmp_path: Path
+) -> None:
     """On a phone in the light theme, and on a wide screen in the dark one."""
     pages = {str(page.relative_to(site)): page for page in sorted(site.rglob("*.html"))}
     report = f"runs/{SAMPLES}/{MEASURED.parent.name}-{MEASURED.name}.html"
@@ -200,7 +206,7 @@ def test_pages_fit_every_screen_and_complain_of_nothing(site: Path, browser: Bro
         assert name not in with_figures - {"runs.html"} or browser.value(SCROLL_HINTS) != []
         for width, theme in zip(WIDTHS, THEMES, strict=True):
             browser.look(width, theme)
-            assert browser.value(CUT_OFF) == [], f"{name} at {width} px"
+            assert browser.value(OVERFLOWING) == [], f"{name} at {width} px"
             assert browser.value(TOO_FAINT) == [], f"{name}, {theme}"
         assert browser.value(SKIPPED_HEADINGS) == [], name
         browser.press("Tab")
@@ -212,8 +218,8 @@ def test_pages_fit_every_screen_and_complain_of_nothing(site: Path, browser: Bro
     assert [url for url in browser.requests if not re.match("file:|data:", url)] == []
 
 
-def test_a_sample_s_report_shows_its_answer_and_readable_figures(site: Path) -> None:
-    """Text of figures has nine pixels on a narrow page."""
+def test_sample_report_shows_its_answer_and_legible_figures(site: Path) -> None:
+    """Text in figures is at least 9 px high on a narrow page."""
     for sample in map(read_run, (SAMPLE, MEASURED)):
         (page,) = (site / "runs" / SAMPLES).glob(f"{sample.experiment}-*.html")
         text = page.read_text(encoding="utf-8")
@@ -225,7 +231,7 @@ def test_a_sample_s_report_shows_its_answer_and_readable_figures(site: Path) -> 
 
 
 @needs("chromium")
-def test_runs_are_filtered_and_one_s_own_are_marked(site: Path, browser: Browser) -> None:
+def test_gallery_filters_runs_and_preselects_the_own_machine(site: Path, browser: Browser) -> None:
     browser.open(site / "runs.html", 1200)
     assert browser.value("spread.elements.own.value") == "ann"
     assert browser.value("document.getElementById('count').textContent") == "4 of 4 runs"
@@ -236,7 +242,7 @@ def test_runs_are_filtered_and_one_s_own_are_marked(site: Path, browser: Browser
         assert browser.value("document.getElementById('count').textContent") == f"{shown} of 4 runs", name
 
 
-def test_a_run_that_cannot_be_read_is_shown_with_the_reason(site: Path) -> None:
+def test_unreadable_run_gets_a_card_with_the_reason(site: Path) -> None:
     page = BeautifulSoup((site / "runs.html").read_text(encoding="utf-8"), "html.parser")
     (card,) = (card for card in page.find_all("article", class_="card") if "unreadable" in card.text)
     assert f"{MEASURED.parent.name}/{MEASURED.name}" in card.h2.text
@@ -245,10 +251,8 @@ def test_a_run_that_cannot_be_read_is_shown_with_the_reason(site: Path) -> None:
 
 
 @needs("chromium")
-def test_the_value_of_a_bar_is_shown_while_the_mouse_is_over_it(
-    recorded_run: Run, browser: Browser, tmp_path: Path
-) -> None:
-    """On a report as it is sent to others; text in figures is as legible as any."""
+def test_hovering_over_a_bar_shows_its_value(recorded_run: Run, browser: Browser, tmp_path: Path) -> None:
+    """Use a standalone report. Text in figures must have the same contrast as other text."""
     rounds = frames.rounds(recorded_run)
     sheets = [plots.headline(rounds, rounds[:0]), plots.beside(frames.ecdf(recorded_run), plots.ECDF)]
     drawn = [new_output("display_data", data, metadata=more) for data, more in (s._repr_mimebundle_() for s in sheets)]
@@ -257,16 +261,16 @@ def test_the_value_of_a_bar_is_shown_while_the_mouse_is_over_it(
     for width in WIDTHS:
         browser.open(page, width)
         browser.value(UNFOLD)
-        assert browser.value(BELOW_THE_MOUSE) == browser.value(SAID) != []
+        assert browser.value(HOVERED_TOOLTIPS) == browser.value(TOOLTIPS) != []
         assert browser.value(TOO_FAINT) == []
         assert browser.value("document.documentElement.scrollWidth") == width
 
 
 @needs("chromium")
-def test_two_runs_of_a_class_are_laid_side_by_side_and_all_are_spread(site: Path, browser: Browser) -> None:
+def test_gallery_compares_two_runs_and_plots_the_distribution_of_all(site: Path, browser: Browser) -> None:
     browser.open(site / "runs.html", 1200)
     boxes = browser.value("[...document.querySelectorAll('.choose input')].map((box) => box.ariaLabel)")
-    assert len(set(boxes)) == 3, "each says what it chooses"
+    assert len(set(boxes)) == 3, "each checkbox has its own label"
     browser.value(
         "comparable.filter((card) => runs[card.dataset.run].experiment === 'quorum-commit')"
         ".forEach((card) => card.querySelector('.choose input').click())"
@@ -275,7 +279,7 @@ def test_two_runs_of_a_class_are_laid_side_by_side_and_all_are_spread(site: Path
     said = browser.value("document.getElementById('compared').textContent")
     assert read_run(MEASURED).answer.short in said
     assert "commits per second" in said
-    assert HOSTILE.replace("\x85", r"\x85") in said, "text stays text, and a control character is written out"
+    assert HOSTILE.replace("\x85", r"\x85") in said, "markup and control characters are escaped"
     assert browser.value("runs.find((run) => run.machine === 'ann').parameters.note") == "NaN"
     browser.value("spread.elements.experiment.value = 'quorum-commit'")
     browser.value("spread.dispatchEvent(new Event('input'))")
@@ -288,8 +292,8 @@ def test_two_runs_of_a_class_are_laid_side_by_side_and_all_are_spread(site: Path
 
 
 @needs("chromium")
-def test_a_report_is_printed(site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From a page that is drawn already."""
+def test_report_is_exported_as_pdf(site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reuse a page that the site has already rendered."""
     (page,) = (site / "runs" / SAMPLES).glob(f"{MEASURED.parent.name}-*.html")
     drawn = Path(shutil.copy(page, tmp_path))
     monkeypatch.setattr(catalogue, "report", lambda *_: drawn)
@@ -298,7 +302,7 @@ def test_a_report_is_printed(site: Path, tmp_path: Path, monkeypatch: pytest.Mon
     assert (tmp_path / "mine.pdf").read_bytes().startswith(b"%PDF")
 
 
-def test_a_class_is_a_folder_for_each_student(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_collect_treats_each_student_folder_as_one_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paths, "sample_runs", lambda: tmp_path / "sample")
     sample = tmp_path / "sample" / SAMPLE.parent.name / SAMPLE.name
     copy(MEASURED, tmp_path / "sample")
@@ -313,14 +317,18 @@ def test_a_class_is_a_folder_for_each_student(tmp_path: Path, monkeypatch: pytes
     assert "link" in linked.reason
     samples = {each.path: SAMPLES for each in collect([])}
     for name in (sample, sample.parent, paths.sample_runs()):
-        assert {each.path: each.machine for each in collect([str(name)])} == samples, "a sample stays one"
+        assert {each.path: each.machine for each in collect([str(name)])} == samples, (
+            "a sample stays a sample when named explicitly"
+        )
     (tmp_path / "empty").mkdir()
     with pytest.raises(BadInput) as refused:
         collect([str(tmp_path / "empty"), "nowhere"])
     assert len(refused.value.problems) == 2
 
 
-def test_a_run_is_not_judged_before_its_end(make_run: Callable[..., Run], tmp_path: Path) -> None:
+def test_card_shows_running_instead_of_a_verdict_until_the_run_completes(
+    make_run: Callable[..., Run], tmp_path: Path
+) -> None:
     run, notebook = make_run(rounds=1, workloads=("get-user",), wrong=3, status="measured"), tmp_path / "drawn.ipynb"
     nbformat.write(new_notebook(), notebook)
     with run.driven():
@@ -329,10 +337,10 @@ def test_a_run_is_not_judged_before_its_end(make_run: Callable[..., Run], tmp_pa
     assert gallery.build_card(CollectedRun(run, "ann"), notebook, tmp_path).state == "not valid"
 
 
-def test_a_drawing_is_made_again_after_a_change_of_what_draws(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notebook_cache_key_changes_only_with_rendering_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paths, "PACKAGE", tmp_path)
     digests = [notebook_cache._source_digest.__wrapped__()]
-    for name, draws in (
+    for name, affects_rendering in (
         ("_internal/units.py", True),
         ("analysis/plots/style.py", True),
         ("cli/report_commands.py", False),
@@ -340,10 +348,10 @@ def test_a_drawing_is_made_again_after_a_change_of_what_draws(tmp_path: Path, mo
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("changed = True")
         digests.append(notebook_cache._source_digest.__wrapped__())
-        assert (digests[-1] != digests[-2]) == draws, name
+        assert (digests[-1] != digests[-2]) == affects_rendering, name
 
 
-def test_a_lesson_without_its_results_is_mentioned(tmp_path: Path) -> None:
+def test_failed_lesson_is_reported_and_its_notebook_is_still_published(tmp_path: Path) -> None:
     notebook, shown = catalogue.get_experiment(MEASURED.parent.name).notebook_path, {"run_id": read_run(MEASURED)}
     failed = {notebook_cache.make_job(notebook, shown): "its kernel died"}
     lacks = build._write_lessons(tmp_path, {notebook: shown}, failed)
@@ -353,7 +361,7 @@ def test_a_lesson_without_its_results_is_mentioned(tmp_path: Path) -> None:
     assert (tmp_path / "notebooks" / "10_quorum_commit.ipynb").exists()
 
 
-def test_an_interrupted_build_leaves_the_site_that_was_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_build_keeps_the_previous_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "index.html").write_text("of last week")
@@ -362,7 +370,7 @@ def test_an_interrupted_build_leaves_the_site_that_was_there(tmp_path: Path, mon
     assert (tmp_path / "site" / "index.html").read_text() == "of last week"
 
 
-def test_a_folder_of_something_else_is_not_overwritten(tmp_path: Path) -> None:
+def test_site_refuses_an_unrelated_output_folder_and_an_unknown_own_machine(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("mine")
     refused = invoke("site", "-o", str(tmp_path), "--own", "ane")
     assert refused.exit_code == 2
@@ -371,7 +379,7 @@ def test_a_folder_of_something_else_is_not_overwritten(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("sample", list(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.parent.name)
-def test_the_command_of_a_run_gives_its_parameters_again(sample: Path) -> None:
+def test_rerun_command_reproduces_the_parameters_of_a_run(sample: Path) -> None:
     run = read_run(sample)
     words = re.findall(r"-p ('[^']+'|\S+)", catalogue.rerun_command(run))
     given = dict(word.strip("'").split("=", 1) for word in words)

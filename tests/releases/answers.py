@@ -1,4 +1,4 @@
-"""What lines for the command line answer: their exit codes, and the keys of what they print or write for scripts."""
+"""The interface of command lines: their exit codes, and the keys of their machine-readable output."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ LINES = (
     "labkit no-command",
     *(f"labkit report {{{experiment}}} --json" for experiment in REPORTED),
 )
-"""Those that need no server. A name in braces is a sample of that experiment; {file} is written by the command."""
+"""Lines that need no server. A name in braces is a sample of that experiment; {file} is written by the command."""
 
 ON_A_CLUSTER = (
     f"labkit up --name {CLUSTER} --replicas 1 --json",
@@ -54,10 +54,10 @@ ON_A_CLUSTER = (
     f"labkit rejoin pg1 --name {CLUSTER} --json",
     f"labkit down --name {CLUSTER} --json",
 )
-"""Those on the stored cluster, one after another."""
+"""Lines that run on the stored cluster, in order."""
 
 ELSEWHERE = ("labkit run", "labkit switchover")
-"""Commands with --json that have no line: one prints what `report` does, the other is held by the managers' tests."""
+"""Commands with --json that have no line: one prints what `report` does, the managers' tests cover the other."""
 
 
 def _has_no_script(run: Path) -> bool:
@@ -66,7 +66,7 @@ def _has_no_script(run: Path) -> bool:
 
 
 def look(line: str) -> str:
-    """The answer of a line: `exit 0, [].id, …`."""
+    """Run a command line and return its exit code and output keys: `exit 0, [].id, …`."""
     oldest = {folder.name: min(folder.iterdir()) for folder in SAMPLES.iterdir()}
     newest = {f"{folder.name}-newest": max(filter(_has_no_script, folder.iterdir())) for folder in SAMPLES.iterdir()}
     with tempfile.TemporaryDirectory() as folder:
@@ -77,10 +77,13 @@ def look(line: str) -> str:
 
 
 def invoke(line: str) -> tuple[int, Any]:
-    """Exit code, and what was printed as JSON, if it was. Pages are not drawn: they take ten seconds each."""
+    """Return the exit code and any JSON output. Skip rendering reports, which takes ten seconds each."""
     if line.startswith("labkit failover"):
         labkit.up(CLUSTER, 1).node("pg1").control.kill()
-    with mock.patch.object(catalogue, "report", lambda run, _: run.page), mock.patch.object(report_commands, "_report"):
+    with (
+        mock.patch.object(catalogue, "report", lambda run, _: run.page),
+        mock.patch.object(report_commands, "_import_renderer"),
+    ):
         done = CliRunner().invoke(cli.main, shlex.split(line)[1:], prog_name="labkit")
     if done.exception is not None and not isinstance(done.exception, SystemExit):
         raise done.exception
@@ -88,7 +91,7 @@ def invoke(line: str) -> tuple[int, Any]:
 
 
 def _read(file: Path) -> Any:
-    """What a command wrote for others: JSON, or a table whose first line has its columns."""
+    """Read an exported file: its JSON, or the column names of a CSV table."""
     text = file.read_text(encoding="utf-8") if file.exists() else ""
     if text.startswith("{"):
         return json.loads(text)
@@ -96,7 +99,7 @@ def _read(file: Path) -> Any:
 
 
 def keys(value: Any, path: str = "") -> Iterator[str]:
-    """The way to each value: `[].headline[].arm`."""
+    """Yield the path of each value: `[].headline[].arm`."""
     if isinstance(value, dict) and value:
         for name, inner in value.items():
             if "{" not in name:  # k6 has every metric again for each arm

@@ -1,4 +1,4 @@
-"""The arguments of functions, as a line of a list has them: `name, replicas=, *, provider=`."""
+"""Function signatures in the notation of offered.json: `name, replicas=, *, provider=`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 
 def written(thing: Any) -> str:
-    """Those that a caller may give, `=` behind the ones that may be left out; empty if it is nothing to call."""
+    """Format a callable's parameters, with `=` after the optional ones. Return an empty string for other objects."""
     if not callable(thing) or hasattr(thing, "from_notebook"):  # parameters of experiments are given by name
         return ""
     try:
@@ -26,17 +26,17 @@ def written(thing: Any) -> str:
         stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
         names = "|".join([each.name, *(old for old, new in others.items() if new == each.name)])
         words.append(f"{stars}{names}{'' if each.default is each.empty else '='}")
-    # That a record takes the fields of later versions too is no promise to callers.
+    # Records accept the fields of later versions, but that is not part of the public API.
     return ", ".join(word for word in words if word not in ("self", "**extra_data"))
 
 
 def _has_other_names(function: Any) -> bool:
-    """Whether its arguments may be given by the names that they had (labkit/_internal/deprecation.py)."""
+    """Return whether a function accepts deprecated argument names (labkit/_internal/deprecation.py)."""
     return inspect.isfunction(function) and "renamed" in function.__code__.co_freevars
 
 
 def lost(before: str, now: str) -> Iterator[str]:
-    """What callers could write and cannot any more."""
+    """Yield each change between two signatures that breaks existing callers."""
     then, today = _read(before), _read(now)
     known = {name for each in today for name in each.names}
     # A `**` that is new may have taken their place; one that was there beside them is for other names.
@@ -53,7 +53,7 @@ def lost(before: str, now: str) -> Iterator[str]:
 
 
 class _Argument(NamedTuple):
-    names: frozenset[str]  # `block|prefix`: it had another
+    names: frozenset[str]  # `block|prefix`: it has a deprecated name too
     optional: bool
     by_place: bool
 

@@ -1,4 +1,4 @@
-"""The columns of tables that are computed from a run: of every function that is shown and takes nothing but a run."""
+"""The columns of the tables returned by every documented function that takes only a run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _METHODS = [f"labkit.Run.{name}" for name in ("table", "requests", "per_second",
 
 
 def names() -> Iterator[str]:
-    """Function and experiment: its own, or one whose sample has rows for it; of Run's own methods, each of these."""
+    """Yield "function experiment" pairs for which the sample gives rows.
+
+    A function is paired with one experiment, preferably its own. Methods of Run are paired with all of them.
+    """
     for name in python.names():
         if _makes_a_table(name):
             runs = sorted(_samples(), key=lambda run: (run.replace("-", "_") not in name, run != "read-scaling"))
@@ -27,12 +30,12 @@ def names() -> Iterator[str]:
 
 
 def look(name: str) -> str | None:
-    """The columns; None if there is no row, or the names are words for readers, which may be put better."""
+    """Return the columns, or None if the table is empty or its headings are prose, which may be reworded."""
     function, experiment = name.split()
     with (
         warnings.catch_warnings(),
         contextlib.suppress(Exception),
-    ):  # of a run that a function is not for it may raise any
+    ):  # a function may raise anything on a run of another experiment
         warnings.simplefilter("ignore")
         made = python.found(function)(_samples()[experiment])
         if len(made) and all(str(column).isidentifier() for column in made.columns):
@@ -41,7 +44,7 @@ def look(name: str) -> str | None:
 
 
 def _makes_a_table(name: str) -> bool:
-    """Whether it is a function that wants nothing but a run."""
+    """Return whether `name` is a function that needs only a run and returns a DataFrame."""
     with contextlib.suppress(ImportError, AttributeError, TypeError, ValueError):
         signature = inspect.signature(python.found(name))
         first, *others = signature.parameters.values()

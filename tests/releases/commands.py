@@ -1,4 +1,4 @@
-"""The command line: every command with what may stand behind it."""
+"""The command-line interface: every command with its options and arguments."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _below(group: click.Group, path: str) -> Iterator[str]:
 
 
 def look(name: str) -> str | None:
-    """What may stand behind a command: its options, the words that they take, and how many arguments."""
+    """Return a command's options, their choices, and the numbers of arguments that it accepts."""
     command: click.Command | None = main
     context = click.Context(main, info_name="labkit", **main.context_settings)
     for word in name.split()[1:]:
@@ -44,7 +44,7 @@ def _spelt(option: click.Option) -> Iterator[str]:
 
 
 def _counts(parameters: Sequence[click.Parameter]) -> Iterator[str]:
-    """How many arguments it takes: `0 arguments, 1 argument` if there may be one."""
+    """Yield the accepted numbers of arguments: `0 arguments, 1 argument` for one optional argument."""
     arguments = [each for each in parameters if isinstance(each, click.Argument)]
     least = sum(abs(each.nargs) for each in arguments if each.required)
     most = sum(abs(each.nargs) for each in arguments)

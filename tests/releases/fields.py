@@ -1,4 +1,4 @@
-"""What is written and read again: parameters of experiments, and fields of what a run and a cluster store."""
+"""Persistent formats: the parameters of experiments, and the fields that runs and clusters store."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def parameters() -> Mapping[str, str]:
 
 
 def lost(before: str, now: str) -> Iterator[str]:
-    """Words that a parameter does not take any more, or the type that its default had."""
+    """Yield the choices that a parameter no longer accepts, and any change in the type of its default."""
     kind, *words = now.split(", ")
     first, *others = before.split(", ")
     if kind != first:
@@ -36,7 +36,7 @@ def lost(before: str, now: str) -> Iterator[str]:
 
 
 def stored() -> Mapping[str, str]:
-    """Of run.json, its blocks, events, tables, summary.json and cluster.json, by the way to them."""
+    """Return the fields of run.json, its blocks, events, tables, summary.json and cluster.json, by path."""
     found = dict(_fields(RunRecord, "run.json"))
     for experiment, block in BLOCKS.items():
         found |= _fields(block, f"run.json blocks {experiment}")

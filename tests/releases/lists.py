@@ -1,4 +1,4 @@
-"""The lists of what releases offer: of what kinds they are, how one is written, and what of one is gone."""
+"""The public interface of each release (offered.json): how it is listed, and how removals are detected."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from releases import answers, arguments, columns, commands, fields, project, pyt
 FOLDER = Path(__file__).parent
 LIST = "offered.json"
 CORRECTED = "corrected"
-"""What of a release may be gone: kind -> line that says what is gone -> why it was a mistake, or no promise."""
+"""The key of allowed removals: kind -> description of the removal -> why it was a mistake or never guaranteed."""
 ON_A_CLUSTER = "answers on a cluster"
-"""The kind that needs servers: it is looked at where the stored cluster is brought up."""
+"""The kind that needs servers: it is checked by the test that starts the stored cluster."""
 
 
 def _words_lost(before: str, now: str) -> Iterator[str]:
@@ -24,13 +24,13 @@ def _words_lost(before: str, now: str) -> Iterator[str]:
 
 
 class Kind(NamedTuple):
-    """Names under which something is offered, and what that is, as words with commas between them."""
+    """One category of the interface: its names, and for each name a comma-separated description."""
 
     names: Callable[[], Iterable[str]]
     look: Callable[[str], str | None]
-    """What is offered under a name now; None if nothing is."""
+    """Returns the current description of a name, or None if the name is gone."""
     lost: Callable[[str, str], Iterable[str]] = _words_lost
-    """What of that was there before and is not now."""
+    """Yields the parts of an old description that the current one lacks."""
 
 
 def _all_at_once(
@@ -58,12 +58,12 @@ KINDS = {
 
 
 def offered() -> dict[str, dict[str, str]]:
-    """What the labkit that is installed here offers."""
+    """Return the public interface of the installed labkit."""
     return {name: {each: kind.look(each) or "" for each in kind.names()} for name, kind in KINDS.items()}
 
 
 def gone(kind: Kind, before: Mapping[str, str]) -> Iterator[str]:
-    """What of a list is not offered any more, one line each."""
+    """Yield one line for each part of a release's interface that no longer exists."""
     for name, was in before.items():
         now = kind.look(name)
         if now is None:

@@ -1,4 +1,4 @@
-"""What the checkout itself offers: notebooks, parameter files, make targets, variables, containers, extras."""
+"""The interface of the checkout: notebooks, parameter files, make targets, variables, containers and extras."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def environment() -> Mapping[str, str]:
 
 
 def containers() -> Mapping[str, str]:
-    """Of docker-compose.yaml: each service with what one starts it by and reaches it at, and the variables."""
+    """Return the variables of docker-compose.yaml, and each service's container name, profiles, ports and volumes."""
     text = (HOME / "docker-compose.yaml").read_text(encoding="utf-8")
     services = yaml.safe_load(text)["services"]
     found = {f"service {name}": ", ".join(_of_service(service)) for name, service in services.items()}

@@ -30,7 +30,7 @@ def names() -> list[str]:
 
 
 def look(name: str) -> str | None:
-    """The arguments of what has this name, `=` behind those that may be left out; None if there is nothing."""
+    """Return the formatted parameters of the object with this name, or None if it does not exist."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # an old name may say that there is a new one
         with contextlib.suppress(ImportError, AttributeError):
@@ -93,7 +93,7 @@ def _of_instances(kind: Any) -> set[str]:
 
 
 def _instance(kind: type) -> Any:
-    """Some object of a class: what it had in earlier releases only an object knows."""
+    """Return an instance of a class, because only instances resolve the attribute names of earlier releases."""
     if kind is Run:
         return open_run(str(next(SAMPLES.glob("failover/*"))))
     wanted = (each for each in inspect.signature(kind).parameters.values() if each.default is each.empty)

@@ -1,4 +1,4 @@
-"""The HTTP service: its routes with what they take and answer, and what Prometheus reads there."""
+"""The interface of the HTTP service: routes, parameters, responses and Prometheus metrics."""
 
 from __future__ import annotations
 

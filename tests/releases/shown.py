@@ -1,4 +1,4 @@
-"""What a release shows to its users: README, manual and notebooks, as text and as the names that their code takes."""
+"""The README, manual and notebooks of a release: their text, and the labkit names that their code uses."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ def _code(notebook: Path) -> str:
 
 @functools.cache
 def attributes() -> frozenset[str]:
-    """Every word that stands behind a dot somewhere: `run.blocks` shows `blocks`."""
+    """Return every word that follows a dot in the documentation, such as `blocks` in `run.blocks`."""
     return frozenset(re.findall(r"\.(\w+)", "\n".join(pages().values())))
 
 
 def names() -> set[str]:
-    """What the code of notebooks and manual takes from labkit, each by its full name: `labkit.frames.rounds`."""
+    """Return the qualified labkit names that notebooks and the manual use, such as `labkit.frames.rounds`."""
     return {name for text in pages().values() for code in _python(text) for name in _taken(code)}
 
 
 def _python(text: str) -> Iterator[ast.Module]:
-    """A notebook's code, or what is Python among the indented parts of a page."""
+    """Parse a notebook's code, or the indented Python blocks of a page."""
     indented = [textwrap.dedent(part) for part in re.findall(r"(?m)(?:^(?:    .*)?\n)+", text)]
     for part in (text, *indented):
         if "import labkit" in part or "from labkit" in part:

@@ -1,4 +1,4 @@
-"""What a release stores: run by that release, it makes a run of each kind and a cluster, as small as they can be."""
+"""Create the stored data of a release, using that release's code: minimal runs and a minimal cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _DRILL = {"mode": "ANY 1", "level": "on", "writers": 2, "before_s": 0.3, "after_
 
 
 def main() -> None:
-    """Everything lies in $LABKIT_DATA then; nothing runs any more."""
+    """Write the runs and the cluster to $LABKIT_DATA, and stop all servers."""
     labkit.read_scaling(labkit.ReadScaling.build(_LOAD))
     labkit.run_failover(labkit.Failover.build(_DRILL))
     cluster = labkit.up(CLUSTER, 1)

@@ -1,4 +1,4 @@
-"""Random walks over real clusters: steps that users and misfortune take, and rules that must hold after each.
+"""Random walks over real clusters: commands and faults as steps, and rules that must hold after each.
 
     make walks WALKS=100 SEED=1
     PYTHONPATH=tests .venv/bin/python -m walks --again "3 nodes; kill the primary; labkit failover"

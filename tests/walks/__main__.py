@@ -1,4 +1,4 @@
-"""Take random walks; print those that break a rule with their story, and at last the shortest for each rule."""
+"""Run random walks. Print the log of each that breaks a rule, and finally the shortest walk for each rule."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""labkit's commands, each in a process of its own that can be ended, or surprised, at any of its side effects."""
+"""Run labkit commands in forked processes, injecting a kill or a node's return before any chosen side effect."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ from labkit.ha.failover import journal
 SIDE_EFFECTS: tuple[tuple[Any, str], ...] = (
     *((EmbeddedServer, name) for name in ("start", "stop", "kill", "put", "clear", "program")),
     *((sql, name) for name in ("configure", "create_slot", "drop_slot", "begin_promotion")),
-    *((journal, name) for name in ("write", "remove")),
+    *((journal, name) for name in ("write_failover", "remove_failover")),
 )
-"""What labkit does to servers, their files and its own notes: before each of these a command can be surprised."""
+"""The calls that change servers, their files or the failover journal. A `Surprise` can precede each of them."""
 
 MANY = 24
 """More side effects than a failover has."""
 
 PATIENCE_S = 15.0
-"""labkit waits for nothing longer than this here: what takes milliseconds on such small servers never comes."""
+"""The cap on labkit's waits. These small servers need milliseconds, so a longer wait would never succeed."""
 DEADLINE_S = 100.0
 
 
 @dataclass(frozen=True)
 class Surprise:
-    """Before its side effect number `at` the command is ended by kill -9; or `node`, if one is named, is back."""
+    """Before side effect number `at`, kill the command with SIGKILL, or restart `node` if one is named."""
 
     at: int
     node: str = ""
@@ -45,7 +45,7 @@ class Surprise:
 
 @dataclass(frozen=True)
 class Ended:
-    """How a command ended: its exit code, or the signal's number below zero, and what it said."""
+    """The result of a command: its exit code (or negated signal number), its stdout, and its stderr in `said`."""
 
     command: str
     code: int
@@ -103,7 +103,7 @@ def _run(words: tuple[str, ...], surprise: Surprise | None) -> Ended:
 
 
 def _become(words: tuple[str, ...], surprise: Surprise | None, files: list[Path]) -> None:
-    """Be a labkit that was started in a shell; never returns."""
+    """Run the CLI in this forked process as if a shell had started it. Never returns."""
     code = 1
     try:
         for number, file in enumerate(files, start=1):
@@ -133,7 +133,7 @@ def _wait_shortly() -> None:
 
 
 def _expect(surprise: Surprise, cluster: str) -> None:
-    """Count side effects, and have it happen before that one."""
+    """Patch the side effects to count calls and trigger the surprise before the chosen one."""
     done = 0
 
     def counted(original: Any) -> Any:
@@ -156,6 +156,6 @@ def _happen(surprise: Surprise, cluster: str) -> None:
     found = up_down.find(cluster)
     assert found is not None
     node = found.node(surprise.node)
-    node.control.start()  # one that hangs goes on
+    node.control.start()  # also resumes a frozen server
     node.wait_ready()
     time.sleep(0.1)  # long enough for writers to find it

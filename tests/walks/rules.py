@@ -1,4 +1,4 @@
-"""What must hold after every step, and when the cluster is whole again. The first that is broken ends a walk."""
+"""Invariants that are checked after every step and after the final repair. The first violation ends a walk."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from labkit.errors import ClusterError, WaitTimeout
 from walks.world import SOON_S, World
 
 LATE_S = 0.5
-"""An answer that was sent before its server was ended may be read this much later."""
+"""A response that was sent before its server was killed may be read this much later."""
 _LOST = re.compile(r"^\s*lost: .* with (an unknown number of|[\d,]+) commit", re.MULTILINE)
 _DOUBT = re.compile(r"overridden: (?!.*a failover would lose)")
 
@@ -27,7 +27,7 @@ class Broken:
 
 
 class Judge:
-    """Remembers what its rules need: who has been primary since when, and what is known to be gone."""
+    """Checks the rules, and tracks the current primary, the time of its promotion, and the rows known to be lost."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -51,7 +51,10 @@ class Judge:
         return self._first([self.promise_is_kept, self.all_have_the_same])
 
     def _see_who_is_counted(self) -> None:
-        """A replica that streams only after a failover or rejoin raises no promise again, as docs/failover.md says."""
+        """Record that the synchronous setting may stay lower: a replica that streams late does not raise it again.
+
+        See docs/failover.md.
+        """
         last, asked = self.world.last, self.world.asked
         if asked is not self._asked:
             self._asked, self._may_be_lower = asked, False
@@ -64,7 +67,7 @@ class Judge:
                 return Broken(rule.__name__.replace("_", " "), what)
         return None
 
-    # --- the rules: each says how it is broken, or nothing ----------------------------------------------------------
+    # --- the rules: each returns its violation, or an empty string --------------------------------------------------
 
     def labkit_does_not_crash(self) -> str:
         last = self.world.last
@@ -75,7 +78,7 @@ class Judge:
         return f"{' and '.join(primaries)} are primaries" if len(primaries) > 1 else ""
 
     def one_acknowledges(self) -> str:
-        """Once there is a new primary, the old one answers no commit any more."""
+        """The old primary acknowledges no commit once there is a new one."""
         if self.world.leader is not self._reigning:
             self._since, self._reigning = time.monotonic(), self.world.leader
         new = self.world.writers.acknowledged[self._looked_at :]
@@ -104,7 +107,7 @@ class Judge:
         return f"{len(lost)} of {len(acknowledged)} acknowledged commits are not on {primary.name}, and {said}"
 
     def commits_end(self) -> str:
-        """After a failover or rejoin, whatever state the replicas are in; unless labkit says that they wait."""
+        """Commits complete after a failover or rejoin, whatever the replicas' state, unless labkit warned of a wait."""
         primary, last = self.world.primary(), self.world.last
         if primary is None or last is None or last.code != 0 or self.world.crowded:
             return ""
@@ -114,7 +117,7 @@ class Judge:
         return f"a commit on {primary.name}: {problem}" if problem else ""
 
     def rejoined_streams(self) -> str:
-        """A node that labkit calls a replica is sent what comes next."""
+        """A node that labkit reports as a replica receives new WAL."""
         last, primary = self.world.last, self.world.primary()
         found = re.search(r"^(pg\d) is a replica of ", last.output, re.MULTILINE) if last else None
         if found is None or primary is None or self.world.crowded:
@@ -122,15 +125,15 @@ class Judge:
         return f"{found[1]} does not stream from {primary.name}" if self.world.left_behind([found[1]]) else ""
 
     def promise_is_kept(self) -> str:
-        """Commits wait for as many replicas as they were last told to, if all of these could be counted.
+        """Commits wait for as many replicas as were last configured, provided that all of them were eligible.
 
-        At a level that waits for none, those of sessions that set a higher one do.
+        If synchronous_commit waits for no replica, this applies to sessions that set a higher level.
         """
         with self.world.leader.session() as connection:
             found = sync_replication.read_setting(connection)
         asked = self.world.asked
         listed = found.mode != "off" or asked.mode == "off"
-        if (listed and found.guaranteed_replicas >= asked.promises) or self._may_be_lower:
+        if (listed and found.guaranteed_replicas >= asked.guaranteed_replicas) or self._may_be_lower:
             return ""
         return f"commits wait for {found}, {found.level}; they were told to wait for {asked}, {asked.level}"
 
@@ -147,7 +150,7 @@ class Judge:
 
 
 def _stated(output: str) -> float:
-    """How many commits a failover has said to be lost; no number is too high where it could not tell."""
+    """Return the number of lost commits that a failover reported, or infinity if that number was unknown."""
     if _DOUBT.search(output):
         return math.inf
     numbers = [number.replace(",", "") for number in _LOST.findall(output)]

@@ -15,12 +15,12 @@ from walks.walk import Walk, again, draw, shorten
 from walks.world import Worlds
 
 _worlds: list[Worlds] = []
-"""The process's own."""
+"""The cluster factory of this worker process."""
 
 
 @contextlib.contextmanager
 def walkers(many: int) -> Iterator[Executor]:
-    """Processes that the functions below are given to."""
+    """Yield a process pool for the functions below."""
     context = get_context("spawn")
     pool = ProcessPoolExecutor(many, context, _begin, (context.Value("i"), many))
     try:
@@ -41,7 +41,7 @@ def shorten_one(walk: Walk) -> Walk:
 
 
 def again_one(text: str) -> Walk:
-    """A walk as it was printed, taken once more."""
+    """Repeat a walk from its printed form."""
     return again(_worlds[0], Walk.parse(text))
 
 

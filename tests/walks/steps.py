@@ -1,4 +1,4 @@
-"""What can happen to a cluster, and what its users do: each a name, when it may be, and what is done."""
+"""The steps of a walk, faults and user commands alike: each has a name, a precondition and an action."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ PROMISES = (
     Replication("ANY", 1, "remote_apply"),
     Replication("ANY", 1, "local"),
 )
-"""None has the level `off`: a crash then loses commits that no file has, and nobody can tell of them."""
+"""None has the level `off`: a crash then loses commits that no file has, so labkit cannot report them."""
 
 
 @dataclass(frozen=True)
 class Step:
-    """`kind` is what a walk chooses among first, `often` how often compared with others; 0: it is never drawn."""
+    """A walk first samples a `kind`, weighted by `often`. A step with `often` = 0 is never sampled."""
 
     name: str
     may: Callable[[World], bool]
@@ -37,7 +37,7 @@ class Step:
 
 
 def steps(nodes: int) -> dict[str, Step]:
-    """All there are for a cluster of so many nodes, by their names."""
+    """Return all steps for a cluster of this size, by name."""
     names = [f"pg{number}" for number in range(1, nodes + 1)]
     return {step.name: step for step in (*_of_all(nodes), *_of_each(names), *_of_labkit(names))}
 
@@ -100,7 +100,7 @@ def _of_each(names: Sequence[str]) -> Iterator[Step]:
     yield from each("a reader blocks the replay of {}", _can_follow, lambda w, node: w.block_replay(node), 2)
     yield from each("{} cannot create a WAL segment", _is_replica, _break_segment_creation, 2)
     yield from each("{} is promoted by hand", _can_take_over, _promote_by_hand, 6)
-    # Not drawn: if it goes on before a failover has ended it, the second primary is no fault of labkit's.
+    # Never sampled: if the node resumes before a failover has fenced it, the second primary is not labkit's fault.
     yield from each("{} hangs, and is told to promote", _can_take_over, _hang_and_promote, 0)
 
 
@@ -164,7 +164,7 @@ def _needs_failover(world: World) -> bool:
 
 
 def _others_run(world: World, node: Node) -> bool:
-    """It can be harmed: another is left to go on with."""
+    """Return whether a fault may hit the node: it is running, and another node would remain."""
     others = [role for name, role in world.roles.items() if name != node.name]
     return world.runs(node) and not world.hangs(node) and any(others)
 
@@ -188,7 +188,7 @@ def _can_take_over(world: World, node: Node) -> bool:
 
 
 def _promote_by_hand(world: World, node: Node) -> None:
-    """Whatever it has missed; then labkit takes the other steps, and must say what that has cost."""
+    """Promote a replica whatever WAL it lacks. labkit then completes the failover and must report the loss."""
     node.promote(20.0)
     world.labkit("failover", "--accept-data-loss", "--old", world.leader.name)
 
@@ -199,7 +199,7 @@ def _hang_and_promote(_: World, node: Node) -> None:
 
 
 def _break_segment_creation(_: World, node: Node) -> None:
-    """As on a full disk, until it is restarted: its promotion crashes."""
+    """Make the node's promotion crash as on a full disk, until the node is restarted."""
     break_promotion(node)
 
 

@@ -1,4 +1,4 @@
-"""For type checkers alone. Both report an `ignore` that is not needed."""
+"""Input for the type checkers only. Both of them report an unnecessary `ignore`."""
 
 from typing import assert_type
 
