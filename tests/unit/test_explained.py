@@ -1,4 +1,4 @@
-"""A cause for a slower replica is named only where plans, pages and times show it."""
+"""The diagnosis of a slower replica names a cause only when plans, buffer counts and timings support it."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ SCAN = {"plan": ("Aggregate", "  Seq Scan on orders"), "hit": 1622, "read": 0, "
 SCAN |= {"all_visible_rows": 300_000}
 
 
-def side(
+def timings(
     node: str, ms: float, control_ms: float = 2.0, turns: int = 60, noise: float = 0.2, **other: Any
 ) -> StatementTimings:
-    """Noise only ever adds time."""
+    """Return simulated timings of one node. Noise only ever adds time."""
     rng = np.random.default_rng(int(node[-1]))
     took, control = ((least * (1 + rng.exponential(noise, turns))).tolist() for least in (ms, control_ms))
     return StatementTimings.model_validate({"node": node, "took_ms": took, "control_ms": control} | SCAN | other)
 
 
 def throttled(free: StatementTimings) -> StatementTimings:
-    """Every second turn waits for its share of the CPU."""
+    """Return the timings with every second execution slowed, as by a CPU limit."""
     slowed = {name: [ms * (1, 4)[i % 2] for i, ms in enumerate(free[name])] for name in ("took_ms", "control_ms")}
     return free.changed(**slowed)
 
@@ -33,29 +33,34 @@ def throttled(free: StatementTimings) -> StatementTimings:
 @pytest.mark.parametrize(
     ("primary", "replica", "cause", "evidence"),
     [
-        (side("pg1", 18), side("pg2", 25), "visibility check", "300,000 rows"),
-        (side("pg1", 18), side("pg2", 18), "no difference", "about as long"),
-        (side("pg1", 18), side("pg2", 25, plan=("Aggregate", "  Index Scan on orders")), "another plan", "Index Scan"),
-        (side("pg1", 18), side("pg2", 25, hit=22, read=1600), "colder cache", "pg2 fetches 1,600"),
-        (side("pg1", 25, hit=22, read=1600), side("pg2", 18), "colder cache", "pg1 fetches 1,600"),
-        (side("pg1", 18), side("pg2", 25, control_ms=2.8), "less CPU", "pg2 gets less CPU"),
-        (side("pg1", 25, control_ms=2.8), side("pg2", 18), "less CPU", "pg1 gets less CPU"),
-        (side("pg1", 18), side("pg2", 50, control_ms=4), "less CPU", "checks each row"),
-        (side("pg1", 18), side("pg2", 900, control_ms=4), "less CPU", "Cannot tell the rest"),
-        (side("pg1", 18), throttled(side("pg2", 18)), "less CPU", "on average"),
-        (side("pg1", 18), side("pg2", 18, cancelled=4), "replay conflicts", "4 of 64"),
-        (side("pg1", 18, turns=2), side("pg2", 18, turns=2, cancelled=9), "replay conflicts", "2 turns"),
-        (side("pg1", 18), side("pg2", 25, temporary=900), "cannot tell", "work_mem"),
-        (side("pg1", 18, all_visible_rows=0), side("pg2", 25), "cannot tell", "VACUUM (FREEZE)"),
-        (side("pg1", 18), side("pg2", 500), "cannot tell", "no sequential scan"),
-        (side("pg1", 25), side("pg2", 18), "cannot tell", "primary may be busier"),
-        (side("pg1", 18, turns=5), side("pg2", 25, turns=5), "cannot tell", "5 turns"),
-        (side("pg1", 18, turns=6, noise=3), side("pg2", 19, turns=6, noise=3), "cannot tell", "scatter"),
-        (side("pg1", 0.004, noise=0), side("pg2", 0.004, noise=0), "no difference", "about as long"),
-        (side("pg1", 18), side("pg2", 18, first_read=1622), "no difference", "The first time"),
+        (timings("pg1", 18), timings("pg2", 25), "visibility check", "300,000 rows"),
+        (timings("pg1", 18), timings("pg2", 18), "no difference", "about as long"),
+        (
+            timings("pg1", 18),
+            timings("pg2", 25, plan=("Aggregate", "  Index Scan on orders")),
+            "another plan",
+            "Index Scan",
+        ),
+        (timings("pg1", 18), timings("pg2", 25, hit=22, read=1600), "colder cache", "pg2 fetches 1,600"),
+        (timings("pg1", 25, hit=22, read=1600), timings("pg2", 18), "colder cache", "pg1 fetches 1,600"),
+        (timings("pg1", 18), timings("pg2", 25, control_ms=2.8), "less CPU", "pg2 gets less CPU"),
+        (timings("pg1", 25, control_ms=2.8), timings("pg2", 18), "less CPU", "pg1 gets less CPU"),
+        (timings("pg1", 18), timings("pg2", 50, control_ms=4), "less CPU", "checks each row"),
+        (timings("pg1", 18), timings("pg2", 900, control_ms=4), "less CPU", "The rest is unexplained"),
+        (timings("pg1", 18), throttled(timings("pg2", 18)), "less CPU", "on average"),
+        (timings("pg1", 18), timings("pg2", 18, cancelled=4), "replay conflicts", "4 of 64"),
+        (timings("pg1", 18, turns=2), timings("pg2", 18, turns=2, cancelled=9), "replay conflicts", "2 turns"),
+        (timings("pg1", 18), timings("pg2", 25, temporary=900), "cannot tell", "work_mem"),
+        (timings("pg1", 18, all_visible_rows=0), timings("pg2", 25), "cannot tell", "VACUUM (FREEZE)"),
+        (timings("pg1", 18), timings("pg2", 500), "cannot tell", "no sequential scan"),
+        (timings("pg1", 25), timings("pg2", 18), "cannot tell", "primary may be busier"),
+        (timings("pg1", 18, turns=5), timings("pg2", 25, turns=5), "cannot tell", "5 turns"),
+        (timings("pg1", 18, turns=6, noise=3), timings("pg2", 19, turns=6, noise=3), "cannot tell", "vary too much"),
+        (timings("pg1", 0.004, noise=0), timings("pg2", 0.004, noise=0), "no difference", "about as long"),
+        (timings("pg1", 18), timings("pg2", 18, first_read=1622), "no difference", "The first time"),
     ],
 )
-def test_the_cause_follows_from_the_evidence(
+def test_diagnosis_names_the_cause_and_cites_its_evidence(
     primary: StatementTimings, replica: StatementTimings, cause: str, evidence: str
 ):
     found = diagnose(StatementExplained(statement="<mine>.sql", primary=primary, replica=replica))
@@ -67,7 +72,7 @@ def test_the_cause_follows_from_the_evidence(
 @pytest.mark.parametrize(
     ("replica_ms", "replica_control_ms", "true"), [(18, 2, None), (25, 2, "visibility check"), (25.2, 2.8, "less CPU")]
 )
-def test_noise_seldom_names_a_cause_that_is_not_there(replica_ms: float, replica_control_ms: float, true: str | None):
+def test_noise_rarely_produces_a_false_cause(replica_ms: float, replica_control_ms: float, true: str | None):
     rng, wrong = np.random.default_rng(1), 0
 
     def noisy(node: str, ms: float, control_ms: float) -> StatementTimings:

@@ -1,4 +1,4 @@
-"""Users whose requests take as long as a block: their rate, its interval, and the check of both are right."""
+"""Throughput, its confidence interval and the Little's law check stay correct when requests last as long as a block."""
 
 from __future__ import annotations
 
@@ -20,15 +20,17 @@ USERS = 10
 Times = npt.NDArray[np.int64]
 
 
-def asked(rng: np.random.Generator, mean_s: float, scatter: float, until_s: float) -> tuple[Times, Times]:
-    """When each request began and how long it took, of users who begin together and wait for each answer."""
+def closed_loop_requests(
+    rng: np.random.Generator, mean_s: float, variation: float, until_s: float
+) -> tuple[Times, Times]:
+    """Return start times and latencies for closed-loop users who all start together."""
     shape = (USERS, int(2 * until_s / mean_s) + 8)
-    latency = (rng.gamma(scatter**-2, mean_s * scatter**2, shape) * SECOND).astype(np.int64)
+    latency = (rng.gamma(variation**-2, mean_s * variation**2, shape) * SECOND).astype(np.int64)
     return (latency.cumsum(axis=1) - latency).ravel(), latency.ravel()
 
 
 @pytest.mark.parametrize("mean_s", [0.005, 0.1, 0.66, 2.0])
-def test_an_interval_holds_the_rate_however_long_a_request_takes(mean_s: float) -> None:
+def test_throughput_intervals_keep_coverage_for_short_and_long_requests(mean_s: float) -> None:
     """Two arms, one of which takes 4.5 % longer, in rounds of 1.5 s that differ by 2 %."""
     rng = np.random.default_rng(1)
     block = a_load(from_ns=0, warm_until_ns=SECOND // 2, to_ns=2 * SECOND, vus=USERS)
@@ -36,7 +38,10 @@ def test_an_interval_holds_the_rate_however_long_a_request_takes(mean_s: float) 
 
     def rates(mean_s: float) -> npt.NDArray[np.float64]:
         noise = np.exp(rng.normal(0, 0.02, runs * rounds))
-        found = [block.throughput_weights(*asked(rng, mean_s * factor, 0.1, 2)).sum() / 1.5 for factor in noise]
+        found = [
+            block.throughput_weights(*closed_loop_requests(rng, mean_s * factor, 0.1, 2)).sum() / 1.5
+            for factor in noise
+        ]
         return np.reshape(found, (runs, rounds))
 
     one, other = rates(mean_s), rates(1.045 * mean_s)
@@ -50,7 +55,7 @@ def test_an_interval_holds_the_rate_however_long_a_request_takes(mean_s: float) 
 
 @pytest.fixture
 def law(tmp_path: Path) -> Callable[[Times, Times], dict[str, float]]:
-    """Little's law in a run of 20 blocks whose records are these."""
+    """Return a function that checks Little's law on a run of 20 blocks with the given requests."""
 
     def found(start_ns: Times, latency_ns: Times) -> dict[str, float]:
         run = RunStore(tmp_path).create("read-scaling", {})
@@ -67,8 +72,10 @@ def law(tmp_path: Path) -> Callable[[Times, Times], dict[str, float]]:
     return found
 
 
-def test_little_s_law_fails_where_records_are_wrong(law: Callable[[Times, Times], dict[str, float]]) -> None:
-    start_ns, latency_ns = asked(np.random.default_rng(2), 0.1, 0.1, 2)
+def test_littles_law_check_fails_on_lost_records_and_inflated_latencies(
+    law: Callable[[Times, Times], dict[str, float]],
+) -> None:
+    start_ns, latency_ns = closed_loop_requests(np.random.default_rng(2), 0.1, 0.1, 2)
     right = law(start_ns, latency_ns)
     assert right["ok"]
     assert right["in_flight"] == pytest.approx(USERS, rel=0.02)
@@ -77,8 +84,10 @@ def test_little_s_law_fails_where_records_are_wrong(law: Callable[[Times, Times]
     assert not law(start_ns, latency_ns * 13 // 10)["ok"]  # 13 users would be needed for these times
 
 
-def test_waves_of_long_requests_are_no_deviation(law: Callable[[Times, Times], dict[str, float]]) -> None:
-    """All are answered after 0.66, 1.32 and 1.98 s: three times in a measured part of 1.5 s."""
-    found = law(*asked(np.random.default_rng(3), 0.66, 0.001, 2))
+def test_synchronized_long_requests_do_not_bias_throughput_or_concurrency(
+    law: Callable[[Times, Times], dict[str, float]],
+) -> None:
+    """All responses arrive at 0.66, 1.32 and 1.98 s: three waves in a measured period of 1.5 s."""
+    found = law(*closed_loop_requests(np.random.default_rng(3), 0.66, 0.001, 2))
     assert found["answers_per_s"] == pytest.approx(USERS / 0.66, rel=0.01)
     assert found["in_flight"] == pytest.approx(USERS, rel=0.01)

@@ -1,4 +1,4 @@
-"""Files that are replaced whole, and files that are locks."""
+"""Atomic file replacement and lock files."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from labkit.errors import LabkitError, WaitTimeout
 
 
 @pytest.mark.parametrize("durable", [True, False])
-def test_what_is_replaced_is_the_new_whole_with_nothing_left_beside_it(tmp_path: Path, durable: bool) -> None:
+def test_atomic_write_replaces_the_file_and_leaves_no_temporary_file(tmp_path: Path, durable: bool) -> None:
     file = tmp_path / "record.json"
     (tmp_path / "record.json.tmp").write_text("cut off", encoding="utf-8")
     files.write_atomically(file, "eins, zwei, drei: ä\n", durable=durable)
@@ -25,7 +25,7 @@ def test_what_is_replaced_is_the_new_whole_with_nothing_left_beside_it(tmp_path:
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_its_mode_is_the_one_asked_for_less_the_umask(tmp_path: Path) -> None:
+def test_atomic_write_applies_the_umask_to_the_requested_mode(tmp_path: Path) -> None:
     before = os.umask(0o027)
     try:
         files.write_atomically(tmp_path / "open", "x")
@@ -36,7 +36,7 @@ def test_its_mode_is_the_one_asked_for_less_the_umask(tmp_path: Path) -> None:
     assert modes == [0o640, 0o600]
 
 
-def test_what_cannot_be_written_leaves_what_was_there(tmp_path: Path) -> None:
+def test_failed_atomic_write_keeps_the_old_content(tmp_path: Path) -> None:
     file = tmp_path / "record.json"
     files.write_atomically(file, "old")
     with pytest.raises(UnicodeEncodeError):
@@ -45,32 +45,32 @@ def test_what_cannot_be_written_leaves_what_was_there(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_the_second_to_come_waits_for_the_lock_until_its_deadline(tmp_path: Path) -> None:
+def test_waiting_for_a_held_cluster_lock_times_out_and_names_the_holder(tmp_path: Path) -> None:
     with (
         checks.lock_cluster(tmp_path, "lab", 0),
         checks.lock_cluster(tmp_path, "another", 0),
         pytest.raises(WaitTimeout, match=r"0\.2 s .*process \d+"),
         checks.lock_cluster(tmp_path, "lab", 0.2),
     ):
-        pytest.fail("two hold one lock")
+        pytest.fail("the lock was acquired twice")
     with checks.lock_cluster(tmp_path, "lab", 0.2):
         pass
 
 
-def test_a_holder_that_was_killed_holds_nothing(tmp_path: Path) -> None:
-    """Nor does a file that it left: whether it is there says nothing."""
+def test_lock_is_released_when_its_holder_is_killed(tmp_path: Path) -> None:
+    """The lock file remains, but its existence does not mean that the lock is held."""
     lock = tmp_path / "a folder" / ".lock"
     assert not files.is_locked(lock)
     script = (
         "import os, sys, time; from pathlib import Path; from labkit._internal import files\n"
-        f"with files.locked(Path({str(lock)!r}), lambda _: SystemExit(1)): print('held', flush=True); time.sleep(60)"
+        f"with files.hold_lock(Path({str(lock)!r}), lambda _: SystemExit(1)): print('held', flush=True); time.sleep(60)"
     )
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "held\n"
         assert files.is_locked(lock)
         with pytest.raises(LabkitError, match=str(process.pid)), files.hold_lock(lock, LabkitError):
-            pytest.fail("two hold one lock")
+            pytest.fail("the lock was acquired twice")
         process.kill()
     assert lock.exists()
     assert not files.is_locked(lock)

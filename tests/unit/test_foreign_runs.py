@@ -1,4 +1,4 @@
-"""A run that somebody else made harms neither the reader's files nor the terminal."""
+"""Reading an untrusted run harms neither the reader's files nor the terminal."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from fix_cli import invoke
 
 from labkit._internal import paths
-from labkit.analysis.report import report
+from labkit.course.runtime import headless
 from labkit.course.site import collect, gallery, notebook_cache
 from labkit.errors import RunUnreadable
 from labkit.results.schema import events
@@ -29,7 +29,7 @@ def run(make_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch) -> Run:
 
 
 @pytest.mark.parametrize("name", ["derived", "derived/blocks.csv", "logs/pg1.log", "ops/more.parquet", ".driven"])
-def test_no_command_follows_a_link(run: Run, tmp_path: Path, name: str) -> None:
+def test_commands_refuse_a_run_that_contains_a_symlink(run: Run, tmp_path: Path, name: str) -> None:
     (own := tmp_path / "own").mkdir()
     (own / "blocks.csv").write_text("mine")
     (link := run.path / name).parent.mkdir(exist_ok=True)
@@ -47,7 +47,7 @@ def edit(run: Run, **entries: object) -> None:
 
 
 @pytest.mark.parametrize(
-    ("harm", "said"),
+    ("harm", "message"),
     [
         (lambda run: edit(run, digests={"/dev/zero": "sha256:0"}), "not the name of a file inside the run"),
         (lambda run: edit(run, scripts={"../../mine": "sha256:0"}), "not the name of a file inside the run"),
@@ -57,9 +57,11 @@ def edit(run: Run, **entries: object) -> None:
         (lambda run: edit(run, epoch={"utc": "x", "monotonic_ns": 0}), "epoch.utc: Invalid isoformat"),
     ],
 )
-def test_nothing_is_read_without_end(run: Run, harm: Callable[[Run], None], said: str) -> None:
+def test_run_with_unsafe_paths_special_files_or_invalid_fields_is_unreadable(
+    run: Run, harm: Callable[[Run], None], message: str
+) -> None:
     harm(run)
-    with pytest.raises(RunUnreadable, match=said):
+    with pytest.raises(RunUnreadable, match=message):
         read_run(run.path)
 
 
@@ -78,26 +80,28 @@ def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: R
         assert "\x1b" not in text
 
 
-def test_whatever_one_run_raises_the_site_goes_on(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_site_build_survives_any_exception_from_one_run(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     nbformat.write(nbformat.v4.new_notebook(), notebook := tmp_path / "drawn.ipynb")
     long = read_run(run.path.rename(run.path.with_name("n" * 250)))
     card = gallery.build_card(collect.CollectedRun(long, "ann"), notebook, tmp_path)
     assert card.state == "unreadable"
     assert "too long" in card.heading
-    monkeypatch.setattr(report, "execute", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(headless, "execute", lambda *_, **__: 1 / 0)
     assert "ZeroDivisionError" in notebook_cache._execute(notebook, (), tmp_path / "place")
     monkeypatch.setattr(collect, "read_run", lambda _: 1 / 0)
     assert all(isinstance(each, collect.UnreadableRun) for each in collect.collect([str(long.path.parent)]))
 
 
-def test_a_table_with_such_a_name_is_not_read(run: Run) -> None:
+def test_table_with_a_control_character_in_a_node_name_is_unreadable(run: Run) -> None:
     with run.writer("samples") as writer:
         writer.write({"t_ns": [0], "node": [CLEAR], "metric": ["load1"], "value": [0.0]})
     with pytest.raises(RunUnreadable, match="control character"):
         run.table("samples")
 
 
-def test_a_message_with_one_is_read_with_it_written_out(run: Run) -> None:
+def test_control_characters_in_messages_are_escaped_on_reading(run: Run) -> None:
     run.mark("started")
     run.note(events.SamplerFailed(reason=CLEAR))
     run.mark("failed", f"the server said\n{CLEAR}")

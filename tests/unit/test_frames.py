@@ -1,4 +1,4 @@
-"""Frames of a synthetic run say what was put into it."""
+"""The data frames of a synthetic run reproduce the values it was generated from."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from labkit.experiments.catalogue import verdicts
 from labkit.results.store import Run, RunStore
 
 
-def of(frame: pd.DataFrame, workload: str = "get-user", arm: str = "primary-only") -> pd.DataFrame:
+def select_arm(frame: pd.DataFrame, workload: str = "get-user", arm: str = "primary-only") -> pd.DataFrame:
     return frame[(frame["workload"] == workload) & (frame["arm"] == arm)]
 
 
 def measured_ops(run: Run, workload: str, arm: str) -> pd.DataFrame:
-    """The definition in words: what was due inside the measured part of a block, whenever it ended."""
+    """Return the requests scheduled in the measured part of a block, regardless of when they finished."""
     ops = run.table("ops")
     parts = [
         ops[(ops["block"] == b.block) & (ops["start_ns"] >= b.warm_until_ns) & (ops["start_ns"] < b.to_ns)]
@@ -38,11 +38,11 @@ def measured_ops(run: Run, workload: str, arm: str) -> pd.DataFrame:
     return pd.concat(parts)
 
 
-def test_headline_counts_only_what_was_due_after_the_warm_up(recorded_run: Run) -> None:
+def test_headline_counts_only_requests_scheduled_after_the_warm_up(recorded_run: Run) -> None:
     ops = measured_ops(recorded_run, "search-users", "replicas-round-robin")
-    row = of(frames.headline(recorded_run), "search-users", "replicas-round-robin").iloc[0]
+    row = select_arm(frames.headline(recorded_run), "search-users", "replicas-round-robin").iloc[0]
     assert row["requests"] == len(ops)
-    assert row["requests_per_s"] == pytest.approx(len(ops) / 6.0, rel=0.002)  # of answers, some came after the end
+    assert row["requests_per_s"] == pytest.approx(len(ops) / 6.0, rel=0.002)  # some responses came after the end
     expected = np.percentile(ops["latency_ns"] / 1e6, [50, 90, 95, 99, 100])
     assert row[["p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms"]].to_numpy(float) == pytest.approx(expected, rel=1e-6)
     assert len(ops) < (recorded_run.table("ops")["block"].isin([7, 8, 11])).sum()
@@ -51,17 +51,17 @@ def test_headline_counts_only_what_was_due_after_the_warm_up(recorded_run: Run) 
 def test_errors_are_counted_and_kept_out_of_latency(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "primary-only"): 30}, rounds=2)
     run.update(blocks=[block.changed(problems={"57P01": f"first of {block.block}"}) for block in run.blocks])
-    row = of(frames.headline(run)).iloc[0]
+    row = select_arm(frames.headline(run)).iloc[0]
     assert row["errors"] == 60
     assert row["requests_per_s"] == pytest.approx((row["requests"] - 60) / 4.0, rel=0.002)
     assert frames.errors(run).to_dict("records") == [
         {"workload": "get-user", "arm": "primary-only", "sqlstate": "57P01", "requests": 60, "message": "first of 0"}
     ]
-    assert of(frames.per_second(run))["errors_per_minute"].sum() == pytest.approx(60 * 60)
+    assert select_arm(frames.per_second(run))["errors_per_minute"].sum() == pytest.approx(60 * 60)
 
 
-def test_each_script_of_a_mix_has_figures_of_its_own(make_run: MakeRun, recorded_run: Run) -> None:
-    """Two of three requests were the first script; some of those that failed were never sent, and so were none."""
+def test_each_script_of_a_mix_has_its_own_statistics(make_run: MakeRun, recorded_run: Run) -> None:
+    """Two in three requests ran the first script. Some failed requests were never sent and so have no script."""
     run = make_run(workloads=("get-user",), rounds=2, failures={("get-user", "primary-only"): 15})
     ops = run.table("ops")
     number = np.arange(len(ops), dtype=np.int32)
@@ -96,18 +96,18 @@ def test_rounds_add_up_to_the_headline(recorded_run: Run) -> None:
 
 def test_seconds_cover_the_measured_time_once_and_never_span_two_rounds(make_run: MakeRun) -> None:
     run = make_run(block_s=2.7, rounds=2)
-    seconds = of(frames.per_second(run))
+    seconds = select_arm(frames.per_second(run))
     assert len(seconds) == 6  # three bins of 0.9 s in each of two rounds: no remainder
     assert seconds["second"].tolist() == pytest.approx([0.45, 1.35, 2.25, 3.15, 4.05, 4.95])
     assert seconds["round"].tolist() == [0, 0, 0, 1, 1, 1]
     total = (seconds["requests_per_s"] * 0.9).sum()
-    head = of(frames.headline(run)).iloc[0]
+    head = select_arm(frames.headline(run)).iloc[0]
     assert total == pytest.approx(head["requests_per_s"] * head["measured_s"], rel=1e-3)
     assert (seconds["service_p50_ms"] < seconds["p50_ms"]).all()
 
 
-def test_distribution_rises_to_one_at_the_slowest_request(recorded_run: Run) -> None:
-    curve, row = of(frames.ecdf(recorded_run)), of(frames.headline(recorded_run)).iloc[0]
+def test_latency_ecdf_reaches_one_at_the_slowest_request(recorded_run: Run) -> None:
+    curve, row = select_arm(frames.ecdf(recorded_run)), select_arm(frames.headline(recorded_run)).iloc[0]
     assert curve["share"].is_monotonic_increasing
     assert curve["latency_ms"].is_monotonic_increasing
     assert curve["share"].iloc[-1] == 1.0
@@ -118,7 +118,7 @@ def test_distribution_rises_to_one_at_the_slowest_request(recorded_run: Run) -> 
 def one_block(
     folder: Path, latency: np.ndarray, outcome: np.ndarray, cuts: Iterable[int] = (), rate: float | None = None
 ) -> Run:
-    """Requests that were due evenly in ten seconds, written in parts that begin at `cuts`."""
+    """Build a run of requests scheduled evenly over ten seconds, split into files at the indexes `cuts`."""
     run = RunStore(folder).create("read-scaling", {})
     due = np.linspace(0, 10 * SECOND - 1, len(latency)).astype(np.int64)
     edges = sorted({0, len(latency), *(c for c in cuts if c < len(latency))})
@@ -130,8 +130,8 @@ def one_block(
     return run
 
 
-def test_the_slowest_answers_come_after_the_end_and_count(tmp_path: Path) -> None:
-    """Every tenth request hangs for longer than its block lasts. What ended in it alone would show none of them."""
+def test_requests_that_finish_after_the_block_count_in_the_percentiles(tmp_path: Path) -> None:
+    """Every tenth request outlasts its block. Counting only requests that finish in the block would miss them."""
     latency = np.where(np.arange(10_000) % 10 == 0, 12 * SECOND, SECOND // 1000)
     run = one_block(tmp_path, latency, np.zeros(10_000, np.int32), rate=1000.0)
     row = frames.headline(run).iloc[0]
@@ -140,7 +140,7 @@ def test_the_slowest_answers_come_after_the_end_and_count(tmp_path: Path) -> Non
     assert "piled up" not in str(verdicts(run))
 
 
-def test_requests_that_wait_longer_and_longer_are_told(tmp_path: Path) -> None:
+def test_steadily_growing_latency_is_reported_as_a_backlog(tmp_path: Path) -> None:
     run = one_block(tmp_path, np.arange(10_000) * SECOND // 1000, np.zeros(10_000, np.int32), rate=1000.0)
     assert re.search("piled up.*primary alone.*500 of 1,000", str(verdicts(run)))
 
@@ -151,7 +151,7 @@ def test_requests_that_wait_longer_and_longer_are_told(tmp_path: Path) -> None:
     cuts=st.lists(st.integers(0, 60), max_size=3),
     ok=st.lists(st.booleans(), min_size=60, max_size=60),
 )
-def test_figures_do_not_depend_on_how_requests_were_written(
+def test_headline_does_not_depend_on_how_requests_are_split_into_files(
     tmp_path: Path, latencies: list[int], cuts: list[int], ok: list[bool]
 ) -> None:
     latency = np.array(latencies, np.int64)
@@ -168,7 +168,7 @@ def test_figures_do_not_depend_on_how_requests_were_written(
         assert np.isnan(row["p99_ms"])
 
 
-def test_counters_become_rates_and_gauges_stay(recorded_run: Run) -> None:
+def test_counters_become_rates_and_gauges_are_unchanged(recorded_run: Run) -> None:
     usage = frames.resources(recorded_run)
     by_metric = usage.groupby(["node", "metric"])["value"].mean()
     assert by_metric["pg1", "cpu_percent"] == pytest.approx(60)
@@ -179,7 +179,7 @@ def test_counters_become_rates_and_gauges_stay(recorded_run: Run) -> None:
     assert usage["second"].between(0, 6).all()
 
 
-def test_a_counter_that_fell_gives_no_rate_and_none_spans_two_blocks(make_run: MakeRun) -> None:
+def test_counter_reset_gives_no_rate_and_no_rate_spans_two_blocks(make_run: MakeRun) -> None:
     run = make_run(rounds=2, workloads=("get-user",))
     samples = run.table("samples")
     restarted = run.blocks[1].warm_until_ns + SECOND
@@ -195,14 +195,14 @@ def test_a_counter_that_fell_gives_no_rate_and_none_spans_two_blocks(make_run: M
     assert len(rates) == len(whole) - 1
 
 
-def test_disk_space_is_that_of_the_first_and_the_last_sample(recorded_run: Run) -> None:
+def test_disk_space_reports_the_first_and_last_sample(recorded_run: Run) -> None:
     space = frames.disk_space(recorded_run).set_index(["node", "metric"])
     assert space.loc[("pg1", "data_directory_bytes"), "first"] == 100 * 2**20
     times = recorded_run.table("samples")["t_ns"]
     assert space.loc[("pg3", "data_directory_bytes"), "last"] == (100 + times.max() / SECOND) * 2**20
 
 
-def test_what_was_not_measured_has_a_reason_and_no_rows(recorded_run: Run) -> None:
+def test_unmeasured_metrics_have_a_reason_and_no_rows(recorded_run: Run) -> None:
     missing, usage = frames.not_measured(recorded_run), frames.resources(recorded_run)
     assert set(missing["metric"]) == {"received_bytes_per_s", "sent_bytes_per_s"}
     assert set(missing["node"]) == set(NODES)
@@ -210,7 +210,7 @@ def test_what_was_not_measured_has_a_reason_and_no_rows(recorded_run: Run) -> No
     assert not usage["metric"].isin(missing["metric"]).any()
 
 
-def test_what_was_busy_is_in_cores_and_adds_up_to_the_machine(make_run: MakeRun) -> None:
+def test_utilisation_is_in_cores_and_sums_to_the_core_count(make_run: MakeRun) -> None:
     found = frames.utilisation(make_run(rounds=1, host_cpu=a_host_cpu(others=0.1, idle=0.4)))
     parts = found[[name for name in found if name.endswith("_cores")]]
     assert parts.sum(axis="columns").to_numpy() == pytest.approx(2)
@@ -218,10 +218,10 @@ def test_what_was_busy_is_in_cores_and_adds_up_to_the_machine(make_run: MakeRun)
     assert found["others_cores"].to_numpy() == pytest.approx(0.1)
     table = tables.utilisation(make_run(rounds=1, host_cpu=a_host_cpu()))
     assert {"pg1, cores", "load generator, cores", "other programs, cores", "idle, cores"} <= set(table.columns)
-    assert not any("% of" in name for name in table.columns), "one unit for all of it"
+    assert not any("% of" in name for name in table.columns), "all columns use the same unit"
 
 
-def test_time_that_a_cpu_limit_held_a_server_back_is_told(make_run: MakeRun) -> None:
+def test_utilisation_reports_time_throttled_by_a_cpu_limit(make_run: MakeRun) -> None:
     run = make_run(rounds=1)
     t_ns = np.arange(0, run.blocks[-1].to_ns, SECOND // 2)
     with run.writer("samples", "throttling") as part:
@@ -236,7 +236,7 @@ def test_time_that_a_cpu_limit_held_a_server_back_is_told(make_run: MakeRun) -> 
     assert frames.utilisation(run)["throttled_percent"].to_numpy() == pytest.approx(40)
 
 
-def test_short_rounds_and_replaced_ones_are_in_no_figure(make_run: MakeRun) -> None:
+def test_intervention_rounds_and_replaced_rounds_are_excluded_from_statistics(make_run: MakeRun) -> None:
     plain = make_run(rounds=3, seed=5)
     run = make_run(rounds=3, seed=5, changes={"connections doubled": 2.0})
     for frame_of in (frames.headline, frames.rounds, frames.per_second, frames.ecdf, frames.littles_law, frames.blocks):
@@ -249,7 +249,7 @@ def test_short_rounds_and_replaced_ones_are_in_no_figure(make_run: MakeRun) -> N
     assert set(compare.arms(run)["n"]) == {2}
 
 
-def test_littles_law_holds_for_what_it_should_and_flags_what_it_should_not(make_run: MakeRun) -> None:
+def test_littles_law_check_passes_consistent_runs_and_flags_a_wrong_user_count(make_run: MakeRun) -> None:
     for think_s in (0, 0.025):
         assert frames.littles_law(make_run(rounds=2, think_s=think_s))["ok"].all()
     run = make_run(rounds=2)
@@ -259,33 +259,33 @@ def test_littles_law_holds_for_what_it_should_and_flags_what_it_should_not(make_
     assert law["deviation_percent"].to_numpy() == pytest.approx(-100 / 6, abs=1.5)
 
 
-def test_wrong_answers_errors_and_failures_make_a_run_invalid(make_run: MakeRun) -> None:
+def test_wrong_responses_errors_and_interruption_make_a_run_invalid(make_run: MakeRun) -> None:
     run = make_run(wrong=2, failures={("search-users", "replicas-round-robin"): 100}, rounds=1, status="failed")
     problems = "\n".join(frames.validity(run))
     assert re.search("not finish.*interrupted", problems)
-    assert "get-user, primary-only: 2 answers were wrong" in problems
+    assert "get-user, primary-only: 2 responses were wrong" in problems
     assert "search-users, replicas-round-robin: 5" in problems
     assert len(frames.validity(run)) == 3
 
 
-def test_a_run_cut_off_before_it_was_measured_is_unreadable(tmp_path: Path) -> None:
+def test_headline_refuses_a_run_interrupted_before_measurement(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
-    with pytest.raises(RunUnreadable, match="cut off"):
+    with pytest.raises(RunUnreadable, match="interrupted"):
         frames.headline(run)
     assert frames.resources(run).empty
 
 
-def test_the_original_report_in_the_shape_of_headline(recorded_run: Run) -> None:
+def test_reference_frame_has_the_original_figures_in_the_headline_columns(recorded_run: Run) -> None:
     reference = frames.reference()
     assert list(reference.columns) == list(frames.headline(recorded_run).columns)
-    row = of(reference).iloc[0]
+    row = select_arm(reference).iloc[0]
     assert (row["requests"], row["errors"]) == (856_449, 0)
     assert row["requests_per_s"] == pytest.approx(2853.0007)
     assert row["p95_ms"] == 580.42
     assert reference["p99_ms"].isna().all()
 
 
-def test_an_open_run_tells_what_was_asked_for_and_dropped(make_run: Callable[..., Run]) -> None:
+def test_open_loop_run_reports_offered_rate_and_dropped_requests(make_run: Callable[..., Run]) -> None:
     run = make_run(failures={("get-user", "primary-only"): 7}, sqlstate="LK002", offered_per_s=1000.0, wait_share=0.5)
     head = frames.headline(run)
     assert frames.is_open(run)
@@ -296,7 +296,7 @@ def test_an_open_run_tells_what_was_asked_for_and_dropped(make_run: Callable[...
     table = tables.headline(run)
     assert table.loc[("get-user", "dropped"), "primary alone"] == "21"
     assert "asked for/s" not in tables.headline(make_run()).index.get_level_values(1)
-    # Its throughput is what was asked for, so no sentence compares it.
+    # Open-loop throughput equals the offered rate, so the answer does not compare it.
     assert {row.measure for row in run.answer.rows} == {"p99, ms"}
     assert "open" in tables.littles_law(run).to_string()
 

@@ -1,4 +1,4 @@
-"""`labkit.run`, `labkit.compare` and `labkit.cluster` are functions, and still the modules that they were."""
+"""`labkit.run`, `labkit.compare` and `labkit.cluster` are callable and can still be imported as modules."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ assert compare(recorded, recorded).loc["lost", "after"] == 0
 
 
 @pytest.mark.parametrize("program", [IMPORTS + CALLS, CALLS + IMPORTS + CALLS], ids=["imports first", "calls first"])
-def test_they_are_called_and_imported_from_in_any_order(program: str) -> None:
+def test_callable_modules_can_be_called_and_imported_in_any_order(program: str) -> None:
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
-def test_help_and_pools_of_processes_take_them_as_functions() -> None:
+def test_callable_modules_support_signature_docstring_and_pickle() -> None:
     assert list(inspect.signature(labkit.run).parameters) == [
         "name",
         "executor",
@@ -50,12 +50,12 @@ def test_help_and_pools_of_processes_take_them_as_functions() -> None:
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
-def test_every_experiment_is_run_by_its_name(name: str) -> None:
+def test_run_accepts_every_experiment_by_name(name: str) -> None:
     sample = next(paths.sample_runs().glob(f"{name}/2*"))
     assert labkit.run(name, run_id=sample).path == sample
 
 
-def test_what_is_wrong_is_said_before_anything_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_rejects_bad_input_before_creating_any_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     with pytest.raises(BadInput, match="mean 'read-scaling'"):
         labkit.run("read_scaling")
@@ -66,7 +66,7 @@ def test_what_is_wrong_is_said_before_anything_starts(tmp_path: Path, monkeypatc
     assert not list(tmp_path.iterdir())
 
 
-def test_fail_if_raises_where_it_is_given_in_the_call() -> None:
+def test_fail_if_raises_only_when_passed_as_a_keyword_argument() -> None:
     disturbed = {"run_id": "5679e8", "fail_if": "disturbed"}
     assert labkit.run(labkit.ReadConsistency.build(disturbed)).passed
     with pytest.raises(RunError, match="was disturbed"):
@@ -76,11 +76,11 @@ def test_fail_if_raises_where_it_is_given_in_the_call() -> None:
 @pytest.mark.parametrize(
     "looks", ["[*map(inspect.getmembers, (labkit.compare, labkit.audit))]", "freezegun.freeze_time().start()"]
 )
-def test_to_look_up_what_is_listed_loads_no_pandas(looks: str) -> None:
+def test_introspecting_the_package_does_not_import_pandas(looks: str) -> None:
     program = f"import inspect, sys, freezegun, labkit; {looks}; assert 'pandas' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
-def test_few_names_are_shown_and_all_are_there() -> None:
+def test_dir_lists_a_small_subset_of_the_public_names() -> None:
     assert len(dir(labkit)) < 40
     assert set(dir(labkit)) < set(labkit.__all__)

@@ -1,4 +1,4 @@
-"""Who used the machine's CPU: an account that adds up, and what it takes to call a block disturbed."""
+"""Attribution of the host's CPU time: the shares add up, and a threshold marks a block as disturbed."""
 
 from __future__ import annotations
 
@@ -42,28 +42,32 @@ from labkit.results.checkers.host_cpu import (
 from labkit.results.schema.answer import Caveat
 
 
-def rising(cores: float, until_s: int = 10) -> tuple[list[int], list[float]]:
-    """A counter of a process that uses so many cores, sampled once a second."""
+def cpu_counter(cores: float, until_s: int = 10) -> tuple[list[int], list[float]]:
+    """Return the CPU counter of a process that uses `cores` cores, sampled once a second."""
     return [second * SECOND for second in range(until_s + 1)], [cores * second for second in range(until_s + 1)]
 
 
 def machine(busy: float, idle: float, stolen: float = 0.0, **processes: float) -> dict:
-    counters = {("host", BUSY): rising(busy), ("host", IDLE): rising(idle), ("host", STOLEN): rising(stolen)}
-    return counters | {(name, PROCESSES): rising(cores) for name, cores in processes.items()}
+    counters = {
+        ("host", BUSY): cpu_counter(busy),
+        ("host", IDLE): cpu_counter(idle),
+        ("host", STOLEN): cpu_counter(stolen),
+    }
+    return counters | {(name, PROCESSES): cpu_counter(cores) for name, cores in processes.items()}
 
 
-def test_what_nobody_of_the_lab_used_is_others() -> None:
+def test_cpu_not_attributed_to_labkit_counts_as_other_programs() -> None:
     account = CpuCounters(machine(1.8, 0.1, 0.1, pg1=0.4, pg2=0.01, generator=0.3, lab=0.04, kernel=0.1), cores=2)
     used = account.usage_between(2 * SECOND, 5 * SECOND)
     assert used is not None
     assert used.servers == pytest.approx({"pg1": 0.4, "pg2": 0.01})
     assert (used.generator, used.lab, used.idle, used.stolen) == pytest.approx((0.3, 0.04, 0.1, 0.1))
-    assert used.kernel == pytest.approx(0.1), "disks and network, whoever uses them: no other program"
+    assert used.kernel == pytest.approx(0.1), "kernel I/O threads are not other programs"
     assert used.others == pytest.approx(0.95)
     assert used.disturbed
 
 
-def test_a_service_between_generator_and_servers_is_neither_a_server_nor_another_program() -> None:
+def test_http_service_cpu_is_counted_apart_from_servers_and_other_programs() -> None:
     account = CpuCounters(machine(1.9, 0.1, pg1=0.3, service=0.9, generator=0.5, lab=0.1), cores=2)
     used = account.usage_between(0, 10 * SECOND)
     assert used is not None
@@ -72,7 +76,7 @@ def test_a_service_between_generator_and_servers_is_neither_a_server_nor_another
     assert average_usage([(used, 1.0), (used.changed(service=0.7), 1.0)]).service == pytest.approx(0.8)
 
 
-def test_only_a_run_with_a_service_has_a_column_for_it(make_run: MakeRun) -> None:
+def test_service_cpu_column_appears_only_in_runs_with_a_service(make_run: MakeRun) -> None:
     with_one = tables.utilisation(make_run(rounds=1, host_cpu=a_host_cpu(service=0.25, idle=0.25)))
     assert set(with_one["HTTP service, cores"]) == {"0.25"}
     assert "HTTP service, cores" not in tables.utilisation(make_run(rounds=1, host_cpu=a_host_cpu()))
@@ -83,7 +87,7 @@ def test_only_a_run_with_a_service_has_a_column_for_it(make_run: MakeRun) -> Non
     begin=st.floats(0, 8),
     length=st.floats(0.5, 10),
 )
-def test_the_parts_are_all_cores_whenever_one_asks(parts: list[float], begin: float, length: float) -> None:
+def test_cpu_shares_sum_to_the_core_count_in_any_window(parts: list[float], begin: float, length: float) -> None:
     servers, generator, lab, others, idle, stolen = parts
     counters = machine(servers + generator + lab + others, idle, stolen, pg1=servers, generator=generator, lab=lab)
     used = CpuCounters(counters, cores=4).usage_between(int(begin * SECOND), int((begin + length) * SECOND))
@@ -98,21 +102,23 @@ def test_the_parts_are_all_cores_whenever_one_asks(parts: list[float], begin: fl
 @pytest.mark.parametrize(
     ("others", "stolen", "disturbed"), [(0.19, 0.0, False), (0.21, 0.0, True), (0.15, 0.1, True), (0.0, 0.3, True)]
 )
-def test_a_tenth_of_the_cores_is_what_others_may_use(others: float, stolen: float, disturbed: bool) -> None:
+def test_block_is_disturbed_when_other_and_stolen_cpu_exceed_a_tenth_of_the_cores(
+    others: float, stolen: float, disturbed: bool
+) -> None:
     assert a_host_cpu(others=others, stolen=stolen).disturbed is disturbed
 
 
-def test_a_server_that_was_restarted_counts_on() -> None:
+def test_server_cpu_is_still_counted_after_a_restart() -> None:
     counters = machine(1.0, 1.0, pg1=0.5)
     times, values = counters["pg1", PROCESSES]
     counters["pg1", PROCESSES] = times, [*values[:5], *(value - values[5] for value in values[5:])]
     used = CpuCounters(counters, cores=2).usage_between(0, 10 * SECOND)
     assert used is not None
-    assert used.servers == pytest.approx({"pg1": 0.45})  # what it used within the second of its restart is not known
+    assert used.servers == pytest.approx({"pg1": 0.45})  # usage in the second of the restart is unknown
 
 
 @pytest.mark.parametrize("metric", [BUSY, IDLE])
-def test_a_counter_of_the_machine_that_falls_by_a_little_did_not_begin_again(metric: str) -> None:
+def test_tiny_decrease_of_a_host_counter_is_not_treated_as_a_reset(metric: str) -> None:
     counters = machine(0.3, 1.7, generator=0.2, lab=0.1)
     times, values = counters["host", metric]
     counters["host", metric] = times, [40_000 + value - 1e-6 * (second == 5) for second, value in enumerate(values)]
@@ -125,7 +131,7 @@ def test_a_counter_of_the_machine_that_falls_by_a_little_did_not_begin_again(met
     busy=st.lists(st.integers(0, 10**8).map(lambda ticks: ticks / 100), min_size=5, max_size=5),
     idle=st.lists(st.integers(0, 10**8).map(lambda ticks: ticks / 100), min_size=2, max_size=9).map(sorted),
 )
-def test_what_a_machine_used_stays_while_it_is_idle(busy: list[float], idle: list[float]) -> None:
+def test_host_busy_counter_is_constant_while_the_host_is_idle(busy: list[float], idle: list[float]) -> None:
     probe = HostProbe()
     probe.accounts = True
     fields = dict(zip(("user", "nice", "system", "irq", "softirq"), busy, strict=True))
@@ -134,7 +140,7 @@ def test_what_a_machine_used_stays_while_it_is_idle(busy: list[float], idle: lis
     assert all(0 <= values.get("cpu_percent", 0) < 1e-6 for values in read)
 
 
-def test_servers_here_that_cannot_be_measured_leave_others_unknown() -> None:
+def test_cpu_of_other_programs_is_unknown_when_local_servers_are_unmeasured() -> None:
     used = CpuCounters(machine(1.5, 0.5, generator=0.4, lab=0.1), cores=2, blind=True).usage_between(0, 10 * SECOND)
     assert used is not None
     assert (used.servers, used.others, used.disturbed) == (None, None, None)
@@ -148,12 +154,12 @@ def test_servers_here_that_cannot_be_measured_leave_others_unknown() -> None:
         ("192.0.2.1", False),
     ],
 )
-def test_which_addresses_are_of_this_machine(host: str, here: bool) -> None:
+def test_is_local_host_tells_local_addresses_from_remote_ones(host: str, here: bool) -> None:
     assert is_local_host(host) is here
 
 
-def test_a_count_that_is_some_time_old_goes_on_as_before() -> None:
-    """The engine counts containers once a second, which is not when the block ended."""
+def test_slightly_stale_cpu_counter_is_extrapolated() -> None:
+    """Docker samples containers once a second, so the last sample precedes the end of the block."""
     counters = machine(1.5, 0.5, pg1=0.8, generator=0.5, lab=0.2)
     times, values = counters["pg1", PROCESSES]
     counters["pg1", PROCESSES] = times[:-1], values[:-1]
@@ -163,8 +169,8 @@ def test_a_count_that_is_some_time_old_goes_on_as_before() -> None:
     assert used.others == pytest.approx(0.0, abs=1e-9)
 
 
-def test_what_an_engine_has_not_counted_yet_is_no_other_program_s() -> None:
-    """A block shorter than its second: the container's CPU would look like somebody else's."""
+def test_container_cpu_not_yet_reported_is_not_attributed_to_other_programs() -> None:
+    """In a block shorter than Docker's sampling period, container CPU would look like another program's."""
     counters = machine(1.5, 0.5, pg1=0.8, generator=0.5, lab=0.2)
     for kept in (slice(0, 8), slice(0, 1)):
         times, values = counters["pg1", PROCESSES]
@@ -177,7 +183,7 @@ def test_what_an_engine_has_not_counted_yet_is_no_other_program_s() -> None:
     assert known.others == pytest.approx(0.0, abs=1e-9)
 
 
-def test_what_carries_the_load_to_containers_is_found_by_its_port(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_docker_proxies_are_found_by_their_host_port(monkeypatch: pytest.MonkeyPatch) -> None:
     def process(pid: int, name: str, *words: str) -> SimpleNamespace:
         return SimpleNamespace(pid=pid, info={"name": name, "cmdline": [f"/usr/bin/{name}", *words]})
 
@@ -191,20 +197,20 @@ def test_what_carries_the_load_to_containers_is_found_by_its_port(monkeypatch: p
     assert find_docker_proxies({5433, 5434}) == [1]
 
 
-def test_without_samples_of_the_machine_there_is_no_account() -> None:
-    assert CpuCounters({("pg1", PROCESSES): rising(0.5)}, cores=2).usage_between(0, SECOND) is None
+def test_cpu_usage_is_unknown_without_host_samples() -> None:
+    assert CpuCounters({("pg1", PROCESSES): cpu_counter(0.5)}, cores=2).usage_between(0, SECOND) is None
     assert CpuCounters(machine(0.0, 0.0), cores=2).usage_between(0, SECOND) is None, (
         "some sandboxes show nothing but zeros"
     )
 
 
-def test_several_accounts_are_one_by_their_length() -> None:
+def test_average_cpu_usage_is_weighted_by_duration() -> None:
     one = average_usage([(a_host_cpu(others=0.0, idle=0.5), 1.0), (a_host_cpu(others=0.4, idle=0.1), 3.0)])
     assert (one.others, one.idle, one.servers) == pytest.approx((0.3, 0.2, {"pg1": 0.8, "pg2": 0.05, "pg3": 0.05}))
     assert average_usage([(a_host_cpu(), 1.0), (a_host_cpu(others=None), 1.0)]).disturbed is None
 
 
-def test_a_system_that_does_not_say_who_used_its_cpu_says_that(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_cpu_is_reported_as_unmeasured_without_procfs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(procfs, "AVAILABLE", False)
     probe = HostProbe()
     assert {BUSY, IDLE, STOLEN} <= probe.not_measured.keys()
@@ -212,8 +218,8 @@ def test_a_system_that_does_not_say_who_used_its_cpu_says_that(monkeypatch: pyte
     assert not {BUSY, IDLE, STOLEN} & {metric for _, metric, _ in asyncio.run(probe.read())}
 
 
-def burning() -> subprocess.Popen[bytes]:
-    """A child that uses half a second of CPU and then waits to be ended."""
+def start_cpu_burner() -> subprocess.Popen[bytes]:
+    """Start a child process that uses half a second of CPU and then sleeps."""
     burn = "import time\nwhile time.process_time() < 0.5: pass\nprint('done', flush=True)\ntime.sleep(60)"
     child = subprocess.Popen([sys.executable, "-c", burn], stdout=subprocess.PIPE)
     assert child.stdout is not None
@@ -221,8 +227,8 @@ def burning() -> subprocess.Popen[bytes]:
     return child
 
 
-@pytest.mark.skipif(not procfs.AVAILABLE, reason="/proc says it")
-def test_the_lab_is_this_process_and_its_children_until_after_their_end() -> None:
+@pytest.mark.skipif(not procfs.AVAILABLE, reason="needs /proc")
+def test_labkit_cpu_includes_child_processes_and_survives_their_exit() -> None:
     generators: list[int] = []
     lab, generator = LabkitCpuProbe([generators]), ProcessProbe("generator", generators)
 
@@ -231,7 +237,7 @@ def test_the_lab_is_this_process_and_its_children_until_after_their_end() -> Non
         return value - sum(os.times()[:2])
 
     before = used()
-    child = burning()
+    child = start_cpu_burner()
     try:
         assert used() - before == pytest.approx(0.5, abs=0.1)
         generators.append(child.pid)
@@ -240,15 +246,15 @@ def test_the_lab_is_this_process_and_its_children_until_after_their_end() -> Non
     finally:
         child.kill()
         child.wait()
-    # It has become a generator: what it used from now on is not the lab's.
+    # The child is now a generator, so its further CPU time does not count as labkit's.
     assert used() == pytest.approx(without, abs=0.1)
 
 
-def test_a_neighbour_on_the_same_core_shows_as_a_lower_speed_and_in_no_other_part() -> None:
-    work_s = [0.001, 0.002, 0.003, 0.004, 0.006, 0.008, 0.010]  # of CPU, for a piece at every second
-    speeds = {("host", SPEED_UNITS): rising(1, 6), ("host", SPEED_CPU): (rising(1, 6)[0], work_s)}
+def test_neighbour_on_the_same_core_lowers_only_the_measured_speed() -> None:
+    work_s = [0.001, 0.002, 0.003, 0.004, 0.006, 0.008, 0.010]  # cumulative CPU, one work unit a second
+    speeds = {("host", SPEED_UNITS): cpu_counter(1, 6), ("host", SPEED_CPU): (cpu_counter(1, 6)[0], work_s)}
     account = CpuCounters(machine(1.0, 1.0) | speeds, cores=2)
-    fast, slow = account.usage_between(0, 3 * SECOND), account.of(3 * SECOND, 6 * SECOND)
+    fast, slow = account.usage_between(0, 3 * SECOND), account.usage_between(3 * SECOND, 6 * SECOND)
     assert fast is not None
     assert slow is not None
     assert (fast.speed, slow.speed) == pytest.approx((1000, 500))
@@ -257,15 +263,15 @@ def test_a_neighbour_on_the_same_core_shows_as_a_lower_speed_and_in_no_other_par
     assert average_usage([(fast, 1.0), (slow.changed(speed=None), 1.0)]).speed is None
 
 
-def test_the_probe_of_speed_times_its_own_cpu_not_the_wait_for_it() -> None:
+def test_speed_probe_measures_cpu_time_of_one_work_unit_per_read() -> None:
     probe = CpuSpeedProbe()
     first, second = ({metric: value for _, metric, value in asyncio.run(probe.read())} for _ in range(2))
     assert second[SPEED_UNITS] - first[SPEED_UNITS] == 1
     assert 0 < second[SPEED_CPU] - first[SPEED_CPU] < 0.01
 
 
-@pytest.mark.skipif(not KernelThreadProbe.is_available(), reason="the kernel's own threads can be seen")
-def test_the_kernels_threads_are_counted_from_the_first_look_on_and_not_too_often(
+@pytest.mark.skipif(not KernelThreadProbe.is_available(), reason="needs visible kernel threads")
+def test_kernel_thread_cpu_counts_from_the_first_read_and_is_rate_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     ticks = {2: 5, 10: 100, 11: 7}
@@ -285,37 +291,37 @@ def test_the_kernels_threads_are_counted_from_the_first_look_on_and_not_too_ofte
         return value * procfs.TICKS_PER_S
 
     assert used() == 0
-    ticks.update({10: 103, 12: 4})  # one that works, and a new one
+    ticks.update({10: 103, 12: 4})  # a busy thread and a new one
     del ticks[11]
     seen = len(looks)
     probe._due_s += 60
-    assert (used(), len(looks)) == (0, seen), "not yet"
+    assert (used(), len(looks)) == (0, seen), "the next read is not due yet"
     probe._due_s -= 61
     assert used() == pytest.approx(7)
 
 
-def test_a_run_of_an_older_lab_names_those_who_disturbed_it(make_run: MakeRun) -> None:
+def test_run_from_an_older_release_reports_its_cpu_disturbance(make_run: MakeRun) -> None:
     run = make_run(host_cpu_percent=100.0, server_cpu_percent=0.0 + 41 / 3, generator_cpu_percent=33.0)
     assert [block.host_cpu for block in run.blocks] == [None] * 12
     found = frames.host_cpu(run)
     assert found["disturbed"].all()
     assert found["others"].to_numpy() == pytest.approx(1.26, abs=0.01)
     assert np.isnan(found["lab"]).all()
-    (said,) = frames.disturbances(run)
-    assert re.search(r"12 of 12.*the lab among.*1\.26 of 2", said)
+    (message,) = frames.disturbances(run)
+    assert re.search(r"12 of 12.*labkit among.*1\.26 of 2", message)
     assert run.answer.doubt.startswith("Other programs used 63 % of the CPU:")
     assert tables.utilisation(run)["lab, cores"].tolist() == ["–"] * 4
 
 
-def test_a_run_that_was_left_alone_says_nothing_of_others(make_run: MakeRun) -> None:
+def test_only_disturbed_blocks_that_were_not_replaced_are_reported(make_run: MakeRun) -> None:
     run = make_run(host_cpu=a_host_cpu())
     assert frames.disturbances(run) == []
     disturbed = [block.changed(host_cpu=a_host_cpu(others=0.9, idle=0.0)) for block in run.blocks[:3]]
     run.update(blocks=[*disturbed, *run.blocks[3:]])
-    (said,) = frames.disturbances(run)
-    assert re.search(r"3 of 12.*programs used 0\.90 of 2", said)
+    (message,) = frames.disturbances(run)
+    assert re.search(r"3 of 12.*programs used 0\.90 of 2", message)
     assert re.search("45 %.*3 of 12", run.answer.doubt)
     own = Caveat(phrase="One thing more", tag="own")
     assert [doubt.tag for doubt in caveats.add_cpu_warnings(run, [own])] == ["own", "shared CPU"]
     run.update(blocks=[block.changed(replaced=True) for block in run.blocks[:4]] + list(run.blocks[4:]))
-    assert frames.disturbances(run) == [], "others stand in their place"
+    assert frames.disturbances(run) == [], "the disturbed blocks were replaced"

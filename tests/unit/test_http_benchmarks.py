@@ -1,4 +1,4 @@
-"""The benchmarks over HTTP, without a load: what contenders of another make say, and how they are compared."""
+"""The HTTP benchmarks, without a load: parsing the output of other load generators, and comparing them."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ Status code distribution:
 """
 
 
-@pytest.mark.parametrize(("name", "said"), [("wrk", WRK), ("hey", HEY)])
-def test_a_program_is_asked_the_same_and_understood(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, said: str
+@pytest.mark.parametrize(("name", "output"), [("wrk", WRK), ("hey", HEY)])
+def test_wrk_and_hey_get_the_same_url_and_their_output_is_parsed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, output: str
 ) -> None:
-    (tmp_path / "said").write_text(said, encoding="utf-8")
+    (tmp_path / "said").write_text(output, encoding="utf-8")
     (tmp_path / name).write_text(f"#!/bin/sh\necho $* > {tmp_path}/asked\n/bin/cat {tmp_path}/said\n", encoding="utf-8")
     (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -46,18 +46,18 @@ def test_a_program_is_asked_the_same_and_understood(
     assert found.pop("cpu_s") >= 0
     assert found == pytest.approx({"requests": 100, "seconds": 2, "p50_ms": 1.5, "p90_ms": 2.5, "p99_ms": 9})
     assert (tmp_path / "asked").read_text().strip().endswith(f"{JOB.url}{JOB.path}")
-    (tmp_path / "said").write_text(said.replace("[200]", "[503]").replace('"errors": 0', '"errors": 1'))
+    (tmp_path / "said").write_text(output.replace("[200]", "[503]").replace('"errors": 0', '"errors": 1'))
     with pytest.raises(SystemExit, match="requests failed"):
         http_contenders.run(name, JOB)
 
 
-def test_what_is_not_installed_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_generators_absent_from_path_are_reported_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     assert [name for name in http_load.LABELS if http_contenders.missing(name)] == ["wrk", "hey", "k6"]
 
 
 @given(st.lists(st.integers(1, 500), min_size=1, max_size=30), st.integers(1, 100))
-def test_latencies_are_corrected_as_wrk_does_it(latencies_us: list[int], expected_us: int) -> None:
+def test_latency_correction_matches_wrk(latencies_us: list[int], expected_us: int) -> None:
     counts = Counter(latencies_us)
     for late in sorted(set(latencies_us)):  # wrk 4, stats_correct
         earlier = late - expected_us
@@ -65,17 +65,17 @@ def test_latencies_are_corrected_as_wrk_does_it(latencies_us: list[int], expecte
             counts[earlier] += latencies_us.count(late)
             earlier -= expected_us
     found = Counter(as_wrk_corrects(np.array(latencies_us, float), float(expected_us)).tolist())
-    # On the very edge wrk adds none.
+    # wrk adds no sample at exactly the expected interval.
     del counts[expected_us], found[expected_us]
     assert found == counts
 
 
-def test_labkit_asks_for_the_path_that_the_others_are_given() -> None:
+def test_labkit_requests_the_same_path_as_the_other_generators() -> None:
     requests = GetUser(dataset.DatasetSpec(1, seed=JOB.seed)).http_requests(np.random.default_rng(1))
     assert {next(requests)[0].decode() for _ in range(3)} == {JOB.path}
 
 
-def test_a_table_compares_within_a_round() -> None:
+def test_generators_are_compared_within_each_round() -> None:
     whole = {"requests": 100.0, "seconds": 1.0, "cpu_s": 0.001, "p50_ms": 1.0, "p90_ms": 2.0, "p99_ms": 3.0}
     mine = whole | {f"corrected_p{q}_ms": 4.0 for q in (50, 90, 99)}
     fast, slow = mine | {"requests": 400.0}, mine | {"requests": 200.0}

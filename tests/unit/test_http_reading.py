@@ -1,4 +1,4 @@
-"""An HTTP answer is read right however the network cuts it."""
+"""An HTTP response is parsed correctly however the network fragments it."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ class Wire:
     slot: HttpConnection
     served: socket.socket
 
-    def ask(self, path: bytes) -> bytes:
-        """What the service receives."""
+    def send_request(self, path: bytes) -> bytes:
+        """Send a request and return the bytes that the service receives."""
         self.slot.sent_ns = time.monotonic_ns()
         self.slot.send((path,))
         return self.served.recv(65536)
 
-    def hear(self, data: bytes) -> None:
+    def deliver(self, data: bytes) -> None:
         self.served.sendall(data)
         assert select.select([self.slot], [], [], 5)[0], "nothing came"
         self.slot.consume()
@@ -60,8 +60,8 @@ def wire() -> Iterator[Wire]:
 
 
 @st.composite
-def answers(draw: st.DrawFn) -> tuple[int, bytes, bytes]:
-    """A status, a body, and an answer of these: with its length or in chunks, after a hint or not."""
+def responses(draw: st.DrawFn) -> tuple[int, bytes, bytes]:
+    """Generate a status, a body and their encoding: with Content-Length or chunked, with or without Early Hints."""
     status, parts = (
         draw(st.integers(200, 599).filter(lambda s: s != 304 and s != 204)),
         draw(st.lists(st.binary(min_size=1))),
@@ -76,20 +76,22 @@ def answers(draw: st.DrawFn) -> tuple[int, bytes, bytes]:
 
 
 @settings(max_examples=40)
-@given(answers(), st.lists(st.integers(min_value=1), max_size=12))
-def test_an_answer_cut_anywhere_is_the_same_answer(wire: Wire, made: tuple[int, bytes, bytes], cuts: list[int]) -> None:
+@given(responses(), st.lists(st.integers(min_value=1), max_size=12))
+def test_response_is_parsed_the_same_however_it_is_fragmented(
+    wire: Wire, made: tuple[int, bytes, bytes], cuts: list[int]
+) -> None:
     status, body, data = made
-    assert wire.ask(b"/some").startswith(b"GET /api/some HTTP/1.1\r\nHost: 127.0.0.1:")
+    assert wire.send_request(b"/some").startswith(b"GET /api/some HTTP/1.1\r\nHost: 127.0.0.1:")
     ends = [*sorted({cut % len(data) for cut in cuts} - {0}), len(data)]
     for begin, end in zip([0, *ends], ends, strict=False):
         assert wire.slot.busy()
-        wire.hear(data[begin:end])
+        wire.deliver(data[begin:end])
     assert not wire.slot.busy()
-    answer, wire.slot.result = wire.slot.result, None
-    assert (answer.code, answer.body) == (status, body)
+    response, wire.slot.result = wire.slot.result, None
+    assert (response.code, response.body) == (status, body)
 
 
-def test_addresses_that_are_none_are_refused() -> None:
+def test_malformed_url_and_unknown_host_are_refused() -> None:
     for address in ("http://", "http://user:word@host", "http://host/?a=b", "http://host:port"):
         with pytest.raises(BadInput, match=r"service: .* address"):
             http(Target("service", address, 1))

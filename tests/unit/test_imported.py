@@ -1,4 +1,4 @@
-"""Anybody's measurements become a run: from a table, and from the logs of pgbench, k6 and JMeter."""
+"""Importing external measurements as a run: from a DataFrame, and from pgbench, k6 and JMeter logs."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def invoke(*words: str) -> Result:
 
 
 def table(ms: float = 5, *, seed: int = 0, begins: float = 0, seconds: float = 30, **more: Any) -> pd.DataFrame:
-    """100 requests a second whose median is `ms`."""
+    """Return 100 requests a second with a median latency of `ms`."""
     rng, n = np.random.default_rng(seed), round(100 * seconds)
     time = begins + np.sort(rng.uniform(0, seconds, n))
     return pd.DataFrame({"time": time, "latency_ms": ms * rng.lognormal(0, 0.3, n), **more})
 
 
-def test_sides_that_took_turns_are_compared_turn_by_turn_and_the_run_is_like_any_other() -> None:
+def test_interleaved_import_is_compared_by_round_and_supports_reports_and_exports() -> None:
     turns = [table(5 + n % 2, seed=n, begins=5 * n, seconds=5, side=("old", "<b>new")[n % 2]) for n in range(8)]
     frame = pd.concat(turns).assign(ok=True)
     run = labkit.from_requests(frame)
@@ -78,13 +78,13 @@ def test_imported_runs_are_compared_with_each_other() -> None:
     shown = invoke("compare", *(",".join(run.id for run in side) for side in (a, b)), "--no-report")
     assert shown.exit_code == 0
     assert "higher p99 latency" in shown.output
-    assert "different loads" not in shown.output
+    assert "loads seem to differ" not in shown.output
     canary = run_comparison.build_answer(a, [labkit.from_requests(table(seed=5 + n, seconds=3)[::2]) for n in range(3)])
     assert "throughput" not in canary.heading
     assert [doubt.tag for doubt in canary.doubts] == ["other loads"]
 
 
-def test_what_nobody_recorded_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metrics_missing_from_the_source_are_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(measured_blocks, "ROWS_PER_PASS", 1000)  # as in a long run
     run = labkit.from_requests(table())
     assert {"errors", "service_p50_ms", "offered_per_s"}.isdisjoint(run.table())
@@ -95,7 +95,7 @@ def test_what_nobody_recorded_is_left_out(monkeypatch: pytest.MonkeyPatch) -> No
     assert run.table()["p50_ms"].item() == pytest.approx(table()["latency_ms"].median())
 
 
-def test_a_recording_that_drifts_is_cut_and_gets_wider_ranges_everywhere() -> None:
+def test_drifting_recording_is_split_into_rounds_and_gets_wider_intervals() -> None:
     drifting = table(side="a").assign(latency_ms=lambda rows: rows["latency_ms"] * (1 + rows["time"] / 60))
     run = labkit.from_requests(pd.concat([drifting, table(seed=1, begins=40, side="b")]))
     rounds = labkit.rounds(run).pivot_table("p50_ms", "round", "arm")
@@ -113,7 +113,7 @@ def test_a_recording_that_drifts_is_cut_and_gets_wider_ranges_everywhere() -> No
         assert labkit.compare(*alone)["relative_high"]["p50_ms"] > 0
 
 
-def test_one_narrow_difference_among_many_figures_may_be_chance() -> None:
+def test_one_marginal_difference_among_many_comparisons_is_reported_as_tentative() -> None:
     factors = {"a": [1, 1, 1, 1], "b": [1.04, 1.06, 1.08, 1.12], "c": [0.99, 1.01, 0.98, 1.02], "d": [1, 1.01, 0.99, 1]}
     rounds = {
         side: pd.concat(table(5 * by, begins=n, seconds=0.3, side=side, round=n) for n, by in enumerate(each))
@@ -122,7 +122,7 @@ def test_one_narrow_difference_among_many_figures_may_be_chance() -> None:
     assert labkit.from_requests(pd.concat(rounds.values())).answer.says.startswith("Perhaps: 7 % higher median latency")
 
 
-def test_throughput_decides_only_where_latency_explains_it() -> None:
+def test_heading_reports_throughput_only_when_latency_explains_the_change() -> None:
     def heading(b: Callable[[pd.DataFrame], pd.DataFrame]) -> str:
         a = pd.concat(table(50, seed=n, seconds=3, round=n) for n in range(4)).assign(time=[*np.arange(300) / 100] * 4)
         return labkit.from_requests(pd.concat([a.assign(side="a"), b(a).assign(side="b")])).answer.heading
@@ -130,7 +130,7 @@ def test_throughput_decides_only_where_latency_explains_it() -> None:
     def stalling(a: pd.DataFrame) -> pd.DataFrame:
         return a.assign(time=1.5 * a["time"], latency_ms=a["latency_ms"].mask(a.index % 10 == 0, 400))
 
-    assert heading(lambda a: a.iloc[::2]).startswith("No difference")
+    assert heading(lambda a: a.iloc[::2]).startswith("No significant difference")
     assert "throughput" not in heading(lambda a: a.assign(latency_ms=2 * a["latency_ms"]))
     assert re.match(r"Yes: 3\d % lower throughput", heading(stalling))
 
@@ -143,19 +143,21 @@ def test_the_baseline_does_not_depend_on_the_order_of_rows() -> None:
 
 
 @pytest.mark.parametrize(
-    ("time", "latency", "arguments", "said"),
+    ("time", "latency", "arguments", "message"),
     [
         ([0, 20], "latency", {"unit": "ms"}, "give time_unit="),
         ([3 * 10**12, 4 * 10**12], "latency_ms", {}, "give time_unit="),
         ([0, 20], "latency_ms", {"unit": "s"}, "contradicts"),
     ],
 )
-def test_a_unit_in_doubt_is_not_guessed(time: list[int], latency: str, arguments: dict[str, Any], said: str) -> None:
-    with pytest.raises(labkit.BadInput, match=said):
+def test_ambiguous_or_contradictory_unit_is_refused(
+    time: list[int], latency: str, arguments: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(labkit.BadInput, match=message):
         labkit.from_requests(pd.DataFrame({"time": time, latency: 5}), **arguments)
 
 
-def test_widened_ranges_hold_where_plain_ones_do_not() -> None:
+def test_widened_intervals_keep_coverage_under_correlated_noise() -> None:
     held = pieces.held(pieces.NOISES["10 s"], recordings=60)
     assert held["ratio of p50, not widened"] < 88
     assert held["ratio of p50"] > 93
@@ -174,7 +176,9 @@ def test_widened_ranges_hold_where_plain_ones_do_not() -> None:
         (lambda f: pd.DataFrame({0: f["time"], 1: f["latency_ms"] / 1e3}), {"time": 0, "latency": 1, "unit": "s"}),
     ],
 )
-def test_times_are_read_however_they_are_written(written: Callable[[Any], Any], arguments: dict[str, Any]) -> None:
+def test_times_are_accepted_as_datetimes_strings_numbers_or_index(
+    written: Callable[[Any], Any], arguments: dict[str, Any]
+) -> None:
     frame = table(begins=EPOCH, seconds=0.5)
     found = labkit.headline(labkit.from_requests(written(frame), **arguments)).iloc[0]
     seconds = (frame["time"] + frame["latency_ms"] / 1e3).max() - frame["time"].min()
@@ -183,7 +187,7 @@ def test_times_are_read_however_they_are_written(written: Callable[[Any], Any], 
     )
 
 
-def test_a_coarse_clock_gives_the_rate_and_tells_turns_from_sides_that_ran_together() -> None:
+def test_coarse_timestamps_give_the_rate_and_separate_interleaved_from_concurrent_arms() -> None:
     def imported(tick_s: int, *parts: pd.DataFrame) -> labkit.Run:
         rows = pd.concat(parts).sort_values("side", kind="stable")
         return labkit.from_requests(rows.assign(time=rows["time"] // 1 * tick_s))
@@ -195,7 +199,7 @@ def test_a_coarse_clock_gives_the_rate_and_tells_turns_from_sides_that_ran_toget
     assert in_turns.answer.setup == "table, 3 rounds"
 
 
-def test_all_problems_of_a_table_come_at_once_and_no_run_is_left() -> None:
+def test_invalid_table_reports_all_problems_at_once_and_creates_no_run() -> None:
     frame = pd.DataFrame({"time": [1, None], "latency": [3, -1], "ok": ["yes", "perhaps"]})
     with pytest.raises(labkit.BadInput) as refused:
         labkit.from_requests(frame, side="version", baseline="v1")
@@ -207,7 +211,7 @@ def test_all_problems_of_a_table_come_at_once_and_no_run_is_left() -> None:
 
 
 def log(name: str, *, begins: int = 0, client: int = 0, us: int = 1000, every: int = 1, more: str = "") -> Path:
-    """Two seconds of one client with 100 transactions a second."""
+    """Write a pgbench log of one client: two seconds at 100 transactions a second."""
     lines = [
         f"{client} {n + 1} {us + (n * 7 + begins) % 50} 0 {EPOCH + begins + n // 100} {n % 100 * 10_000}{more}\n"
         for n in range(0, 200, every)
@@ -216,7 +220,7 @@ def log(name: str, *, begins: int = 0, client: int = 0, us: int = 1000, every: i
     return Path(name)
 
 
-def test_pgbench_has_a_file_for_each_round_and_thread() -> None:
+def test_pgbench_log_files_are_grouped_by_round_and_merged_across_threads() -> None:
     for n in range(3):
         for side, us in (("a", 1000), ("b", 3000)):
             for thread, ending in enumerate(("", ".1")):
@@ -240,7 +244,7 @@ def test_pgbench_has_a_file_for_each_round_and_thread() -> None:
     assert found["headline"][0]["service_p50_ms"] == pytest.approx(found["headline"][0]["p50_ms"] - 0.06)
 
 
-def test_a_rate_that_neither_side_keeps_up_with_is_no_sign_of_different_loads() -> None:
+def test_rate_limit_that_neither_arm_reaches_gives_no_warning_of_different_loads() -> None:
     for n in range(3):
         for side, per_s, us in (("a", 50, 30_000), ("b", 100, 10_000)):
             ends = (divmod(i * 10**6 // per_s, 10**6) for i in range(2 * per_s))
@@ -254,14 +258,14 @@ def test_a_rate_that_neither_side_keeps_up_with_is_no_sign_of_different_loads() 
     assert not found.doubts
 
 
-def test_sampling_shows_in_the_numbers_of_transactions() -> None:
+def test_pgbench_sampling_rate_is_inferred_from_transaction_numbers() -> None:
     run = import_logs("pgbench", [str(log("sampled", every=4))])
     assert run.table()["requests"].item() == 50
     assert run.table()["requests_per_s"].item() == pytest.approx(100, rel=0.03)
     assert run.per_second()["requests_per_s"].mean() == pytest.approx(100, rel=0.03)
 
 
-def test_failed_and_skipped_transactions_are_errors_without_latency_and_retries_are_no_lag() -> None:
+def test_failed_transactions_are_errors_without_latency_and_retries_are_not_lag() -> None:
     with log("late", more=" 60 0").open("a", encoding="utf-8") as file:
         file.writelines(
             f"1 {n} {word} 0 {EPOCH + 1} 5 0 2\n" for n, word in enumerate(["skipped", "failed", "deadlock"])
@@ -273,7 +277,7 @@ def test_failed_and_skipped_transactions_are_errors_without_latency_and_retries_
     assert not read_log("pgbench", log("retried", more=" 1")).tests[0].paced
 
 
-def test_wrong_logs_are_refused_together_each_by_its_cause() -> None:
+def test_invalid_logs_are_refused_together_with_one_cause_each() -> None:
     Path("sums").write_text(f"{EPOCH} 100 5000 90000 10 99 0 0 0 0 0 0 0 0 0\n", encoding="utf-8")
     text = log("good").read_text(encoding="utf-8")
     for name, content in {"twice": text + text, "copy": text, "torn": text.replace("\n0 7 ", "\n0 x ")}.items():
@@ -285,7 +289,7 @@ def test_wrong_logs_are_refused_together_each_by_its_cause() -> None:
     assert not labkit.runs()
 
 
-def test_a_log_that_is_cut_anywhere_or_has_any_character_changed_is_read_or_refused() -> None:
+def test_truncated_or_corrupted_log_is_either_read_or_refused_by_name() -> None:
     text = log("whole", every=50, more=" 60").read_text(encoding="utf-8")
 
     @settings(max_examples=40, derandomize=True, deadline=None)
@@ -301,7 +305,7 @@ def test_a_log_that_is_cut_anywhere_or_has_any_character_changed_is_read_or_refu
 
 
 def k6_csv() -> str:
-    """40 requests a second, of which the first and the last second have a part; its clock has whole seconds."""
+    """Return a k6 CSV of 40 requests a second, with whole-second timestamps and partial first and last seconds."""
     lines = ["metric_name,timestamp,metric_value,error,expected_response,group,name,status"]
     lines += [
         f"http_req_duration,{EPOCH - 50},900,,true,::setup,http://h/login,200",
@@ -323,7 +327,7 @@ def k6_csv() -> str:
         ),
     ],
 )
-def test_k6_gives_its_rate_from_whole_seconds_and_its_latency_from_all_requests(saved: Callable[[str], bytes]) -> None:
+def test_k6_rate_uses_complete_seconds_and_latency_uses_all_requests(saved: Callable[[str], bytes]) -> None:
     Path("k6.csv").write_bytes(saved(k6_csv()))
     run = import_logs("k6", ["k6.csv"], by="name")
     found = labkit.headline(run).iloc[0]

@@ -89,7 +89,7 @@ LOGIN = sample(-20, 20, "login")
         "interrupted",
     ],
 )
-def test_a_row_is_left_out_only_where_the_rows_that_it_repeats_are_there(lines, expected):
+def test_jmeter_row_is_dropped_only_when_the_rows_it_duplicates_are_present(lines, expected):
     run = imported(lines)
     assert counts(run) == expected
     assert not run.blocks[0].undecided
@@ -109,13 +109,13 @@ def steady(seconds, begins=0, **more):
     ],
     ids=["a failure without its sample", "a transaction without its message", "no sign of what contains what"],
 )
-def test_no_threshold_passes_where_rows_may_count_twice(more):
+def test_thresholds_are_inconclusive_when_rows_may_be_counted_twice(more):
     limits = ("errors < 5 %", "p50 < 1 s", "requests/s > 1")
     assert [verdict(imported(steady(30)), limit) for limit in limits] == ["held"] * 3
     assert [verdict(imported(more + steady(30)), limit) for limit in limits] == ["cannot tell"] * 3
 
 
-def test_timestamps_of_ends_are_recognised():
+def test_jmeter_end_timestamps_are_recognised():
     each = [
         (sample(at + 60, 60, "a"), sample(at + 100, 40), transaction(at + 101, 101, 2)) for at in range(0, 9000, 900)
     ]
@@ -158,7 +158,7 @@ def as_xml(seconds, begins):
     ],
     ids=["appended", "concatenated", "concatenated XML"],
 )
-def test_the_time_between_two_tests_of_one_file_does_not_count(lines, header):
+def test_gap_between_two_tests_in_one_file_is_not_measured_time(lines, header):
     assert labkit.headline(imported(lines, header=header))["requests_per_s"].item() == pytest.approx(10, rel=0.03)
 
 
@@ -191,7 +191,7 @@ def pgbench(client, transactions, period_ms=10, begins=0):
     ],
     ids=["-T", "-t", "aborted", "aborted in another thread", "aborted at once", "an empty thread"],
 )
-def test_errors_are_undecided_if_a_client_of_pgbench_ended_early(files, expected):
+def test_error_rate_is_undecided_if_a_pgbench_client_ended_early(files, expected):
     for number, lines in enumerate(files):
         Path(f"log.{number}").write_text("\n".join(lines) + "\n", encoding="utf-8")
     assert verdict(import_logs("pgbench", ["log.*"]), "errors < 5 %") == expected
@@ -211,7 +211,7 @@ def k6_json():
     return "".join(json.dumps(line) + "\n" for line in lines)
 
 
-def test_an_outage_of_k6_is_not_taken_for_the_time_between_tests():
+def test_gap_in_a_k6_log_counts_as_an_outage():
     lines = [f"http_req_duration,{MS + begins + at},5" for begins in (0, 3_600_000) for at in range(0, 5000, 100)]
     run = imported(lines, "k6", header="metric_name,timestamp,metric_value")
     assert labkit.headline(run)["requests_per_s"].item() < 0.1
@@ -227,7 +227,7 @@ def test_a_long_line_is_read_in_xml_and_refused_in_csv():
 
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
-def test_the_json_output_of_k6_is_read(compress):
+def test_k6_json_output_is_read_plain_or_compressed(compress):
     Path("points.json").write_bytes(compress((k6_json() + '{"metric":"http_req_dur').encode()))
     done = invoke("import", "k6", "points.json", "--by", "name", "--json", "--no-report")
     (found,) = json.loads(done.stdout)["headline"]
@@ -265,7 +265,7 @@ def test_an_encoding_that_is_given_or_declared_is_not_guessed():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1251"])
-def test_text_is_the_same_wherever_a_chunk_ends(monkeypatch, encoding):
+def test_decoded_text_does_not_depend_on_the_chunk_size(monkeypatch, encoding):
     text = "plain\r\n" * 9 + "Поиск,Анкета\r\n" * 9 + "Поиск"
     Path("log").write_bytes(text.encode(encoding))
     for size in range(16, 40):
@@ -292,12 +292,12 @@ def test_text_is_the_same_wherever_a_chunk_ends(monkeypatch, encoding):
         ("k6", k6_json().replace('"value"', '"other"', 2), "line 3"),
     ],
 )
-def test_a_refusal_names_the_cause(tool, text, named):
+def test_unsupported_log_format_is_refused_with_its_cause(tool, text, named):
     with pytest.raises(labkit.BadInput, match=named):
         imported([text], tool, header="")
 
 
-def test_dates_are_read_without_a_header():
+def test_jmeter_dates_are_parsed_without_a_header():
     assert counts(
         imported([f"2026/03/01 12:00:0{n}.250,40,get,200,OK,t 1,text,true" for n in range(4)], header="")
     ) == (4, 0)

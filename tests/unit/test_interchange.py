@@ -1,4 +1,4 @@
-"""Exports: what other tools read back is what the run holds."""
+"""Exports: other tools read back the same values that the run contains."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from hypothesis import strategies as st
 from labkit import open_run
 from labkit._internal import paths
 from labkit.analysis import export, frames
-from labkit.analysis import export as interchange
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.errors import BadInput
 from labkit.results.store import Run
@@ -32,7 +31,7 @@ def new_histogram() -> Any:
 
 
 def read_back(path: Path) -> dict[str, Any]:
-    """The histograms of a log, added up by tag, by the package's own reader."""
+    """Read a log with the reference package and sum its histograms by tag."""
     sums: dict[str, Any] = {}
     reader = pytest.importorskip("hdrh.log").HistogramLogReader(str(path), new_histogram())
     while (interval := reader.get_next_interval_histogram()) is not None:
@@ -51,17 +50,17 @@ def test_histograms_are_encoded_as_by_the_reference_package(counts: dict[int, in
     assert encoded == (reference.encode().decode(), reference.get_max_value())
 
 
-def test_a_histogram_log_needs_no_package(recorded_run: Run, tmp_path: Path) -> None:
+def test_hlog_export_works_without_the_hdrh_package(recorded_run: Run, tmp_path: Path) -> None:
     program = "import sys; sys.modules['hdrh'] = None; from labkit.cli import main; main()"
     words = ["export", str(recorded_run.path), "--format", "hlog", "-o", str(tmp_path / "bare.hlog")]
     subprocess.run([sys.executable, "-c", program, *words], check=True, timeout=120)
-    expected = interchange.export_run(recorded_run, "hlog", tmp_path / "run.hlog").read_text()
+    expected = export.export_run(recorded_run, "hlog", tmp_path / "run.hlog").read_text()
     assert (tmp_path / "bare.hlog").read_text() == expected
     assert ",HISTF" in expected
 
 
-def test_a_histogram_log_holds_every_right_answer(recorded_run: Run, tmp_path: Path) -> None:
-    path = interchange.export_run(recorded_run, "hlog", tmp_path / "run.hlog")
+def test_hlog_export_contains_every_successful_request(recorded_run: Run, tmp_path: Path) -> None:
+    path = export.export_run(recorded_run, "hlog", tmp_path / "run.hlog")
     sums = read_back(path)
     for row in frames.headline(recorded_run).itertuples():
         histogram = sums.pop(f"{row.workload}.{row.arm}")
@@ -77,21 +76,20 @@ def test_a_histogram_log_holds_every_right_answer(recorded_run: Run, tmp_path: P
     assert len(starts) == sum(round(block.measured_s) for block in read_measured_blocks(recorded_run))
 
 
-def test_csv_holds_no_formula_and_keeps_its_numbers(make_run: Callable[..., Run]) -> None:
+def test_csv_export_escapes_formulas_and_keeps_numbers(make_run: Callable[..., Run]) -> None:
     rows = pd.DataFrame({"name": ["=cmd()", "@a,b\n#c", "-1+2", "a;=b", "get-user"], "-p": [-0.5, -1e-5, 3, None, 0]})
     assert (
-        interchange.to_safe_csv(rows, "%g")
-        == "name,'-p\n'=cmd(),-0.5\n\"'@a,b\n#c\",-1e-05\n'-1+2,3\na;'=b,\nget-user,0\n"
+        export.to_safe_csv(rows, "%g") == "name,'-p\n'=cmd(),-0.5\n\"'@a,b\n#c\",-1e-05\n'-1+2,3\na;'=b,\nget-user,0\n"
     )
     run = make_run(rounds=1)
     run.update(blocks=[block.changed(workload="=1+1") for block in run.blocks])
-    assert set(pd.read_csv(interchange.export_run(run, "blocks"))["workload"]) == {"'=1+1"}
+    assert set(pd.read_csv(export.export_run(run, "blocks"))["workload"]) == {"'=1+1"}
 
 
-def test_the_summary_has_the_shape_of_k6(make_run: Callable[..., Run], tmp_path: Path) -> None:
+def test_k6_export_has_the_structure_of_a_k6_summary(make_run: Callable[..., Run], tmp_path: Path) -> None:
     """test_k6.py reads back the figures of each arm."""
     run = make_run(failures={("get-user", "primary-only"): 7})
-    content = json.loads(interchange.export_run(run, "k6", tmp_path / "k6.json").read_text(encoding="utf-8"))
+    content = json.loads(export.export_run(run, "k6", tmp_path / "k6.json").read_text(encoding="utf-8"))
     assert set(content) == {"root_group", "options", "state", "metrics"}
     head = frames.headline(run)
     duration = content["metrics"]["iteration_duration{workload:get-user,arm:primary-only}"]
@@ -104,44 +102,46 @@ def test_the_summary_has_the_shape_of_k6(make_run: Callable[..., Run], tmp_path:
     assert content["metrics"]["vus"]["values"]["max"] == run.parameters["vus"]
 
 
-def test_an_open_run_reports_what_was_dropped(make_run: Callable[..., Run], tmp_path: Path) -> None:
+def test_k6_export_of_an_open_loop_run_reports_dropped_iterations(make_run: Callable[..., Run], tmp_path: Path) -> None:
     run = make_run(failures={("get-user", "primary-only"): 7}, sqlstate="LK002", offered_per_s=1000.0)
-    content = json.loads(interchange.export_run(run, "k6", tmp_path / "k6.json").read_text(encoding="utf-8"))
+    content = json.loads(export.export_run(run, "k6", tmp_path / "k6.json").read_text(encoding="utf-8"))
     tags = "{workload:get-user,arm:primary-only}"
     assert content["metrics"]["dropped_iterations" + tags]["values"]["count"] == 7 * 3  # in three rounds
     assert content["metrics"]["checks" + tags]["values"]["fails"] == 0
     assert "vus" not in content["metrics"]
 
 
-def test_the_blocks_of_a_load_are_rows_with_their_seed(recorded_run: Run, tmp_path: Path) -> None:
-    rows = pd.read_csv(interchange.export_run(recorded_run, "blocks", tmp_path / "blocks.csv"))
+def test_blocks_export_has_one_row_per_block_with_the_seed(recorded_run: Run, tmp_path: Path) -> None:
+    rows = pd.read_csv(export.export_run(recorded_run, "blocks", tmp_path / "blocks.csv"))
     assert set(rows["run"]) == {recorded_run.path.name}
     assert set(rows["seed"]) == {recorded_run.parameters["seed"]}
     assert rows["requests"].tolist() == frames.blocks(recorded_run)["requests"].tolist()
     assert rows["p99_ms"].tolist() == pytest.approx(frames.blocks(recorded_run)["p99_ms"], abs=0.001)
 
 
-def test_the_trials_of_a_matrix_are_rows_and_no_other_run_has_them(recorded_run: Run, tmp_path: Path) -> None:
+def test_trials_export_works_for_a_matrix_and_mismatched_formats_are_refused(recorded_run: Run, tmp_path: Path) -> None:
     matrix = open_run(max((paths.sample_runs() / "durability-matrix").iterdir()))
-    rows = pd.read_csv(interchange.export_run(matrix, "trials", tmp_path / "trials.csv"))
+    rows = pd.read_csv(export.export_run(matrix, "trials", tmp_path / "trials.csv"))
     assert rows["run"].unique().tolist() == [matrix.path.name]
     assert rows["seed"].tolist() == [block.seed for block in matrix.blocks]
     assert rows["lost"].tolist() == [block.counts.lost for block in matrix.blocks]
     with pytest.raises(BadInput, match="durability-matrix, managed-failover, routing"):
-        interchange.export_run(recorded_run, "trials", tmp_path / "none.csv")
+        export.export_run(recorded_run, "trials", tmp_path / "none.csv")
     with pytest.raises(BadInput, match="no arms"):
-        interchange.export_run(matrix, "k6", tmp_path / "none.json")
+        export.export_run(matrix, "k6", tmp_path / "none.json")
 
 
-def test_so_are_those_of_managed_clusters(managed_run: Callable[..., Run], tmp_path: Path) -> None:
+def test_trials_export_works_for_managed_failover(managed_run: Callable[..., Run], tmp_path: Path) -> None:
     run = managed_run([a_managed(), a_managed(None, seed=2, **lost(3))])
-    rows = pd.read_csv(interchange.export_run(run, "trials", tmp_path / "managed.csv"))
+    rows = pd.read_csv(export.export_run(run, "trials", tmp_path / "managed.csv"))
     assert rows[["block", "seed", "lost"]].to_numpy().tolist() == [[0, 1, 0], [1, 2, 3]]
     assert rows["rto_ms"].tolist() == [20_000, float("inf")]
 
 
 @pytest.mark.parametrize(("name", "suffix"), [("hlog", ".hlog"), ("k6", ".json")])
-def test_the_command_writes_into_the_run(make_run: Callable[..., Run], name: str, suffix: str) -> None:
+def test_export_command_writes_into_the_derived_folder_of_the_run(
+    make_run: Callable[..., Run], name: str, suffix: str
+) -> None:
     run = make_run(rounds=1)
     done = invoke("export", str(run.path), "--format", name)
     assert done.exit_code == 0

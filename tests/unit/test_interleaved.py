@@ -34,7 +34,7 @@ from labkit.results.schema import WRONG_ANSWER, ArmTurns, Interleaved
         ({"arms": PRIMARY_ONLY}, False),
     ],
 )
-def test_turns_are_used_unless_rounds_are_given_and_the_record_repeats_the_choice(given, interleaves):
+def test_parameters_select_interleaving_and_the_choice_survives_a_round_trip(given, interleaves):
     p = labkit.ReadScaling.build(quick_preset.apply_preset(labkit.ReadScaling, given))
     assert p.interleaves == interleaves
     assert labkit.ReadScaling.build(p.as_dict()).interleaves == interleaves
@@ -55,7 +55,7 @@ def with_turns(run, factor, **failures):
 
 
 @pytest.mark.parametrize(("factor", "verb"), [(1.0, "did not change"), (1.3, "rose"), (0.7, "fell")])
-def test_the_heading_follows_the_turns_whatever_the_rounds_show(make_run, factor, verb):
+def test_heading_follows_the_interleaved_result_rather_than_the_rounds(make_run, factor, verb):
     run = with_turns(make_run(rounds=4, workloads=("get-user",), rates={("get-user", REPLICAS): 2000.0}), factor)
     assert f"throughput {verb}" in run.answer.heading
     assert run.answer.rows[0].change == pytest.approx(factor - 1, abs=0.01)
@@ -71,11 +71,11 @@ def test_failures_in_the_turns_invalidate_the_run_and_give_no_ratio(make_run, sq
     assert not paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0].interleaved
 
 
-def test_a_stored_run_whose_blocks_were_too_short_for_a_metric_says_so():
+def test_metric_unmeasured_because_of_short_blocks_has_a_reason():
     run = sample_of("cpu-budget")  # blocks of 0.5 s in Docker
     reasons = frames.not_measured(run).query("metric == 'cpu_percent' and node == 'pg1'")["reason"].tolist()
     assert ["docker stats" in reason for reason in reasons] == [True]
-    assert "holds no values" not in overview_chart(run).html()
+    assert "has no values" not in overview_chart(run).html()
 
 
 @pytest.mark.parametrize(("length_s", "spans"), [(0.3, 1), (1.4, 1), (9.0, 9)])
@@ -89,7 +89,7 @@ def test_a_block_is_sampled_at_both_boundaries_however_short_it_is(length_s, spa
     assert length_s - 0.101 < times[-1] < length_s
 
 
-def test_a_paragraph_is_shown_below_its_table_as_text():
+def test_long_table_cell_is_rendered_below_the_table_and_escaped():
     paragraph = "<b>word</b> " * 20
     table, _, below = TextTable({"limit": ["CPU"], "because": [paragraph]})._repr_html_().partition("</table>")
     assert ("CPU" in table, "word&lt;" in table) == (True, False)

@@ -1,4 +1,4 @@
-"""SIGTERM is taken as Ctrl-C is, once, and ends the process where nothing is under way."""
+"""SIGTERM raises once, like Ctrl-C, and ends the process at once when nothing is running."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def terminate() -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def test_it_is_raised_once_and_a_second_one_does_not_disturb_what_is_put_in_order() -> None:
+def test_sigterm_raises_once_and_a_second_one_does_not_interrupt_cleanup() -> None:
     done = []
 
-    def drive() -> None:
+    def run_until_terminated() -> None:
         with interrupts.raise_on_sigterm(then_end=False), interrupts.raise_on_sigterm():
             try:
                 terminate()
@@ -33,34 +33,34 @@ def test_it_is_raised_once_and_a_second_one_does_not_disturb_what_is_put_in_orde
                 done.append("tidied up")
 
     with pytest.raises(KeyboardInterrupt) as caught:
-        drive()
+        run_until_terminated()
     assert done == ["tidied up"]
     assert interrupts.describe(caught.value) == "interrupted by SIGTERM"
     assert interrupts.exit_code(caught.value) == 143
 
 
-def test_what_is_under_way_to_be_put_in_order_is_finished_first() -> None:
+def test_deferred_sigterm_is_raised_after_cleanup_finishes() -> None:
     done = []
 
-    def drive() -> None:
+    def run_until_terminated() -> None:
         with interrupts.raise_on_sigterm(then_end=False), interrupts.defer_sigterm():
             with interrupts.defer_sigterm():
                 terminate()
             done.append("tidied up")
 
     with pytest.raises(interrupts.Terminated):
-        drive()
+        run_until_terminated()
     assert done == ["tidied up"]
 
 
-def test_what_came_of_an_interrupt_says_which_it_was() -> None:
+def test_exit_code_follows_the_signal_that_interrupted_the_load() -> None:
     for first, code in ((interrupts.Terminated(), 143), (KeyboardInterrupt(), 130)):
         with pytest.raises(LoadInterrupted) as caught:
             raise LoadInterrupted([]) from first
         assert interrupts.exit_code(caught.value) == code
 
 
-def test_a_command_ends_with_the_code_of_what_ended_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_exits_with_143_on_sigterm(monkeypatch: pytest.MonkeyPatch) -> None:
     @click.command("wait")
     def wait() -> None:
         terminate()
@@ -74,14 +74,14 @@ def test_a_command_ends_with_the_code_of_what_ended_it(monkeypatch: pytest.Monke
 
 @pytest.fixture
 def another_handler() -> Iterator[list[int]]:
-    """Of a program that uses labkit and sees to SIGTERM itself; what it was sent."""
+    """Install an application's own SIGTERM handler and yield the signals that it receives."""
     got: list[int] = []
     before = signal.signal(signal.SIGTERM, lambda number, _: got.append(number))
     yield got
     signal.signal(signal.SIGTERM, before)
 
 
-def test_a_program_that_handles_it_keeps_its_handler(another_handler: list[int]) -> None:
+def test_existing_sigterm_handler_is_kept(another_handler: list[int]) -> None:
     with interrupts.raise_on_sigterm():
         terminate()
     assert another_handler == [signal.SIGTERM]
@@ -89,10 +89,10 @@ def test_a_program_that_handles_it_keeps_its_handler(another_handler: list[int])
 
 IDLE = """
 from labkit._internal import interrupts
-interrupts.before_the_end(print)
+interrupts.register_cleanup(print)
 """
 DRIVING = """
-with interrupts.sigterm():
+with interrupts.raise_on_sigterm():
     try:
         os.kill(os.getpid(), 15)
     finally:
@@ -101,17 +101,17 @@ with interrupts.sigterm():
 
 
 @pytest.mark.parametrize(
-    ("script", "said"),
+    ("script", "expected"),
     [
         ("os.kill(os.getpid(), 15)", ["SIGTERM ended its process"]),
         (DRIVING, ["interrupted", "SIGTERM ended its process"]),
     ],
 )
-def test_a_script_ends_by_it_once_all_is_in_order(script: str, said: list[str]) -> None:
+def test_script_dies_from_sigterm_after_running_its_cleanup(script: str, expected: list[str]) -> None:
     words = [sys.executable, "-c", f"import os\n{IDLE}\n{script}\nprint('it went on')"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode == -signal.SIGTERM, done.stderr
-    assert done.stdout.splitlines() == said
+    assert done.stdout.splitlines() == expected
 
 
 WRITING = """
@@ -126,12 +126,12 @@ class Pipe(io.RawIOBase):
         os.kill(os.getpid(), 15)
         return len(text)
 
-interrupts.before_the_end(lambda why: None)
+interrupts.register_cleanup(lambda why: None)
 sys.stdout = io.TextIOWrapper(io.BufferedWriter(Pipe()))
 print("half a line", flush=True)
 """
 
 
-def test_it_also_ends_a_script_that_is_writing() -> None:
+def test_sigterm_during_a_write_to_stdout_still_ends_the_script() -> None:
     done = subprocess.run([sys.executable, "-c", WRITING], capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode == -signal.SIGTERM, done.stderr

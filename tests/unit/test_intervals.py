@@ -1,4 +1,4 @@
-"""Exact bounds and t intervals: what defines each of them holds for what comes out."""
+"""Exact binomial bounds and t intervals satisfy their definitions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ trials_and_found = st.integers(1, 2000).flatmap(lambda n: st.tuples(st.just(n), 
 @given(trials_and_found)
 @example((0, 0))
 @example((300, 0))
-def test_at_the_bound_so_few_would_be_found_once_in_twenty(drawn: tuple[int, int]) -> None:
+def test_proportion_upper_bound_has_a_binomial_tail_of_five_percent(drawn: tuple[int, int]) -> None:
     trials, found = drawn
     bound = intervals.proportion_upper_bound(found, trials)
     if found == trials:
@@ -30,7 +30,7 @@ def test_at_the_bound_so_few_would_be_found_once_in_twenty(drawn: tuple[int, int
 
 @settings(max_examples=50, deadline=None)
 @given(trials_and_found)
-def test_outside_the_limits_of_a_share_the_find_would_be_a_surprise(drawn: tuple[int, int]) -> None:
+def test_proportion_interval_has_binomial_tails_of_2_5_percent(drawn: tuple[int, int]) -> None:
     trials, found = drawn
     low, high = intervals.proportion_interval(found, trials)
     assert low <= found / trials <= high
@@ -40,7 +40,7 @@ def test_outside_the_limits_of_a_share_the_find_would_be_a_surprise(drawn: tuple
         assert special.bdtr(found, trials, high) == pytest.approx(0.025, rel=1e-6)
 
 
-def test_rounds_that_agree_are_worth_all_their_trials_and_others_fewer() -> None:
+def test_clustered_interval_widens_only_when_rounds_disagree() -> None:
     assert intervals.clustered_proportion_interval([10, 10, 10], [1000] * 3) == intervals.proportion_interval(30, 3000)
     assert intervals.clustered_proportion_interval([0, 0, 0], [1000] * 3) == intervals.proportion_interval(0, 3000)
     assert intervals.clustered_proportion_interval([0, 0], [1000, 0]) == intervals.proportion_interval(0, 1000)
@@ -50,30 +50,30 @@ def test_rounds_that_agree_are_worth_all_their_trials_and_others_fewer() -> None
 
 
 @pytest.mark.parametrize("rare", [0.5, 1e-3, 1e-6])
-def test_so_many_trials_without_a_find_show_that_it_is_rare(rare: float) -> None:
+def test_trials_needed_is_the_smallest_count_that_bounds_a_rare_event(rare: float) -> None:
     needed = intervals.trials_needed(rare)
     assert intervals.proportion_interval(0, needed)[1] <= rare < intervals.proportion_interval(0, needed - 1)[1]
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 2000), st.floats(0.001, 0.999), st.floats(1e-6, 0.5))
-def test_more_than_by_chance_is_a_surprise_and_one_fewer_is_none(trials: int, share: float, surprise: float) -> None:
+def test_max_count_by_chance_is_the_binomial_critical_value(trials: int, share: float, surprise: float) -> None:
     most = intervals.max_count_by_chance(trials, share, surprise)
     assert special.bdtrc(most, trials, share) <= surprise * (1 + 1e-6)
     assert most == 0 or special.bdtrc(most - 1, trials, share) >= surprise * (1 - 1e-6)
 
 
-SOME = 1e-6  # scatter of values that are not all alike
+MIN_STDDEV = 1e-6  # below this, values count as identical
 positive = st.lists(st.floats(1e-3, 1e6), min_size=intervals.MIN_ROUNDS, max_size=30)
 
 
 @settings(max_examples=60, deadline=None)
 @given(positive, st.floats(0.01, 100), st.data())
-def test_a_ratio_knows_no_units_and_turns_round_with_its_sides(
+def test_ratio_interval_scales_with_its_input_and_inverts_when_arms_are_swapped(
     before: list[float], factor: float, data: st.DataObject
 ) -> None:
     after = data.draw(st.lists(st.floats(1e-3, 1e6), min_size=len(before), max_size=len(before)))
-    assume(min(np.std(np.log(side)) for side in (before, after, np.divide(after, before))) > SOME)
+    assume(min(np.std(np.log(side)) for side in (before, after, np.divide(after, before))) > MIN_STDDEV)
     for ratio in (intervals.paired_ratio, intervals.unpaired_ratio):
         plain, back = np.log(ratio(before, after)), np.log(ratio(after, before))
         assert plain[1] - 1e-9 <= plain[0] <= plain[2] + 1e-9
@@ -82,8 +82,8 @@ def test_a_ratio_knows_no_units_and_turns_round_with_its_sides(
         assert scaled == pytest.approx(plain + math.log(factor), abs=1e-6)
 
 
-def test_equal_values_give_no_interval_and_what_is_not_above_zero_gives_nothing() -> None:
-    """An interval of width zero would say that a figure is known exactly; copies of one value give one."""
+def test_identical_values_give_no_interval_and_nonpositive_values_give_no_ratio() -> None:
+    """Identical values would give an interval of zero width, which wrongly claims that the figure is exact."""
     several = np.array([3.0, 3.3, 2.9]) * 1.1
     for middle, low, high, truth in (
         (*intervals.mean([3.0, 3.0, 3.0]), 3.0),
@@ -101,8 +101,8 @@ def test_equal_values_give_no_interval_and_what_is_not_above_zero_gives_nothing(
     assert np.isnan([low, high]).all()
 
 
-def test_ratios_of_several_conditions_are_those_of_two_way_analysis_of_variance() -> None:
-    """Against the textbook's sums of squares; one block that is missing changes its own ratio the most."""
+def test_ratios_to_baseline_match_two_way_anova() -> None:
+    """Compare with the textbook sums of squares. A missing block widens its own condition's interval the most."""
     rng = np.random.default_rng(3)
     logs = rng.normal(0, 0.05, (4, 3)) + np.array([0.0, 0.1, -0.2]) + rng.normal(0, 0.3, (4, 1))
     middle, low, high = intervals.ratios_to_baseline(np.exp(logs))
@@ -122,7 +122,7 @@ def test_ratios_of_several_conditions_are_those_of_two_way_analysis_of_variance(
     assert np.isnan(intervals.ratios_to_baseline([[1.0, 2.0], [1.0, 0.0], [1.0, 2.0]])[1]).all()
 
 
-def test_the_median_has_the_limits_of_the_table() -> None:
-    """W. J. Conover's, for n = 10: the second value and the ninth."""
+def test_median_interval_matches_the_published_order_statistics() -> None:
+    """W. J. Conover's table gives the second and ninth values for n = 10."""
     assert [float(limit) for limit in intervals.median(np.arange(10.0, 0, -1))] == [5.5, 2.0, 9.0]
     assert np.isnan(intervals.median([1.0, 2, 3, 4, 5])[1:]).all()

@@ -1,4 +1,4 @@
-"""k6's summaries: all forms say the same, and their figures stand beside labkit's own."""
+"""k6 summaries: every format gives the same figures, which appear beside labkit's own."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from labkit.results.schema import UNEXPLAINED, GeneratorSummary
 from labkit.results.store import Run
 
 TIMES = {"avg": 12.5, "min": 0.5, "med": 11.0, "max": 90.0, "p(90)": 20.0, "p(95)": 25.5}
-"""What k6 says by default."""
+"""The trend statistics that k6 reports by default."""
 METRICS: dict[str, dict[str, Any]] = {
     "http_reqs": {"count": 3000, "rate": 100.0},
     "http_req_duration": TIMES,
@@ -35,23 +35,23 @@ METRICS: dict[str, dict[str, Any]] = {
 }
 
 
-def exported(file: Path, metrics: dict[str, dict[str, Any]]) -> Path:
-    """As `--summary-export` writes it; a metric with a threshold has it among its values."""
+def write_summary_export(file: Path, metrics: dict[str, dict[str, Any]]) -> Path:
+    """Write the `--summary-export` format, which stores a metric's thresholds among its values."""
     judged = {name: values | {"thresholds": {"max<100": False}} for name, values in metrics.items()}
     file.write_text(json.dumps({"root_group": {"checks": {}}, "metrics": judged}), encoding="utf-8")
     return file
 
 
-def handled(file: Path, metrics: dict[str, dict[str, Any]]) -> Path:
-    """As a script's `handleSummary` is given it."""
+def write_handle_summary(file: Path, metrics: dict[str, dict[str, Any]]) -> Path:
+    """Write the format that a script's `handleSummary` receives."""
     apart = {name: {"type": "trend", "contains": "time", "values": values} for name, values in metrics.items()}
     content = {"metrics": apart, "state": {"testRunDurationMs": 30_000.0}, "options": {"summaryTimeUnit": "us"}}
     file.write_text(json.dumps(content), encoding="utf-8")
     return file
 
 
-def listed(file: Path, metrics: dict[str, dict[str, Any]]) -> Path:
-    """As both are with `--new-machine-readable-summary`; JavaScript is given `p90` for Go's `p(90)`."""
+def write_machine_readable(file: Path, metrics: dict[str, dict[str, Any]]) -> Path:
+    """Write the `--new-machine-readable-summary` format. JavaScript receives `p90` where Go has `p(90)`."""
 
     def new(values: dict[str, Any]) -> dict[str, Any]:
         if "passes" in values:
@@ -67,35 +67,35 @@ def listed(file: Path, metrics: dict[str, dict[str, Any]]) -> Path:
     return file
 
 
-@pytest.mark.parametrize("written", [exported, listed])
-def test_an_iteration_with_its_sleep_is_no_latency(tmp_path: Path, written: Callable[..., Path]) -> None:
+@pytest.mark.parametrize("write_summary", [write_summary_export, write_machine_readable])
+def test_iteration_duration_is_not_reported_as_latency(tmp_path: Path, write_summary: Callable[..., Path]) -> None:
     metrics = {
         "iterations": {"count": 300, "rate": 10},
         "iteration_duration": TIMES,
         "checks": {"passes": 293, "fails": 7},
     }
-    shown = invoke("import", "k6", str(written(tmp_path / "sql.json", metrics)), "--json")
+    shown = invoke("import", "k6", str(write_summary(tmp_path / "sql.json", metrics)), "--json")
     row = json.loads(shown.stdout)[0]
     assert (row["counted"], row["requests"], row["errors"]) == ("iterations", 300, 7)
     assert {value for name, value in row.items() if name.endswith("_ms")} == {None}
     assert re.search(r"sql\.json.*no HTTP requests", shown.stderr)
 
 
-@pytest.mark.parametrize("written", [exported, handled, listed])
-def test_all_forms_say_the_same(tmp_path: Path, written: Callable[..., Path]) -> None:
-    found = k6_summary.read(written(tmp_path / "summary.json", METRICS))
+@pytest.mark.parametrize("write_summary", [write_summary_export, write_handle_summary, write_machine_readable])
+def test_all_summary_formats_give_the_same_figures(tmp_path: Path, write_summary: Callable[..., Path]) -> None:
+    found = k6_summary.read(write_summary(tmp_path / "summary.json", METRICS))
     assert (found.measured_s, found.requests, found.errors) == (30.0, 3000, 0)
     assert found.percentiles_ms == {"0": 0.5, "50": 11.0, "90": 20.0, "95": 25.5, "100": 90.0}
     assert (found.mean_ms, found.turn_ms) == (12.5, 14.0)
 
 
-@pytest.mark.parametrize("written", [exported, listed])
-def test_latencies_are_those_of_right_answers(tmp_path: Path, written: Callable[..., Path]) -> None:
+@pytest.mark.parametrize("write_summary", [write_summary_export, write_machine_readable])
+def test_latencies_come_from_successful_requests_only(tmp_path: Path, write_summary: Callable[..., Path]) -> None:
     some = METRICS | {"http_req_failed": {"passes": 30, "fails": 2970}}
-    found = k6_summary.read(written(tmp_path / "some.json", some))
+    found = k6_summary.read(write_summary(tmp_path / "some.json", some))
     assert (found.errors, found.mean_ms) == (30, 13.0)
     every = METRICS | {"http_req_failed": {"passes": 3000, "fails": 0}}
-    found = k6_summary.read(written(tmp_path / "every.json", every))
+    found = k6_summary.read(write_summary(tmp_path / "every.json", every))
     assert (found.successes, found.mean_ms, found.percentiles_ms) == (0, None, {})
 
 
@@ -110,7 +110,7 @@ def test_latencies_are_those_of_right_answers(tmp_path: Path, written: Callable[
         ({"vus": {"value": 1}}, "neither http_reqs nor iterations"),
     ],
 )
-def test_a_bad_summary_is_refused_by_file_and_field(tmp_path: Path, metrics: dict[str, Any], names: str) -> None:
+def test_invalid_summary_is_refused_with_file_and_field(tmp_path: Path, metrics: dict[str, Any], names: str) -> None:
     file = tmp_path / "summary.json"
     file.write_text(json.dumps({"metrics": metrics}), encoding="utf-8")
     with pytest.raises(BadInput, match=re.escape(str(file))) as refused:
@@ -119,25 +119,25 @@ def test_a_bad_summary_is_refused_by_file_and_field(tmp_path: Path, metrics: dic
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"metrics": 3}', '{"results": {"metrics": [3]}}'])
-def test_what_is_no_summary_is_refused(tmp_path: Path, content: str) -> None:
+def test_file_that_is_not_a_k6_summary_is_refused(tmp_path: Path, content: str) -> None:
     (tmp_path / "summary.json").write_text(content, encoding="latin-1")
     with pytest.raises(BadInput, match=r"summary\.json .* k6"):
         k6_summary.read(tmp_path / "summary.json")
 
 
-def test_what_labkit_writes_in_the_shape_of_k6_is_read_back(make_run: Callable[..., Run]) -> None:
+def test_k6_export_round_trips_through_the_summary_reader(make_run: Callable[..., Run]) -> None:
     run = make_run(failures={("get-user", "primary-only"): 7})
     file = export.export_run(run, "k6")
     for row in frames.headline(run).itertuples():
         found = k6_summary.read(file, f"workload:{row.workload},arm:{row.arm}")
         assert (found.requests, found.errors) == (row.requests, row.errors)
         assert found.measured_s == pytest.approx(row.measured_s)
-        said = [found.mean_ms, *(found.percentiles_ms[percent] for percent in ("50", "90", "95", "99", "100"))]
-        assert said == pytest.approx([row.mean_ms, row.p50_ms, row.p90_ms, row.p95_ms, row.p99_ms, row.max_ms])
+        summary = [found.mean_ms, *(found.percentiles_ms[percent] for percent in ("50", "90", "95", "99", "100"))]
+        assert summary == pytest.approx([row.mean_ms, row.p50_ms, row.p90_ms, row.p95_ms, row.p99_ms, row.max_ms])
 
 
 def reported(latencies_ms: np.ndarray[Any, Any], **facts: Any) -> GeneratorSummary:
-    """What a generator would say of these right answers within two seconds, percent by percent."""
+    """Return a generator's summary, with every percentile, of these successful requests in two seconds."""
     percents = [*range(100), *np.arange(99.1, 100, 0.1), 100]
     found = np.percentile(latencies_ms, percents).tolist()
     listed = {f"{percent:g}": value for percent, value in zip(percents, found, strict=True)}
@@ -153,23 +153,23 @@ def test_percentiles_of_rounds_are_pooled_and_not_averaged(rounds: list[tuple[in
     together = np.concatenate(latencies)
     found = percentiles_from_summaries([reported(each) for each in latencies], (50, 90, 99, 100))
     for percent, value in zip((50, 90, 99, 100), found, strict=True):
-        # From the listed percents alone it cannot be known more closely than to the next of them.
+        # A pooled percentile is only accurate to the neighbouring listed percentiles.
         low, high = np.percentile(together, [max(percent - 1, 0), min(percent + (1 if percent < 99 else 0.5), 100)])
         assert low <= value * (1 + 1e-9)
         assert value <= high * (1 + 1e-9)
 
 
-def test_what_was_not_said_stays_unknown() -> None:
+def test_percentiles_missing_from_a_summary_stay_unknown() -> None:
     plain = reported(np.arange(1.0, 101.0)).changed(percentiles_ms={"50": 11.0, "90": 20.0, "100": 90.0})
     assert percentiles_from_summaries([plain], (50, 90, 99)) == pytest.approx([11, 20, np.nan], nan_ok=True)
     assert np.isnan(percentiles_from_summaries([plain, plain], (50,))).all()
 
 
-def test_a_block_that_a_generator_only_summed_up_is_in_the_tables(make_run: Callable[..., Run]) -> None:
+def test_block_with_only_a_generator_summary_appears_in_the_tables(make_run: Callable[..., Run]) -> None:
     run = make_run(workloads=("get-user",), arms=("primary-only",), rounds=2)
     latencies = np.random.default_rng(1).gamma(20, 5.0, 1000)
-    said = reported(latencies, errors=10, turn_ms=100.0)
-    run.update(blocks=[block.changed(reported=said) for block in run.blocks])
+    summary = reported(latencies, errors=10, turn_ms=100.0)
+    run.update(blocks=[block.changed(reported=summary) for block in run.blocks])
     for part in (run.path / "ops").iterdir():
         part.unlink()
     (head,) = frames.headline(run).itertuples()
@@ -181,8 +181,8 @@ def test_a_block_that_a_generator_only_summed_up_is_in_the_tables(make_run: Call
     assert frames.per_second(run).empty
 
 
-def test_the_command_shows_a_test_beside_the_original(tmp_path: Path, recorded_run: Run) -> None:
-    file = exported(tmp_path / "mine.json", METRICS)
+def test_import_command_shows_a_summary_beside_a_run_and_the_original_report(tmp_path: Path, recorded_run: Run) -> None:
+    file = write_summary_export(tmp_path / "mine.json", METRICS)
     shown = invoke("import", "k6", str(file), "--run", str(recorded_run.path))
     assert shown.exit_code == 0
     assert "2,853" in shown.output

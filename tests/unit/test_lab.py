@@ -1,4 +1,4 @@
-"""`labkit lab`: one's own copies of the notebooks, and the originals that JupyterLab cannot change."""
+"""`labkit lab`: the user's editable copies of the notebooks, and the read-only originals."""
 
 from __future__ import annotations
 
@@ -29,49 +29,51 @@ START_S = 120
 
 
 @pytest.fixture
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder that one works in."""
+def work_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Use a temporary working folder."""
     monkeypatch.setattr(paths, "working_folder", lambda: tmp_path)
     return tmp_path
 
 
 @pytest.fixture
-def started(place: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The words with which JupyterLab would have been started."""
+def started(work_folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Capture JupyterLab's command line instead of starting it."""
     words: list[str] = []
-    monkeypatch.setenv("LABKIT_DATA", str(place / "data"))
+    monkeypatch.setenv("LABKIT_DATA", str(work_folder / "data"))
     monkeypatch.setenv("PATH", os.environ["PATH"])
     monkeypatch.setattr(os, "execv", lambda _, line: words.extend(line))
     return words
 
 
-def test_copies_are_made_once_and_never_overwritten(place: Path) -> None:
-    assert jupyter_lab.populate_work_folder(place) == len(outline.LESSONS) + len(outline.LABS)
-    own = place / "my_notebooks"
+def test_notebooks_are_copied_once_and_never_overwritten(work_folder: Path) -> None:
+    assert jupyter_lab.populate_work_folder(work_folder) == len(outline.LESSONS) + len(outline.LABS)
+    own = work_folder / "my_notebooks"
     assert {path.name for path in own.iterdir()} == {*outline.LESSONS, "labs"}
     assert {path.name for path in (own / "labs").iterdir()} == set(outline.LABS)
     (own / "11_failover.ipynb").write_text("a typo")
     (own / "01_read_scaling.ipynb").unlink()
-    assert jupyter_lab.populate_work_folder(place) == 1
+    assert jupyter_lab.populate_work_folder(work_folder) == 1
     assert (own / "11_failover.ipynb").read_text() == "a typo"
     assert (own / "01_read_scaling.ipynb").read_bytes() == (paths.notebooks() / "01_read_scaling.ipynb").read_bytes()
 
 
 @pytest.mark.parametrize("user", [0, 1000])
-def test_jupyter_is_told_that_it_may_run_as_root_where_it_does(
-    user: int, started: list[str], place: Path, monkeypatch: pytest.MonkeyPatch
+def test_jupyter_gets_allow_root_only_when_run_as_root(
+    user: int, started: list[str], work_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: user)
     assert invoke("lab", "--port=8890").exit_code == 0
     assert ("--allow-root" in started) == (user == 0)
-    assert f"--ServerApp.root_dir={place}" in started
+    assert f"--ServerApp.root_dir={work_folder}" in started
     assert "--ip=127.0.0.1" in started
     assert "--LabApp.default_url=/lab/tree/my_notebooks/labs/1_read_replicas.ipynb" in started
     assert started[-1] == "--port=8890"
 
 
-def test_a_folder_to_work_in_can_be_named(started: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It gets all that the notebooks need, so that their links lead somewhere, and its data."""
+def test_named_work_folder_gets_notebooks_docs_and_data(
+    started: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The folder gets the docs too, so that the notebooks' links resolve, and its own data folder."""
     monkeypatch.delenv("LABKIT_DATA")
     mine = tmp_path / "a class" / "mine"
     done = invoke("lab", str(mine), "--port=8890")
@@ -79,7 +81,7 @@ def test_a_folder_to_work_in_can_be_named(started: list[str], tmp_path: Path, mo
     assert "00_start_here.ipynb" in done.output
     assert {path.name for path in mine.iterdir()} == {"my_notebooks", "docs", "data"}
     assert (mine / "docs" / "glossary.md").exists()
-    assert (mine / "data").stat().st_mode & 0o777 == (0o700 if os.geteuid() else 0o711), "root's servers get through"
+    assert (mine / "data").stat().st_mode & 0o777 == (0o700 if os.geteuid() else 0o711), "servers need to traverse it"
     assert f"--ServerApp.root_dir={mine}" in started
     assert started[-1] == "--port=8890"
     assert str(mine) not in started
@@ -89,8 +91,8 @@ def test_a_folder_to_work_in_can_be_named(started: list[str], tmp_path: Path, mo
     assert "is a file" in refused.output
 
 
-def test_where_jupyter_runs_already_only_copies_are_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in a hosted notebook, which has labkit from the wheel: the data of every notebook is in one place."""
+def test_copy_only_copies_notebooks_without_starting_jupyter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a hosted notebook, labkit is installed from the wheel. All notebooks must share one data folder."""
     monkeypatch.setattr(os, "execv", lambda *words: pytest.fail(f"started {words}"))
     monkeypatch.delenv("LABKIT_DATA", raising=False)
     monkeypatch.chdir(tmp_path)
@@ -104,7 +106,7 @@ def test_where_jupyter_runs_already_only_copies_are_made(tmp_path: Path, monkeyp
         assert paths.data() == tmp_path / "data"
 
 
-def test_copies_that_move_the_data_folder_say_where_earlier_runs_are(tmp_path: Path, monkeypatch) -> None:
+def test_copy_only_names_the_earlier_data_folder_when_it_changes(tmp_path: Path, monkeypatch) -> None:
     earlier = tmp_path / "shared" / "labkit"
     (earlier / "runs" / "failover" / "one").mkdir(parents=True)
     (earlier / "runs" / "failover" / "one" / "run.json").touch()
@@ -117,12 +119,12 @@ def test_copies_that_move_the_data_folder_say_where_earlier_runs_are(tmp_path: P
 
 
 class Jupyter:
-    """A running JupyterLab, asked as its pages ask it."""
+    """A client for the REST API of a running JupyterLab."""
 
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}/api/"
 
-    def ask(self, method: str, path: str, content: object = None) -> Any:
+    def request(self, method: str, path: str, content: object = None) -> Any:
         data = None if content is None else json.dumps(content).encode()
         request = Request(self._url + path, data, {"Authorization": "token t"}, method=method)
         with urlopen(request, timeout=START_S) as answer:
@@ -134,9 +136,9 @@ class Jupyter:
         with urlopen(Request(url, headers={"Authorization": "token t"}), timeout=120) as page:
             return page.read().decode()
 
-    def answers(self) -> bool:
+    def is_ready(self) -> bool:
         try:
-            return bool(self.ask("GET", "status"))
+            return bool(self.request("GET", "status"))
         except URLError:
             return False
 
@@ -148,14 +150,14 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def jupyter(checkout: Path) -> Iterator[Jupyter]:
-    """`labkit lab` as it is typed, in a checkout of its own, whatever user the tests run as."""
+    """Run the real `labkit lab` command in a separate checkout, as whichever user runs the tests."""
     for name in ("labkit", "notebooks", "README.md", "docs", "pyproject.toml"):
         (checkout / name).symlink_to(paths.home() / name)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     code = (
         f"import sys; from pathlib import Path; from labkit._internal import paths; "
-        f"paths.workplace = lambda: Path({str(checkout)!r}); from labkit.cli import main; main()"
+        f"paths.working_folder = lambda: Path({str(checkout)!r}); from labkit.cli import main; main()"
     )
     words = ["lab", f"--port={port}", "--ServerApp.port_retries=0", "--IdentityProvider.token=t"]
     with (checkout / "log").open("w") as log:
@@ -165,7 +167,7 @@ def jupyter(checkout: Path) -> Iterator[Jupyter]:
         try:
             server = Jupyter(port)
             wait_until(
-                lambda: server.answers() or process.poll() is not None, START_S, "JupyterLab to answer", interval_s=0.2
+                lambda: server.is_ready() or process.poll() is not None, START_S, "JupyterLab to answer", interval_s=0.2
             )
             assert process.poll() is None, (checkout / "log").read_text()
             yield server
@@ -174,23 +176,23 @@ def jupyter(checkout: Path) -> Iterator[Jupyter]:
             process.wait(30)
 
 
-def test_in_jupyterlab_an_original_is_read_only_and_a_copy_is_not(jupyter: Jupyter, checkout: Path) -> None:
-    shown = {entry["name"] for entry in jupyter.ask("GET", "contents/")["content"]}
+def test_jupyterlab_serves_originals_read_only_and_copies_writable(jupyter: Jupyter, checkout: Path) -> None:
+    shown = {entry["name"] for entry in jupyter.request("GET", "contents/")["content"]}
     assert {"README.md", "docs", "my_notebooks"} <= shown
-    originals = {entry["name"] for entry in jupyter.ask("GET", "contents/notebooks")["content"]}
+    originals = {entry["name"] for entry in jupyter.request("GET", "contents/notebooks")["content"]}
     assert originals == {*outline.LESSONS, "labs"}
-    original = jupyter.ask("GET", "contents/notebooks/01_read_scaling.ipynb")
-    copy = jupyter.ask("GET", "contents/my_notebooks/01_read_scaling.ipynb")
+    original = jupyter.request("GET", "contents/notebooks/01_read_scaling.ipynb")
+    copy = jupyter.request("GET", "contents/my_notebooks/01_read_scaling.ipynb")
     assert not original["writable"]
     assert copy["writable"]
     assert original["content"] == copy["content"]
     before = (paths.notebooks() / "01_read_scaling.ipynb").read_bytes()
     copy["content"]["cells"][3]["source"] = "vus = 7  # a session's own"
     changed = {"type": "notebook", "content": copy["content"]}
-    assert jupyter.ask("PUT", "contents/my_notebooks/01_read_scaling.ipynb", changed)["writable"]
+    assert jupyter.request("PUT", "contents/my_notebooks/01_read_scaling.ipynb", changed)["writable"]
     assert "a session's own" in (checkout / "my_notebooks" / "01_read_scaling.ipynb").read_text(encoding="utf-8")
     with pytest.raises(HTTPError, match="403"):
-        jupyter.ask("PUT", "contents/notebooks/01_read_scaling.ipynb", changed)
+        jupyter.request("PUT", "contents/notebooks/01_read_scaling.ipynb", changed)
     assert (paths.notebooks() / "01_read_scaling.ipynb").read_bytes() == before
 
 

@@ -1,4 +1,4 @@
-"""Which cluster gets which trials, where several are tried side by side."""
+"""`TrialQueue` distributes managed-failover trials among clusters that run in parallel."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ CELLS = PARAMETERS.cells
 PLAN = list(enumerate(CELLS * 2))
 
 
-def test_one_cluster_gets_every_trial_in_the_order_of_the_plan() -> None:
+def test_single_cluster_gets_every_trial_round_by_round() -> None:
     queue, arm, taken = TrialQueue(PLAN, len(CELLS)), None, []
     while trials := queue.take(arm):
         arm = trials[0][1].arm
@@ -19,7 +19,7 @@ def test_one_cluster_gets_every_trial_in_the_order_of_the_plan() -> None:
     assert by_round == [list(range(len(CELLS))), list(range(len(CELLS), 2 * len(CELLS)))]
 
 
-def test_a_cluster_keeps_its_manager_as_long_as_the_round_has_trials_of_it() -> None:
+def test_cluster_keeps_its_manager_while_the_round_has_trials_for_it() -> None:
     queue = TrialQueue(PLAN, len(CELLS))
     first, second = queue.take(None), queue.take(None)
     assert {cell.manager for _, cell in first} == {"labkit"}
@@ -29,13 +29,13 @@ def test_a_cluster_keeps_its_manager_as_long_as_the_round_has_trials_of_it() -> 
     assert queue.take(None) == []
 
 
-def test_with_a_cluster_for_each_manager_none_is_made_twice() -> None:
+def test_lane_keeps_its_manager_across_rounds_when_each_manager_has_a_lane() -> None:
     queue = TrialQueue(list(enumerate(CELLS * 3)), len(CELLS), lanes=2)
     quick, _ = queue.take(None), queue.take(None)
     assert [queue.take(quick[0][1].arm)[0][1].manager for _ in range(3)] == ["labkit", "labkit", "patroni"]
 
 
-def test_nobody_gets_a_trial_of_a_queue_that_is_closed() -> None:
+def test_closed_queue_returns_no_trials() -> None:
     queue = TrialQueue(PLAN, len(CELLS))
     queue.close()
     assert queue.take(None) == []

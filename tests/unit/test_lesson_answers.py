@@ -1,4 +1,4 @@
-"""A lesson praises no guess that its run refutes or cannot judge, and a quest no luck."""
+"""A lesson does not praise a guess that its run refutes or cannot judge, and luck does not complete a quest."""
 
 from __future__ import annotations
 
@@ -18,12 +18,14 @@ from labkit.experiments.durability_matrix import findings
 
 
 @pytest.mark.parametrize(("guess", "was", "close"), [("100", 82, False), ("90", 82, True), ("100", 97, True)])
-def test_no_difference_is_not_close_to_a_clear_one(guess: str, was: float, close: bool) -> None:
+def test_guess_of_no_difference_is_not_close_to_a_clear_difference(guess: str, was: float, close: bool) -> None:
     assert GuessResult(your_own_queries.LESSON.questions[0], guess, RunAnswer(was, "")).is_good_guess == close
 
 
 @pytest.mark.parametrize("kept", ["losing == 0", "mode == 'async'", "mode == 'ANY 1' and level == 'on'"])
-def test_luck_or_one_kind_of_commit_does_not_say_which_lose_rows(kept: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_question_on_lost_rows_has_no_answer_without_losses_or_with_one_commit_mode(
+    kept: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run, losers = labkit.open_run("9ba61c"), durability_matrix.LESSON.questions[0]
     assert re.search("only.*no replica", losers.find(run).value)
     some = findings.cells(run).query(kept)
@@ -32,7 +34,7 @@ def test_luck_or_one_kind_of_commit_does_not_say_which_lose_rows(kept: str, monk
     assert losers.find(run).value is None
 
 
-def test_the_trials_that_it_takes_are_those_of_the_rule_of_three() -> None:
+def test_lesson_derives_299_trials_from_the_rule_of_three() -> None:
     assert "takes 299." in durability_matrix.LESSON.questions[2].find(labkit.open_run("9ba61c")).says
 
 
@@ -45,15 +47,22 @@ def test_the_trials_that_it_takes_are_those_of_the_rule_of_three() -> None:
         ({"stored": "visible", "confirm": "any"}, ("pg2",), True),
     ],
 )
-def test_readers_who_are_only_lucky_end_no_quest(switches: dict[str, str], ask: tuple[str, ...], done: bool) -> None:
-    copies = (
+def test_fresh_reads_quest_needs_a_guarantee_rather_than_luck(
+    switches: dict[str, str], ask: tuple[str, ...], done: bool
+) -> None:
+    replicas = (
         ServerState(name, "up" if name in ask else "dead", follows="pg1", streams=True) for name in ("pg2", "pg3")
     )
-    posts, board = (ServerState("pg1", "up", leads=True), *copies), QuestBoard(["fresh"], managed=False)
+    servers, board = (ServerState("pg1", "up", leads=True), *replicas), QuestBoard(["fresh"], managed=False)
     for time_s in (0, 5):
         board.update(
             ClusterState(
-                time_s, posts, posts[:1], {**Settings().switches, **switches}, WriterStats(9, 9), ReaderStats(ask, 0)
+                time_s,
+                servers,
+                servers[:1],
+                {**Settings().switches, **switches},
+                WriterStats(9, 9),
+                ReaderStats(ask, 0),
             )
         )
     assert board.shown[0].done == done

@@ -1,4 +1,4 @@
-"""The figure of a load while it runs: it says what it shows, over time, and stays readable when loads change."""
+"""The live chart of a running load is labelled, follows time, and stays readable when the load changes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def second(per_s: int, latency_ms: float) -> SecondStats:
 
 
 class Load:
-    """A live view that is told of blocks as a run tells it, and what it shows then."""
+    """Feeds blocks to a live view as a run does, and collects the rendered charts."""
 
     def __init__(self) -> None:
         self.pictures: list[Any] = []
@@ -38,13 +38,13 @@ class Load:
         names = {"workload": "get-user", "arm": "primary-only", "round": 0} | cell
         self.view.begin(Cell(**names), when, [])
         times = range(self.at, self.at + len(seconds))
-        self.view._reader = Read(dict(zip(times, seconds, strict=True)))  # type: ignore[assignment]
+        self.view._reader = FakeReader(dict(zip(times, seconds, strict=True)))  # type: ignore[assignment]
         self.view.end([])
         self.at += len(seconds) + 1
         return ElementTree.fromstring(self.pictures[-1]._repr_html_())
 
 
-class Read:
+class FakeReader:
     def __init__(self, seconds: dict[int, SecondStats]) -> None:
         self._seconds = seconds
 
@@ -67,25 +67,25 @@ def lines(picture: ElementTree.Element) -> list[list[tuple[float, float]]]:
         (ClosedLoop(1), "1 user"),
         (ClosedLoop(1000), "1,000 users"),
         (ClosedLoop(1, stages=(Stage(1000, 5),)), "1 user, then 1,000"),
-        (OpenLoop(3000), "3,000 requests/s asked for"),
+        (OpenLoop(3000), "3,000 requests/s offered"),
     ],
 )
-def test_it_names_workload_round_arm_and_load(when: Arrivals, words: str) -> None:
+def test_title_names_workload_round_arm_and_load(when: Arrivals, words: str) -> None:
     picture = Load().block([second(500, 2.0)] * 3, when, arm="replicas-round-robin", round=2)
     assert f"get-user · round 3 · replicas-round-robin · {words}" in texts(picture)
     assert "500/s, p99 1.99 ms" in texts(picture)
 
 
-def test_it_says_what_is_tried_and_what_was_changed() -> None:
+def test_title_names_the_phase_and_the_intervention() -> None:
     load = Load()
     assert texts(load.block([], phase="doubling"))[0] == "get-user · round 1 (doubling) · primary-only · 1,000 users"
-    assert "no answer yet" in texts(load.block([]))
+    assert "no response yet" in texts(load.block([]))
     for intervention, words in (("nothing", "nothing changed"), ("users halved", "users halved")):
         shown = texts(load.block([], phase="intervention", intervention=intervention))
         assert shown[0].startswith(f"get-user · round 1 (intervention: {words}) · ")
 
 
-def test_the_axis_counts_seconds_since_the_load_began_and_rounds_stand_one_after_the_other() -> None:
+def test_time_axis_starts_with_the_load_and_rounds_do_not_overlap() -> None:
     load = Load()
     for number, arm in enumerate(("primary-only", "replicas-round-robin", "primary-only")):
         picture = load.block([second(1000, 5.0)] * 9, arm=arm, round=number // 2)
@@ -97,8 +97,8 @@ def test_the_axis_counts_seconds_since_the_load_began_and_rounds_stand_one_after
     assert {text.strip() for text in shown if "━" in text} == {"━ primary-only  ━ replicas-round-robin"}
 
 
-def test_a_change_of_the_load_leaves_both_readable() -> None:
-    """From one user to a thousand latency grows a hundredfold: on a linear axis the first would be a line at zero."""
+def test_latency_axis_keeps_a_hundredfold_change_readable() -> None:
+    """Latency grows a hundredfold from 1 to 1,000 users. A linear axis would show the first block at zero."""
     load = Load()
     load.block([second(4_000, 0.2)] * 5, ClosedLoop(1), arm="a")
     picture = load.block([second(30_000, 40.0)] * 5, ClosedLoop(1000), arm="a")
@@ -112,14 +112,14 @@ def test_a_change_of_the_load_leaves_both_readable() -> None:
     assert {"1", "10", "50"} <= set(ticks)
 
 
-def test_another_workload_has_a_scale_of_its_own() -> None:
+def test_new_workload_resets_the_vertical_scale() -> None:
     load = Load()
     load.block([second(40_000, 0.5)] * 5)
     picture = load.block([second(90, 300.0)] * 5, workload="search-users")
     assert len(lines(picture)) == 3
     assert "100" in texts(picture)
     assert "50,000" not in texts(picture)
-    assert "6" in texts(picture), "time goes on counting"
+    assert "6" in texts(picture), "the time axis continues"
 
 
 def test_only_the_last_two_minutes_are_kept() -> None:
@@ -132,5 +132,5 @@ def test_only_the_last_two_minutes_are_kept() -> None:
     assert "400" not in texts(picture)
 
 
-def test_one_second_alone_is_a_dot() -> None:
+def test_single_second_is_rendered_as_a_dot() -> None:
     assert all(len(line) == 2 for line in lines(Load().block([second(1000, 5.0)])))

@@ -1,4 +1,4 @@
-"""Lookups whose values are drawn before their load: which scripts are such, and what is sent."""
+"""Lookups whose values are sampled before the load starts: which scripts qualify, and which requests are sent."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def load(*texts: str, weights: tuple[int, ...] = (1,), **known: int | str) -> Sc
     return ScriptWorkload("lookups", scripts, weights, tuple(known.items()))
 
 
-def test_each_number_of_the_range_comes_as_often_and_a_variable_has_one_value() -> None:
+def test_presampled_values_are_uniform_and_a_repeated_variable_has_one_value() -> None:
     found = presample_lookups(load("\\set id random(1, 2 * :scale)\nSELECT :id, 'a', :id;", scale=5))
     assert found is not None
     requests = list(itertools.islice(found.requests(np.random.default_rng(1)), 20_000))
@@ -29,14 +29,14 @@ def test_each_number_of_the_range_comes_as_often_and_a_variable_has_one_value() 
     assert (np.abs(counts[1:] - 2000) < 5 * np.sqrt(2000)).all()
 
 
-def test_several_are_sent_as_often_as_their_weights_say() -> None:
+def test_scripts_are_sampled_in_proportion_to_their_weights() -> None:
     found = presample_lookups(load("SELECT 1;", "\\set a random(1, 3)\nSELECT :a;", weights=(3, 1)))
     assert found is not None
     requests = list(itertools.islice(found.requests(np.random.default_rng(1)), 8000))
     assert sum(values is None for _, values, _ in requests) == pytest.approx(6000, abs=200)
 
 
-def test_a_text_is_sent_as_it_is_and_what_writes_goes_where_it_may() -> None:
+def test_text_variables_allow_presampling_and_writing_scripts_do_not() -> None:
     asked = load("\\set id random(1, 3)\nSELECT :id;", town="Riga", zip="01234")
     assert presample_lookups(asked) is not None
     assert presample_lookups(dataclasses.replace(asked, writer="pg1", writing=(True,))) is None
@@ -53,5 +53,5 @@ def test_a_text_is_sent_as_it_is_and_what_writes_goes_where_it_may() -> None:
         "SELECT :client_id;",
     ],
 )
-def test_whatever_is_less_simple_is_worked_out_by_each_connection(text: str) -> None:
+def test_complex_scripts_are_not_presampled(text: str) -> None:
     assert presample_lookups(load(text, client_id=0)) is None

@@ -1,4 +1,4 @@
-"""LSNs as integers: PostgreSQL's spelling, both ways."""
+"""Conversion between integer LSNs and PostgreSQL's text format, and WAL segment ranges."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from labkit.ha.failover.offline_state import segment_range
 lsns = st.integers(0, 2**64 - 1)
 
 
-def test_the_spelling_of_the_manual() -> None:
+def test_lsn_text_matches_the_example_in_the_postgresql_manual() -> None:
     assert parse_lsn("16/B374D848") == 0x16B374D848
     assert lsn_text(0x16B374D848) == "16/B374D848"
 
 
 @given(lsns)
-def test_there_and_back(lsn: int) -> None:
+def test_lsn_round_trips_through_text(lsn: int) -> None:
     assert parse_lsn(lsn_text(lsn)) == lsn
 
 
 @pytest.mark.parametrize("text", ["", "12", "0/", "x/y", "1/2/3"])
-def test_what_is_no_lsn(text: str) -> None:
+def test_malformed_lsn_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r".+"):
         parse_lsn(text)
 
 
 @given(st.lists(st.none() | lsns, min_size=4, max_size=4))
-def test_the_furthest_of_what_is_known(known: list[int | None]) -> None:
+def test_furthest_position_is_the_largest_known_lsn(known: list[int | None]) -> None:
     position = WalPosition("replica", *known)
     assert position.furthest == max(lsn or 0 for lsn in known)
 
@@ -39,7 +39,7 @@ SEGMENT_BYTES = st.sampled_from([2**20, 2**24, 2**30])
 
 
 def segment(timeline: int, lsn: int, segment_bytes: int) -> str:
-    """The name of the WAL segment that holds an LSN, as PostgreSQL's XLogFileName makes it."""
+    """Return the name of the WAL segment that contains an LSN, like PostgreSQL's XLogFileName."""
     return f"{timeline:08X}{lsn >> 32:08X}{(lsn & 0xFFFFFFFF) // segment_bytes:08X}"
 
 

@@ -1,4 +1,4 @@
-"""Faults of managed clusters as values: how they are written, and who can have them."""
+"""Faults of managed clusters: their text form, and which managers support them."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from labkit.ha.managers.fault import FAULT_TYPES, ManagedFault
 
 
 @pytest.mark.parametrize("text", ["node-killed", "agent-paused-10s", "slow-link-2.5ms", "lossy-link-30%"])
-def test_a_fault_reads_as_it_is_written(text: str) -> None:
+def test_fault_round_trips_through_text(text: str) -> None:
     assert str(ManagedFault.parse(text)) == text
 
 
 @pytest.mark.parametrize("name", FAULT_TYPES)
-def test_every_fault_has_its_usual_amount(name: str) -> None:
+def test_fault_without_an_amount_gets_its_default(name: str) -> None:
     fault = ManagedFault.parse(name)
     assert fault == ManagedFault(name, FAULT_TYPES[name].usual) == ManagedFault.parse(str(fault))
 
@@ -32,12 +32,12 @@ def test_every_fault_has_its_usual_amount(name: str) -> None:
         ("agent-paused-0s", "must be above 0 and at most 3600s"),
     ],
 )
-def test_what_is_no_fault_is_refused(text: str, problem: str) -> None:
+def test_unknown_fault_or_invalid_amount_is_refused(text: str, problem: str) -> None:
     with pytest.raises(BadInput, match=problem):
         ManagedFault.parse(text)
 
 
-def test_managers_are_spared_what_they_have_no_part_for() -> None:
+def test_fault_is_unsupported_when_the_manager_lacks_the_component() -> None:
     left_out = {
         manager: {name for name in FAULT_TYPES if ManagedFault.parse(name).why_unsupported(manager)}
         for manager in get_args(names.Manager)

@@ -1,4 +1,4 @@
-"""What is said of managed clusters, on synthetic trials: the answer follows from them and agrees with the tables."""
+"""The managed-failover answer follows from synthetic trials and agrees with the tables."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def timed(preset: dict[str, str], *rto_s: float, **facts: Any) -> list[ManagedBl
     return [a_managed(each, **preset, **facts) for each in rto_s]
 
 
-def all_said(run: Run) -> str:
+def answer_text(run: Run) -> str:
     return str(plain_text.all_sentences(run.answer))
 
 
@@ -35,12 +35,12 @@ def outages(run: Run) -> dict[str, float | None]:
     return {row.label: row.value for row in run.answer.rows}
 
 
-def drawn(run: Run) -> str:
+def picture_html(run: Run) -> str:
     picture = answer.picture(run)
     return picture.html() if picture else ""
 
 
-def test_one_trial_tells_what_it_can(managed_run: MakeRun) -> None:
+def test_single_trial_reports_its_outage_without_an_interval(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(20.1, by_itself=True, back_ns=FAULT + 30 * SECOND)])
     found = run.answer
     assert re.search(r"Node killed.*20 s \(Patroni\).*No row.*lost", found.heading)
@@ -60,19 +60,19 @@ def test_one_trial_tells_what_it_can(managed_run: MakeRun) -> None:
     assert tables.returns(run)["after, s"].tolist() == ["30"]
 
 
-def test_what_was_not_read_back_is_unknown_and_never_nothing_lost(managed_run: MakeRun) -> None:
+def test_trial_without_read_back_is_unknown_rather_than_lossless(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(20.0, **UNREAD), a_managed(20.0, **UNREAD)])
     assert "unknown" in run.answer.adds
     assert run.answer.next[0].answer.startswith("Unknown")
-    assert "row was lost" not in all_said(run)
-    assert re.search("Not valid: 2 trials.*no verdict", all_said(run))
+    assert "row was lost" not in answer_text(run)
+    assert re.search("Not valid: 2 trials.*no verdict", answer_text(run))
     partly = managed_run([a_managed(20.0), a_managed(20.0, fault="postgres-killed", **UNREAD)])
-    assert "row was lost" not in all_said(partly)
+    assert "row was lost" not in answer_text(partly)
     (row,) = tables.losses(run).to_dict("records")
     assert {row["that lost rows"], row["rate at most"], row["most lost"]} == {"–"}
 
 
-def test_writes_that_never_came_back_are_no_short_outage(managed_run: MakeRun) -> None:
+def test_writes_that_never_resumed_are_reported_as_an_unending_outage(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(None), a_managed(None), a_managed(20.0)])
     assert re.search("not always.*Patroni", run.answer.says)
     assert re.search("2 of 3.*not back.*60 s", run.answer.doubt)
@@ -80,20 +80,20 @@ def test_writes_that_never_came_back_are_no_short_outage(managed_run: MakeRun) -
     assert tables.outages(run)["without an end"].tolist() == ["2"]
     beside = managed_run([a_managed(None), a_managed(2.0, manager="repmgr")])
     assert re.search(r"2 s \(repmgr\).*not come back.*Patroni", beside.answer.says)
-    assert "no end" in drawn(beside)
+    assert "no end" in picture_html(beside)
     assert tables.outages(run)["outage median, s"].tolist() == ["no end"]
     assert findings.headline(run)["rto_p50_ms"].isna().all()
 
 
-def test_without_a_row_before_the_fault_there_is_no_outage_to_tell(managed_run: MakeRun) -> None:
+def test_outage_is_unknown_without_a_write_before_the_fault(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(None, last_before_ns=None, **UNREAD)])
     assert "unknown" in run.answer.says
     assert re.search("before the fault.*1 trial", run.answer.doubt)
-    assert (outages(run), drawn(run)) == ({"Patroni": None}, "")
+    assert (outages(run), picture_html(run)) == ({"Patroni": None}, "")
     assert set(tables.phases(run).iloc[0]) == {"–"}
 
 
-def test_disturbed_trials_lose_rows_or_not_and_tell_no_time(managed_run: MakeRun) -> None:
+def test_disturbed_trials_count_for_losses_and_not_for_times(managed_run: MakeRun) -> None:
     busy = a_host_cpu(others=1.0, generator=0.0, idle=0.0)
     run = managed_run([a_managed(20.0, host_cpu=busy), a_managed(22.0, **lost(1)), a_managed(22.0, host_cpu=busy)])
     assert run.answer.tag == "shared CPU"
@@ -111,30 +111,31 @@ def test_disturbed_trials_lose_rows_or_not_and_tell_no_time(managed_run: MakeRun
     assert re.search("unknown.*No row.*lost", unknown.answer.heading)
 
 
-def test_a_loss_that_replication_had_promised_against_is_told_with_its_place(managed_run: MakeRun) -> None:
+def test_loss_under_synchronous_replication_is_reported_with_manager_and_fault(managed_run: MakeRun) -> None:
     run = managed_run([*timed(SLOW, 30, 31), a_managed(20.0, **FAST, **lost(7)), *timed(FAST, 21)], BOTH)
     assert "lost in 1 of 4 trials" in run.answer.adds
-    assert re.search(r"1 of 4.*commits waited.*\(Patroni fastest, node-killed\)", all_said(run))
+    assert re.search(r"1 of 4.*commits waited.*\(Patroni fastest, node-killed\)", answer_text(run))
     assert tables.losses(run)["most lost"].tolist() == ["0", "7"]
     assert tables.decision(run)["take"]["No acknowledged row lost"] == "Patroni default"
     assert findings.validity(run) == []
 
 
-def test_two_primaries_are_counted_by_their_rows(managed_run: MakeRun) -> None:
+def test_split_brain_is_reported_with_acknowledged_and_surviving_rows(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(0.01, **two_primaries(9000, 8000, pg1=0, pg2=8000)), a_managed(20.0)])
     assert "two primaries" in run.answer.adds
-    assert "1 of 2 trials (Patroni, agent-killed). They confirmed 17,000 rows meanwhile; 8,000 survived" in all_said(
-        run
+    assert (
+        "1 of 2 trials (Patroni, agent-killed). They acknowledged 17,000 rows meanwhile; 8,000 survived"
+        in answer_text(run)
     )
     assert findings.most_divided(run).fault == "agent-killed"
     assert tables.primaries(run).iloc[0].tolist() == ["1 of 1", "1 of 1", "17,000", "8,000"]
     assert tables.returns(run)["needless failover"].tolist() == ["1 of 1", "–"]
     unread = managed_run([a_managed(0.01, **two_primaries(9000, 8000))])
     assert re.search("Two primaries.*1 of 1", unread.answer.adds)
-    assert "survived is unknown" in all_said(unread)
+    assert "survived is unknown" in answer_text(unread)
 
 
-def test_a_promise_is_compared_with_every_outage(managed_run: MakeRun) -> None:
+def test_every_outage_is_compared_with_the_documented_range(managed_run: MakeRun) -> None:
     known = watched(
         promises={"node-killed": (19, 23)}, phases={"node-killed": {"detected": (19, 21)}}, source="its model"
     )
@@ -146,8 +147,8 @@ def test_a_promise_is_compared_with_every_outage(managed_run: MakeRun) -> None:
     assert tables.phases(run)["detected"].tolist() == ["19 (19 … 21)"]
 
 
-def test_of_a_manager_whose_outages_are_unknown_nothing_is_said(managed_run: MakeRun) -> None:
-    """`any but` would be wrong of it."""
+def test_recommendation_excludes_a_preset_with_unknown_outages(managed_run: MakeRun) -> None:
+    """ "Any but ..." would wrongly recommend the unmeasured preset too."""
     known = [watched("patroni", each) for each in ("default", "fastest", "pigsty-fast", "pigsty-wide")]
     quick = [timed({"preset": each}, *range(20, 26)) for each in ("default", "fastest")]
     slow = timed({"preset": "pigsty-wide"}, *range(100, 106))
@@ -157,25 +158,25 @@ def test_of_a_manager_whose_outages_are_unknown_nothing_is_said(managed_run: Mak
         assert tables.decision(run)["take"]["Writes back soonest"] == take
 
 
-def test_failovers_that_nobody_needed_are_of_faults_that_the_primary_survived(managed_run: MakeRun) -> None:
+def test_needless_failovers_are_counted_for_faults_the_primary_survived(managed_run: MakeRun) -> None:
     slow = {"fault": "slow-link-200ms", "first_after_ns": FAULT + SECOND // 10}
     calm = [a_managed(0.1, **SLOW, **slow) for _ in range(10)]
     hasty = [a_managed(0.1, **FAST, **slow | {"false_failover": True}) for _ in range(10)]
     run = managed_run([*calm, *hasty], BOTH)
     assert tables.decision(run)["take"]["No needless failover"] == "Patroni default"
-    assert "took over in 10 of the 20 trials" in all_said(run)
+    assert "took over in 10 of the 20 trials" in answer_text(run)
     assert tables.returns(run)["needless failover"].tolist() == ["0 of 10", "10 of 10"]
-    assert run.answer.says.endswith("writes went on.")
+    assert run.answer.says.endswith("writes continued.")
     assert tables.returns(managed_run(calm, BOTH))["rate at most"].tolist() == ["25.9 %"]
 
 
 def takes_writes(**after_s: float) -> list[PrimaryClaim]:
-    """Nodes that acknowledged a commit so long after the fault, and had left recovery a little earlier."""
+    """Return claims of nodes that acknowledged a commit `after_s` after the fault, just after leaving recovery."""
     times = {node: FAULT + int(each * SECOND) for node, each in after_s.items()}
     return [PrimaryClaim(node=node, from_ns=at - SECOND // 2, to_ns=at, committed_ns=at) for node, at in times.items()]
 
 
-def test_the_writers_timeout_is_not_held_against_the_manager(managed_run: MakeRun) -> None:
+def test_writer_timeout_is_not_counted_in_the_outage_of_the_manager(managed_run: MakeRun) -> None:
     quick = timed(FAST, *[10] * 6, claims=takes_writes(pg2=6))
     slow = timed(SLOW, *[10] * 6, claims=takes_writes(pg2=9))
     run = managed_run([*slow, *quick], [watched(**SLOW), watched(**FAST, promises={"node-killed": (5, 7)})])
@@ -191,23 +192,23 @@ def test_the_writers_timeout_is_not_held_against_the_manager(managed_run: MakeRu
     assert "up to 4 s more" in run.answer.doubt
 
 
-def test_writes_that_stopped_in_some_trials_did_not_simply_go_on(managed_run: MakeRun) -> None:
+def test_answer_mentions_an_outage_that_occurred_in_only_some_trials(managed_run: MakeRun) -> None:
     served: dict[str, Any] = {"fault": "agent-killed", "new": "pg1"}
-    assert "writes went on" in managed_run(timed(FAST, 0.01, 0.01, 0.02, **served)).answer.says
+    assert "writes continued" in managed_run(timed(FAST, 0.01, 0.01, 0.02, **served)).answer.says
     found = managed_run(timed(FAST, 0.01, 0.01, 25, **served)).answer
     assert re.search("mostly.*25 s", found.says)
 
 
 @pytest.mark.parametrize("where", [{"mode": "async"}, {"fault": "postgres-killed"}])
-def test_what_labkits_own_steps_lost_is_not_held_against_the_managers(
+def test_losses_of_the_builtin_failover_are_not_attributed_to_managers(
     managed_run: MakeRun, where: dict[str, str]
 ) -> None:
     own = a_managed(0.4, manager="labkit", **where, **lost(3))
     run = managed_run([a_managed(), a_managed(**where), own], [watched(), watched("labkit", title="labkit")])
-    assert "Only labkit" in run.answer.adds
+    assert "Only the built-in failover" in run.answer.adds
 
 
-def test_restarts_stand_apart_from_promotions_with_their_losses(managed_run: MakeRun) -> None:
+def test_restarts_and_promotions_are_tabulated_separately_with_their_losses(managed_run: MakeRun) -> None:
     again = a_managed(1.0, new="pg1", claims=takes_writes(pg1=1))
     both = a_managed(2.0, claims=takes_writes(pg1=2, pg2=5), **lost(158))
     run = managed_run([again, again, both, a_managed(8.0, claims=takes_writes(pg2=8))])
@@ -216,47 +217,47 @@ def test_restarts_stand_apart_from_promotions_with_their_losses(managed_run: Mak
         "restart": ["2", "1 … 1", "0 of 2"],
         "restart, then promotion": ["1", "2 … 2", "1 of 1"],
     }
-    assert "noticed" not in drawn(run), "a restart has no such phase"
+    assert "noticed" not in picture_html(run), "a restart has no such phase"
     assert tables.restarts(run)["most lost"].tolist() == ["0", "0", "158"]
     assert tables.phases(run)["first write"].tolist() == ["8"]
     assert len(figures.outages(findings.trials(run), findings.cells(run)).axes[0].get_yticks()) == 3
 
 
-def test_a_bound_is_of_one_manager_and_of_its_failovers(managed_run: MakeRun) -> None:
+def test_loss_rate_bound_uses_only_the_failovers_of_one_preset(managed_run: MakeRun) -> None:
     stayed = timed(SLOW, *[1] * 9, new="pg1")
     run = managed_run([*stayed, *timed(SLOW, 30), *timed(FAST, *[20] * 10)], BOTH)
-    assert re.search("1 failover.*95 %", all_said(run))
+    assert re.search("1 failover.*95 %", answer_text(run))
     assert tables.losses(run)["rate at most"].tolist() == ["95.0 %", "25.9 %"]
-    assert "None of them" in all_said(managed_run(stayed, BOTH))
+    assert "None of them" in answer_text(managed_run(stayed, BOTH))
 
 
-def test_labkits_own_steps_never_come_first(managed_run: MakeRun) -> None:
+def test_builtin_failover_is_listed_last_as_a_lower_bound(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(0.3, manager="labkit"), a_managed(20.0)])
     assert "labkit" not in run.answer.heading
     assert list(outages(run)) == ["Patroni", "labkit (lower bound)"]
-    assert drawn(run).index("Patroni") < drawn(run).index("lower bound")
+    assert picture_html(run).index("Patroni") < picture_html(run).index("lower bound")
     untimed = managed_run([a_managed(0.3, manager="labkit"), a_managed(None, last_before_ns=None)])
     assert "unknown" in untimed.answer.says
     assert managed_run([a_managed(0.3, manager="labkit")]).answer.tag == "no manager"
     for sheet in (figures.outages(findings.trials(run), findings.cells(run)), figures.price(findings.arms(run))):
-        assert sheet.axes[0].get_yticklabels()[-1].get_text().endswith("(the floor)")
+        assert sheet.axes[0].get_yticklabels()[-1].get_text().endswith("(lower bound)")
 
 
-def test_a_primary_that_is_cut_off_from_the_replicas_it_waits_for_needs_a_failover(managed_run: MakeRun) -> None:
+def test_failover_of_a_partitioned_synchronous_primary_is_not_needless(managed_run: MakeRun) -> None:
     cut: dict[str, Any] = {"fault": "primary-cut-off", "false_failover": True}
     run = managed_run([a_managed(10.0, **cut), a_managed(0.1, mode="async", **cut)])
     assert tables.returns(run)["needless failover"].tolist() == ["–", "1 of 1"]
-    assert "took over in 1 of the 1 trial" in all_said(run)
+    assert "took over in 1 of the 1 trial" in answer_text(run)
     assert "add is unknown" in run.answer.doubt
 
 
-def test_what_was_left_out_is_named(managed_run: MakeRun) -> None:
+def test_skipped_manager_is_named_with_its_reason(managed_run: MakeRun) -> None:
     run = managed_run([a_managed()], out=[SkippedCase(what="repmgr", reason="it is not installed")])
     assert any(re.search("Not tried: repmgr.*not installed", note) for note in run.answer.notes)
     assert re.search("not tried.*not installed", tables.faults(run)["what"]["repmgr"])
 
 
-def test_the_heading_is_of_one_mode_and_says_that_the_other_lost_rows(managed_run: MakeRun) -> None:
+def test_heading_covers_one_mode_and_mentions_losses_in_the_other(managed_run: MakeRun) -> None:
     others = [a_managed(1.0, mode="async", **lost(3)), a_managed(3.0, fault="postgres-killed")]
     found = managed_run([*others, a_managed(20.0)]).answer
     assert re.search(r"20 s \(Patroni\).*async.*were lost", found.heading)
@@ -273,7 +274,7 @@ def test_many_presets_give_a_span_and_at_most_six_rows(managed_run: MakeRun) -> 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=15)
 @given(st.lists(st.lists(st.integers(2, 30), min_size=5, max_size=7), min_size=2, max_size=2), st.integers(0, 20))
-def test_a_winner_is_named_only_where_the_ranges_do_not_overlap(
+def test_winner_is_named_only_when_the_intervals_do_not_overlap(
     managed_run: MakeRun, seconds: list[list[int]], later: int
 ) -> None:
     slow = timed(SLOW, *(each + 2 * later for each in seconds[0]))
@@ -281,11 +282,11 @@ def test_a_winner_is_named_only_where_the_ranges_do_not_overlap(
     first, second, _ = found.rows
     shown = first.high is not None and second.low is not None and first.high < second.low
     assert found.next[2].answer.endswith(f": {first.label}.") == shown
-    assert found.next[2].answer.startswith("No winner") != shown
+    assert found.next[2].answer.startswith("No clear winner") != shown
 
 
 def any_trials(rng: random.Random) -> list[ManagedBlock]:
-    """Trials of all sorts."""
+    """Return a random mix of managers, modes and outcomes."""
     kinds: list[dict[str, Any]] = [{}, lost(rng.randint(1, 9)), UNREAD, {"rto_s": None}, {"by_itself": False}]
     kinds += [two_primaries(5, 6, pg1=0, pg2=6), {"last_before_ns": None, "rto_s": None}]
     arms = [("patroni", "fastest"), ("patroni", "default"), ("repmgr", "default"), ("external", "default")]
@@ -300,18 +301,18 @@ def any_trials(rng: random.Random) -> list[ManagedBlock]:
 @pytest.mark.parametrize("seed", range(12))
 def test_the_answer_agrees_with_the_tables(managed_run: MakeRun, seed: int) -> None:
     run = managed_run(any_trials(random.Random(seed)))
-    said, every = f"{all_said(run)} {plain_text.render_summary(run.answer)} {drawn(run)}", findings.cells(run)
-    assert not re.search(r"\b(nan|inf|None)\b(?! of them)|\b0 of 0\b| s s\b|\b1 (trials|rows|failovers)\b", said)
+    text, every = f"{answer_text(run)} {plain_text.render_summary(run.answer)} {picture_html(run)}", findings.cells(run)
+    assert not re.search(r"\b(nan|inf|None)\b(?! of them)|\b0 of 0\b| s s\b|\b1 (trials|rows|failovers)\b", text)
     losses, divided = (re.findall(r"[Ii]n (\d+) of \d+ trial", card.answer) for card in run.answer.next[:2])
     assert sum(map(int, losses)) == every["losing"].sum()
     assert sum(map(int, divided)) == every["divided"].sum()
-    assert ("row was lost" in said) == (not every[["losing", "unknown", "divided"]].any(axis=None))
-    assert ("no verdict" in said) == bool(every["unknown"].any())
+    assert ("row was lost" in text) == (not every[["losing", "unknown", "divided"]].any(axis=None))
+    assert ("no verdict" in text) == bool(every["unknown"].any())
     assert findings.table(run)["trials"].astype(int).sum() == len(run.blocks)
     assert not {name for name in tables.decision(run)["take"] if "external" in name}
 
 
-def test_figures_cut_nothing_off(managed_run: MakeRun) -> None:
+def test_figures_are_legible_and_not_clipped(managed_run: MakeRun) -> None:
     run = managed_run(any_trials(random.Random(1)))
     trials, cells = findings.trials(run), findings.cells(run)
     for sheet in (

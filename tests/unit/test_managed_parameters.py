@@ -1,4 +1,4 @@
-"""What managed-failover can be asked for, and what is left out by name."""
+"""The parameters of managed-failover, and the unsupported combinations that it skips by name."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def refused(**values: Any) -> list[str]:
     return error.value.problems
 
 
-def test_every_manager_is_tried_with_the_presets_modes_and_faults_that_it_has() -> None:
+def test_each_manager_gets_only_the_presets_modes_and_faults_it_supports() -> None:
     p = build(
         manager="patroni,repmgr,pg_auto_failover",
         presets="fastest,pigsty-fast",
@@ -46,19 +46,19 @@ def test_every_manager_is_tried_with_the_presets_modes_and_faults_that_it_has() 
     ]
 
 
-def test_repmgr_is_tried_with_and_without_its_fence_and_the_others_lack_nothing() -> None:
+def test_fenced_preset_applies_to_repmgr_without_skipping_other_managers() -> None:
     p = build(manager="patroni,repmgr", presets="fastest,fastest-fenced")
     assert [preset for _, preset in sorted({cell.arm for cell in p.cells})] == ["fastest", "fastest", "fastest-fenced"]
     assert p.left_out == []
     assert len(build(manager="patroni,repmgr", presets="fastest-fenced").left_out) == 1
 
 
-def test_trials_of_one_cluster_follow_each_other() -> None:
+def test_trials_of_one_arm_are_consecutive() -> None:
     arms = [cell.arm for cell in build(presets="default,fastest").cells]
     assert arms == sorted(arms, key=arms.index)
 
 
-def test_everything_wrong_is_told_at_once() -> None:
+def test_all_invalid_parameters_are_reported_at_once() -> None:
     found = refused(manager="repmgr,zookeeper", presets="quick", faults="node-dead,slow-link-3s", trials=0)
     assert [each.split(":")[0] for each in found] == ["manager", "presets", "faults", "faults", "trials"]
     assert "in ms" in found[3]
@@ -66,12 +66,12 @@ def test_everything_wrong_is_told_at_once() -> None:
     assert [each.split(":")[0] for each in combined] == ["provider", "stores", "presets", "modes"]
 
 
-def test_nothing_left_to_try_is_an_error_with_the_reason() -> None:
+def test_plan_without_any_supported_trial_is_refused_with_the_reason() -> None:
     (problem,) = refused(manager="repmgr", faults="store-gone")
     assert re.search("^store-gone of repmgr: .*database", problem)
 
 
-def test_servers_of_others_are_watched_alone_and_longer() -> None:
+def test_external_manager_must_be_alone_and_attached_and_is_watched_longer() -> None:
     assert build(manager="external", provider="attach").watched_s > build().watched_s
     assert build(manager="external", provider="attach", watch_s=7).watched_s == 7
     combined, provider = refused(manager="external,repmgr")
@@ -79,8 +79,8 @@ def test_servers_of_others_are_watched_alone_and_longer() -> None:
     assert re.search("^manager: external .*provider attach", provider)
 
 
-def test_a_run_notes_what_is_promised_of_an_outage_and_of_each_phase() -> None:
+def test_manager_description_records_documented_outage_and_phase_times() -> None:
     """Patroni's documentation says when it begins a failover from a dead node, and not how long that takes."""
-    told = drive._describe_manager("patroni", "fastest", "4.1.5")
-    assert told.promises == {"postgres-killed": (0, 1)}
-    assert told.phases == {"node-killed": {"detected": (19, 20)}}
+    description = drive._describe_manager("patroni", "fastest", "4.1.5")
+    assert description.promises == {"postgres-killed": (0, 1)}
+    assert description.phases == {"node-killed": {"detected": (19, 20)}}

@@ -1,4 +1,4 @@
-"""The managers by name, and what a managed cluster remembers."""
+"""Looking up managers by name, and the stored record of a managed cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
 
 
-def test_what_is_written_is_read_again(tmp_path: Path) -> None:
+def test_manager_record_can_be_written_updated_and_deleted(tmp_path: Path) -> None:
     known = ManagerRecord("patroni", "fastest", {"ttl": 25}, 3, True, {"pg1.rest": 25001, "etcd1.client": 25002})
     assert manager_record.read("lab") is None
     manager_record.write("lab", known)
@@ -43,7 +43,7 @@ def test_what_is_written_is_read_again(tmp_path: Path) -> None:
         '{"schema": 1, "manager": "patroni", "colour": "red"}',
     ],
 )
-def test_a_damaged_record_says_how_to_get_rid_of_it(tmp_path: Path, content: str) -> None:
+def test_damaged_manager_record_error_suggests_a_purge(tmp_path: Path, content: str) -> None:
     folder = tmp_path / "clusters" / "lab"
     folder.mkdir(parents=True)
     (folder / "manager.json").write_text(content, encoding="utf-8")
@@ -53,31 +53,31 @@ def test_a_damaged_record_says_how_to_get_rid_of_it(tmp_path: Path, content: str
         managers.find_managed_cluster("lab")
 
 
-def test_a_cluster_without_a_manager_is_found_by_none() -> None:
+def test_find_managed_cluster_returns_none_without_a_manager() -> None:
     assert managers.find_managed_cluster("lab") is None
 
 
-def test_an_unknown_manager_is_told_with_those_there_are() -> None:
+def test_unknown_manager_error_lists_the_known_managers() -> None:
     with pytest.raises(BadInput, match=r"'stolon'.*labkit, patroni, pg_auto_failover"):
         managers.get_manager("stolon")
 
 
 @pytest.mark.parametrize(
-    ("said", "version"),
+    ("output", "version"),
     [
         ("HAProxy version 2.6.12-1+deb12u3 2025/10/03", "2.6.12-1+deb12u3"),
         ("\n$0  version: b2d89e0ae53916f28770771fbdd49c5c/1.40.2/Clean/RELEASE/BoringSSL", "1.40.2"),
     ],
 )
-def test_a_version_is_read_as_each_program_says_it(tmp_path: Path, said: str, version: str) -> None:
+def test_versions_are_parsed_from_haproxy_and_envoy_output(tmp_path: Path, output: str, version: str) -> None:
     program = tmp_path / "python3.11"
-    program.write_text(f'#!/bin/sh\necho "{said}"\n', encoding="utf-8")
+    program.write_text(f'#!/bin/sh\necho "{output}"\n', encoding="utf-8")
     program.chmod(0o755)
     assert program_versions.check_version(program, "it", (1, 0), "it") == version
 
 
-def test_every_manager_says_what_is_there_or_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    class There:
+def test_check_installed_returns_a_version_or_an_error_for_each_manager(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Installed:
         def check(self) -> str:
             return "Patroni 4.1.5"
 
@@ -85,7 +85,7 @@ def test_every_manager_says_what_is_there_or_what_is_missing(monkeypatch: pytest
         def check(self) -> str:
             raise ProviderUnavailable("repmgr is not installed")
 
-    monkeypatch.setattr(managers, "get_manager", lambda name: There() if name == "patroni" else Missing())
+    monkeypatch.setattr(managers, "get_manager", lambda name: Installed() if name == "patroni" else Missing())
     found = managers.check_installed()
     assert found["patroni"] == "Patroni 4.1.5"
     assert isinstance(found["repmgr"], ProviderUnavailable)

@@ -1,4 +1,4 @@
-"""What is said of a search for the highest rate that was cut off, and of why a trial failed."""
+"""The max-throughput answer for complete and interrupted searches, and the reasons why a trial failed."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def rates(run: Run) -> list[tuple[int, str]]:
     return [(round(row.value or 0), row.remark) for row in run.answer.rows if row.measure == "requests/s"]
 
 
-def test_a_search_that_was_cut_off_says_how_far_it_came_and_not_that_nothing_held(search: Run) -> None:
-    said = search.answer
-    assert said.says.startswith("Unknown")
-    assert re.search("500 requests/s held.*not confirmed", said.adds)
-    assert "not finish" in said.problems[0]
+def test_interrupted_search_reports_its_progress_and_an_unknown_result(search: Run) -> None:
+    answer = search.answer
+    assert answer.says.startswith("Unknown")
+    assert re.search("500 requests/s held.*not confirmed", answer.adds)
+    assert "not finish" in answer.problems[0]
     assert rates(search) == [(1000, "held in 0 of 1 trial")], "the interrupted trial at 700/s did not fail"
     assert findings.table(search)["holds"].tolist() == ["yes", "no", "no"]
     assert findings.table(search)["because of"].tolist()[-1] == "interrupted"
@@ -47,7 +47,7 @@ def test_a_search_that_was_cut_off_says_how_far_it_came_and_not_that_nothing_hel
     assert "no rate held" in read_run(search.path).answer.adds
 
 
-def test_one_that_came_to_its_end_without_a_rate_says_that_none_held(search: Run) -> None:
+def test_completed_search_without_a_confirmed_rate_reports_that_none_held(search: Run) -> None:
     search.mark("complete")
     assert "No rate held" in search.answer.says, "it held once, and was not confirmed"
     assert "no rate held" in search.answer.problems[-1]
@@ -55,7 +55,7 @@ def test_one_that_came_to_its_end_without_a_rate_says_that_none_held(search: Run
     assert read_run(search.path).answer.says.startswith("Not even 500 requests/s")
 
 
-def test_a_rate_held_in_so_many_of_its_trials_and_the_next_one_in_so_few(search: Run) -> None:
+def test_answer_counts_passing_trials_at_the_found_rate_and_the_next_higher_one(search: Run) -> None:
     search.mark("complete")
     held, failed, other = search.blocks
     again = [held.changed(block=9, phase="confirmation"), held.changed(block=10, phase="confirmation", holds=False)]
@@ -68,7 +68,7 @@ def test_a_rate_held_in_so_many_of_its_trials_and_the_next_one_in_so_few(search:
     assert "30 ms" in search.answer.next[1].answer
 
 
-def test_where_no_higher_rate_failed_the_rate_is_a_lower_limit(search: Run) -> None:
+def test_found_rate_is_a_lower_bound_when_no_higher_rate_failed(search: Run) -> None:
     search.mark("complete")
     search.update(blocks=search.blocks[:1], found_per_s=500.0)
     assert search.answer.says.startswith("At least 500 ")
@@ -76,7 +76,7 @@ def test_where_no_higher_rate_failed_the_rate_is_a_lower_limit(search: Run) -> N
     assert "`rate_high`" in search.answer.next[1].answer
 
 
-def test_a_rate_is_found_again_although_its_trials_noted_it_with_an_error_of_rounding(search: Run) -> None:
+def test_trials_are_matched_to_the_found_rate_despite_rounding_error(search: Run) -> None:
     search.mark("complete")
     held, failed, _ = search.blocks
     rate, noted = 7336.032345637371, 7336.032345637372
@@ -87,11 +87,11 @@ def test_a_rate_is_found_again_although_its_trials_noted_it_with_an_error_of_rou
     assert len(findings.headline(search)) == 1
 
 
-def test_the_reasons_of_a_trial_are_shown_whole(search: Run) -> None:
+def test_failure_reasons_are_not_truncated_in_the_table(search: Run) -> None:
     assert ", ".join(REASONS) in findings.table(search)._repr_html_()
 
 
-def test_interrupted_before_its_warm_up_was_over_a_trial_has_no_figures(search: Run) -> None:
+def test_trial_interrupted_during_warm_up_is_left_out_of_the_table(search: Run) -> None:
     (last,) = search.blocks[-1:]
     search.update(blocks=[*search.blocks[:-1], last.changed(to_ns=last.warm_until_ns - 1)])
     assert len(findings.table(search)) == 2

@@ -1,4 +1,4 @@
-"""The answer of measuring-honestly says what this run showed, not what the lesson expects."""
+"""The measuring-honestly answer reports the run's result, even when the lesson expects another."""
 
 from __future__ import annotations
 
@@ -40,21 +40,21 @@ def honest(make_run: MakeRun) -> Run:
     return read_run(run.path)
 
 
-def test_the_sample_shows_the_stall_under_one_load_only() -> None:
-    said = sample_of("measuring-honestly").answer
-    latency, service, slow, *_ = said.rows
-    assert "hides it" in said.says
+def test_sample_run_shows_the_stall_only_under_the_open_loop() -> None:
+    answer = sample_of("measuring-honestly").answer
+    latency, service, slow, *_ = answer.rows
+    assert "hides it" in answer.says
     assert (latency.before or 0) < 10 < 200 < (latency.value or 0)
     assert (service.value or 0) < 10
     assert 0 < (slow.before or 0) < (slow.value or 0)
 
 
-def test_a_disturbed_stall_has_its_measured_length_and_a_doubt(honest: Run) -> None:
-    said = honest.answer
-    assert "500 ms" in said.question
-    assert [(row.before, row.value) for row in said.rows if row.label == "stall"] == [pytest.approx((500, 500))]
-    assert said.tag == "shared CPU"
-    assert "Little's law" not in [doubt.tag for doubt in said.doubts]
+def test_disturbed_run_reports_the_measured_stall_with_a_cpu_warning(honest: Run) -> None:
+    answer = honest.answer
+    assert "500 ms" in answer.question
+    assert [(row.before, row.value) for row in answer.rows if row.label == "stall"] == [pytest.approx((500, 500))]
+    assert answer.tag == "shared CPU"
+    assert "Little's law" not in [doubt.tag for doubt in answer.doubts]
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_a_disturbed_stall_has_its_measured_length_and_a_doubt(honest: Run) -> N
         (60.0, 480.0, "A closed loop hides most"),
     ],
 )
-def test_a_loop_is_said_to_hide_the_stall_only_if_it_did(
+def test_heading_claims_a_hidden_stall_only_when_the_closed_loop_hid_it(
     honest: Run, monkeypatch: pytest.MonkeyPatch, closed: float, opened: float, says: str
 ) -> None:
     figures = frames.headline(honest)
@@ -75,35 +75,35 @@ def test_a_loop_is_said_to_hide_the_stall_only_if_it_did(
     assert honest.answer.says.startswith(says)
 
 
-def test_a_stall_that_was_not_measured_shows_nothing(honest: Run) -> None:
+def test_answer_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None:
     honest.record.events = None  # older runs did not count their events
     honest.update(blocks=[b.changed(round=3) if b.arm == "A" else b for b in honest.blocks_of(LoadBlock)])
     (honest.path / "events.jsonl").unlink()
     run = read_run(honest.path)
-    assert re.search("Cannot tell.*No stall", run.answer.heading)
+    assert re.search("Inconclusive.*No stall", run.answer.heading)
     assert not run.answer.rows
     drawn = picture(run)
     assert drawn is not None
     assert "stall" not in drawn.html()
 
 
-def test_a_law_that_did_not_hold_is_a_doubt(honest: Run) -> None:
+def test_violation_of_littles_law_gives_a_warning(honest: Run) -> None:
     honest.update(blocks=[b.changed(vus=60.0) if b.arm == "50 users" else b for b in honest.blocks_of(LoadBlock)])
     assert re.search("Little's law.*17 %", str(read_run(honest.path).answer.doubts))
 
 
 @pytest.mark.parametrize(("wrong", "chance"), [(1, True), (30, False)])
-def test_more_wrong_comparisons_than_chance_makes_are_no_chance(
+def test_excess_false_positives_are_reported_as_too_narrow_intervals(
     honest: Run, monkeypatch: pytest.MonkeyPatch, wrong: int, chance: bool
 ) -> None:
     same = findings.self_comparisons(honest).iloc[[0] * 40].assign(differs=[True] * wrong + [False] * (40 - wrong))
     monkeypatch.setattr(findings, "self_comparisons", lambda _: same)
-    said = honest.answer.next[-1].answer
-    assert f"{wrong} of 40 comparisons" in said
-    assert ("too narrow" not in said) == chance
+    answer = honest.answer.next[-1].answer
+    assert f"{wrong} of 40 comparisons" in answer
+    assert ("too narrow" not in answer) == chance
 
 
-def test_what_noise_hides_is_half_of_an_interval(honest: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detectable_difference_is_half_the_interval_width(honest: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     limits = {"relative_low": [-0.02, -0.04, -0.03], "relative_high": [0.02, 0.04, 0.05]}
     monkeypatch.setattr(findings, "self_comparisons", lambda _: pd.DataFrame(limits | {"n": 5, "differs": False}))
     assert re.search("5 pairs.* 4 % ", honest.answer.notes[0])

@@ -1,4 +1,4 @@
-"""A package that is not installed: whoever pulled and did not install is told what to do."""
+"""A dependency that is missing, for example after `git pull`, produces an installation hint."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ finder.find_spec = lambda name, *where: None if name == {package!r} else found(n
 NOTEBOOK = "from IPython.core.interactiveshell import InteractiveShell as S; S.instance().run_cell('import labkit')"
 
 
-def ends(package: str, program: str) -> subprocess.CompletedProcess[str]:
-    """How a program ends, in a Python that lacks the package."""
+def run_without(package: str, program: str) -> subprocess.CompletedProcess[str]:
+    """Run a program in a Python from which the package is hidden."""
     script = HIDDEN.format(package=package) + program
     return subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
 
@@ -27,24 +27,24 @@ def ends(package: str, program: str) -> subprocess.CompletedProcess[str]:
     ("package", "program"),
     [
         ("lazy_loader", "import labkit"),
-        ("psutil", "from labkit.cli import main; main()"),  # as the command begins
+        ("psutil", "from labkit.cli import main; main()"),  # imported when the command starts
         ("pydantic", "import labkit; labkit.ReadScaling"),
     ],
 )
-def test_a_missing_package_is_told_in_one_line_with_what_brings_it(package: str, program: str) -> None:
-    ended = ends(package, program)
+def test_missing_dependency_prints_one_line_with_the_install_command(package: str, program: str) -> None:
+    ended = run_without(package, program)
     assert ended.returncode == 2
     (line,) = ended.stderr.splitlines()
     assert package in line
     assert "`make install`" in line
 
 
-def test_a_notebook_shows_that_line_alone() -> None:
-    (line,) = ends("lazy_loader", NOTEBOOK).stdout.splitlines()
+def test_missing_dependency_in_a_notebook_prints_no_traceback() -> None:
+    (line,) = run_without("lazy_loader", NOTEBOOK).stdout.splitlines()
     assert "`make install`" in line
 
 
-def test_what_others_miss_is_their_own_affair() -> None:
-    ended = ends("", "import labkit, no_such_package")
+def test_unrelated_missing_module_raises_the_usual_error() -> None:
+    ended = run_without("", "import labkit, no_such_package")
     assert ended.returncode == 1
     assert re.search("^ModuleNotFoundError.*no_such_package", ended.stderr.splitlines()[-1])

@@ -1,4 +1,4 @@
-"""The mutex of a round-robin: what a pick costs is measured, and what it must have cost the original is computed."""
+"""The round-robin mutex: the measured cost of a pick, and the cost needed to explain the original report."""
 
 from __future__ import annotations
 
@@ -30,22 +30,22 @@ def test_every_policy_is_timed_alone_and_by_several_threads(monkeypatch: pytest.
     assert 0 < found["round-robin", 1] < found["round-robin-locked", 1] < 100_000
 
 
-def test_a_mutex_of_a_tenth_of_a_microsecond_did_not_slow_the_original_down(run: Run) -> None:
+def test_fast_mutex_cannot_explain_the_slowdown_in_the_original_report(run: Run) -> None:
     run.note(timed("round-robin", 30))
     run.note(timed("round-robin-locked", 100))
     run.note(timed("round-robin-locked", 200, threads=4))
-    (said,) = mutex.summary_notes(run)
+    (note,) = mutex.summary_notes(run)
     assert mutex.original_rates().needed_ns == pytest.approx(1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01)
-    assert "explains at most 0.87 %" in said
+    assert "explains at most 0.87 %" in note
     assert str(mutex.table(run).loc["round-robin-locked", "a pick alone, ns"]).startswith("104")
     assert mutex.table(run).loc["round-robin-locked", "needed, times a pick alone"] == "237"
 
 
-def test_a_mutex_that_costs_as_much_as_was_lost_may_be_the_cause(run: Run) -> None:
+def test_slow_mutex_may_explain_the_slowdown_in_the_original_report(run: Run) -> None:
     run.note(timed("round-robin-locked", 25_000))
     assert "may explain" in mutex.summary_notes(run)[0]
 
 
-def test_nothing_is_said_of_picks_that_were_not_timed(run: Run) -> None:
+def test_run_without_pick_timings_has_no_mutex_notes(run: Run) -> None:
     assert mutex.summary_notes(run) == []
     assert "none" in mutex.table(run).to_string()

@@ -19,22 +19,22 @@ from labkit.errors import BadInput
 from labkit.results.store import Run
 
 
-def test_every_panel_of_the_plots_is_a_metric() -> None:
+def test_every_plot_panel_has_a_metric_definition() -> None:
     panels = [*(each for each in vars(plots).values() if isinstance(each, plots.Panel)), *plots.ORIGINAL.values()]
     shown = {(column, metric.nodes) for metric in METRICS for column in metric.columns}
     assert {(name, panel.nodes or "servers") for panel in panels for name in panel.metrics} <= shown
 
 
-def test_each_metric_is_a_chart_or_a_line_and_what_was_not_measured_is_not_zero(recorded_run: Run) -> None:
+def test_each_metric_has_a_chart_or_a_note_and_unmeasured_is_not_shown_as_zero(recorded_run: Run) -> None:
     chart = labkit.over_time(recorded_run)
-    said = {title: line for line in chart.lines for title in line.partition(": ")[0].split(" · ")}
+    notes = {title: line for line in chart.lines for title in line.partition(": ")[0].split(" · ")}
     for metric in METRICS:
-        assert metric.optional or (metric.name in chart.views) != (metric.title in said), metric.name
-    assert UNMEASURED in said["Network received by the servers"]
-    assert "0 throughout" not in said["Network received by the servers"]
+        assert metric.optional or (metric.name in chart.views) != (metric.title in notes), metric.name
+    assert UNMEASURED in notes["Network received by the servers"]
+    assert "0 throughout" not in notes["Network received by the servers"]
 
 
-def test_arms_stand_next_to_each_other_on_one_scale(make_run: Callable[..., Run]) -> None:
+def test_arms_are_shown_side_by_side_on_one_scale(make_run: Callable[..., Run]) -> None:
     run = make_run(rounds=2, workloads=("get-user",), rates={("get-user", "primary-only"): 200.0})
     chart = labkit.over_time(run, metrics=["throughput", "errors"])
     (row,) = BeautifulSoup(chart.html(), "html.parser").select(".in-line")
@@ -46,7 +46,7 @@ def test_arms_stand_next_to_each_other_on_one_scale(make_run: Callable[..., Run]
     assert np.mean(plot.series[0].y) == pytest.approx(200, rel=0.1)
 
 
-def test_a_run_without_a_load_says_so_and_an_unknown_metric_is_refused(recorded_run: Run) -> None:
+def test_run_without_a_load_has_only_notes_and_an_unknown_metric_is_refused(recorded_run: Run) -> None:
     chart = labkit.over_time(labkit.open_run("failover/latest"))
     assert not chart.views
     assert chart.lines
@@ -55,7 +55,7 @@ def test_a_run_without_a_load_says_so_and_an_unknown_metric_is_refused(recorded_
 
 
 @given(st.integers(1, 3000), st.integers(0, 1000))
-def test_a_thinned_line_keeps_its_peak_its_dip_and_its_gap(length: int, seed: int) -> None:
+def test_downsampling_keeps_maximum_minimum_and_gaps(length: int, seed: int) -> None:
     y = np.append(np.random.default_rng(seed).normal(size=length), np.nan)
     x, kept = downsample(np.arange(length + 1.0), y)
     assert len(x) <= MAX_POINTS + 1

@@ -1,4 +1,4 @@
-"""Commands and the address of `through` come from the one who starts labkit, and their secrets go nowhere."""
+"""Only the user who starts labkit can set commands and the `through` address, and their secrets never leak."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ OWN = {
 
 
 @pytest.mark.parametrize("name", OWN)
-def test_no_file_and_no_notebook_sets_them(name: str, tmp_path: Path) -> None:
+def test_commands_and_through_address_are_refused_from_files_and_notebooks(name: str, tmp_path: Path) -> None:
     file = tmp_path / "theirs.yaml"
     file.write_text(f"manager: external\nprovider: attach\n{name}: {OWN[name]}\n")
     done = invoke("run", "managed-failover", "-f", str(file))
@@ -41,7 +41,7 @@ def test_no_file_and_no_notebook_sets_them(name: str, tmp_path: Path) -> None:
             read(cells)
 
 
-def test_a_run_keeps_no_secret_and_repeats_no_command(tmp_path: Path) -> None:
+def test_run_records_no_secret_and_rerun_command_omits_user_commands(tmp_path: Path) -> None:
     p = ManagedFailover.build(EXTERNAL | OWN)
     assert p.replace(trials=3).fault_command == OWN["fault_command"]
     assert "hunter2" not in f"{p!r} {p} {p.as_dict()}"
@@ -52,7 +52,7 @@ def test_a_run_keeps_no_secret_and_repeats_no_command(tmp_path: Path) -> None:
     assert "theirs" not in catalogue.rerun_command(edited)
 
 
-def test_all_that_is_wrong_with_them_is_said_at_once() -> None:
+def test_invalid_commands_and_address_are_reported_at_once_without_secrets() -> None:
     with pytest.raises(BadInput) as error:
         ManagedFailover.build(EXTERNAL | {"repair_command": "true", "through": "postgresql://app:hun@ter2@host/db"})
     assert [problem.partition(":")[0] for problem in error.value.problems] == ["repair_command", "through"]
@@ -84,11 +84,11 @@ def test_usual_secrets_are_masked(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["ssh -p 2222 db1 sudo -u postgres pg_ctl stop", "TOKEN=$(cat file) stop"])
-def test_what_a_command_does_stays_visible(text: str) -> None:
+def test_commands_without_secrets_are_not_masked(text: str) -> None:
     assert mask_secrets(text) == text
 
 
-def test_a_command_that_hangs_is_ended_with_its_children(tmp_path: Path) -> None:
+def test_hanging_command_is_killed_with_its_children(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match="within 1 s"):
         UserCommand("fault_command", 'sleep 60 & echo $! >"$FILE"; wait', 1).run({"FILE": str(tmp_path / "pid")})
     pid = int((tmp_path / "pid").read_text())

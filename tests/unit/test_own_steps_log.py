@@ -1,4 +1,4 @@
-"""What the watcher of labkit's own steps writes is read again as what it did."""
+"""The log of the built-in failover's watcher is parsed back into failover phases."""
 
 from __future__ import annotations
 
@@ -16,23 +16,27 @@ Traceback (most recent call last):
 """
 
 
-def test_recorded_lines_tell_of_a_failover() -> None:
-    said = list(log.parse_watcher_log(RECORDED.splitlines(keepends=True)))
-    assert [(each.phase, each.node) for each in said] == [("detected", "pg1"), ("elected", "pg2"), ("promoted", "pg2")]
-    assert said[0] == FailoverLogEntry(
+def test_watcher_log_is_parsed_into_failover_phases() -> None:
+    entries = list(log.parse_watcher_log(RECORDED.splitlines(keepends=True)))
+    assert [(each.phase, each.node) for each in entries] == [
+        ("detected", "pg1"),
+        ("elected", "pg2"),
+        ("promoted", "pg2"),
+    ]
+    assert entries[0] == FailoverLogEntry(
         AT_S, "pg1", "detected", "server closed the connection unexpectedly; Connection refused"
     )
 
 
-def test_a_line_is_one_line() -> None:
+def test_multiline_message_is_logged_as_one_line() -> None:
     written = log.format_line(AT_S, "pg1", "detected", "it ended\n\tIs the server running?")
     assert list(log.parse_watcher_log([written])) == [
         FailoverLogEntry(AT_S, "pg1", "detected", "it ended; Is the server running?")
     ]
 
 
-def test_steps_that_no_phase_ends_with_have_no_line() -> None:
+def test_only_steps_that_end_a_phase_are_logged() -> None:
     assert log.format_step(AT_S, "survey", {}) is None
     taken = log.format_step(AT_S, "decide", {"chosen": "pg3, promoted before,"})
     assert taken is not None
-    assert [said.node for said in log.parse_watcher_log([taken])] == ["pg3"]
+    assert [entry.node for entry in log.parse_watcher_log([taken])] == ["pg3"]

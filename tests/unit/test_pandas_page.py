@@ -10,7 +10,7 @@ import pytest
 from labkit._internal import paths
 
 
-def test_the_examples_give_what_the_page_says() -> None:
+def test_pandas_doc_examples_give_the_documented_results() -> None:
     names: dict[str, Any] = {}
     for code in re.findall(r"(?s)```python\n(.*?)```", (paths.docs() / "pandas.md").read_text(encoding="utf-8")):
         exec(code, names)

@@ -1,4 +1,4 @@
-"""Questions to Patroni's API and etcd's, which may end, or be stopped, while they answer."""
+"""HTTP requests to Patroni and etcd, which may exit or be paused while they respond."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import pytest
 
 from labkit.ha.managers.patroni.http import HttpStatusError, NoResponse, request_json
 
-Answering = Callable[[bytes], int]
+ServeOnce = Callable[[bytes], int]
 
 
 @pytest.fixture
-def answering() -> Iterator[Answering]:
-    """`answering(bytes)`: the port of a program that sends these, and nothing more, while the connection stays open."""
+def serve_once() -> Iterator[ServeOnce]:
+    """Yield a function that starts a server and returns its port. The server sends the bytes and stays connected."""
     opened: list[socket.socket] = []
 
     def begin(answer: bytes) -> int:
@@ -36,15 +36,15 @@ def answering() -> Iterator[Answering]:
         each.close()
 
 
-def test_an_answer_is_parsed_and_a_refusal_has_its_words(answering: Answering) -> None:
-    assert request_json(answering(b'HTTP/1.0 200 OK\r\nContent-Length: 8\r\n\r\n{"a": 1}'), "/") == {"a": 1}
+def test_json_response_is_parsed_and_http_error_includes_the_body(serve_once: ServeOnce) -> None:
+    assert request_json(serve_once(b'HTTP/1.0 200 OK\r\nContent-Length: 8\r\n\r\n{"a": 1}'), "/") == {"a": 1}
     with pytest.raises(HttpStatusError, match="503: no leader"):
-        request_json(answering(b"HTTP/1.0 503 Unavailable\r\nContent-Length: 9\r\n\r\nno leader"), "/")
+        request_json(serve_once(b"HTTP/1.0 503 Unavailable\r\nContent-Length: 9\r\n\r\nno leader"), "/")
 
 
 @pytest.mark.parametrize("status", ["200 OK", "503 Unavailable"])
-def test_one_that_is_stopped_in_the_middle_is_silent(answering: Answering, status: str) -> None:
-    """As a paused agent is: its status came, the rest does not."""
-    port = answering(f"HTTP/1.0 {status}\r\nContent-Length: 9\r\n\r\nno".encode())
+def test_response_that_stalls_midway_times_out(serve_once: ServeOnce, status: str) -> None:
+    """Like a paused agent, the server sends the status line but never completes the body."""
+    port = serve_once(f"HTTP/1.0 {status}\r\nContent-Length: 9\r\n\r\nno".encode())
     with pytest.raises(NoResponse, match="timed out"):
         request_json(port, "/", timeout_s=0.1)

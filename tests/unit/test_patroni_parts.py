@@ -1,4 +1,4 @@
-"""What Patroni is told, and what its logs tell. The lines are those of Patroni 4.1.5 with PostgreSQL 18.6."""
+"""Patroni's configuration, log parsing and health check. The logs are from Patroni 4.1.5 with PostgreSQL 18.6."""
 
 from __future__ import annotations
 
@@ -68,14 +68,14 @@ SERVER = """\
 """
 
 
-def told(logs: dict[str, str]) -> list[tuple[str, str, str]]:
-    """Node, phase and second of the day's minute, in order of time."""
-    said = [each for node, text in logs.items() for each in log.parse_patroni_log(node, text.splitlines())]
-    return [(each.node, each.phase, f"{each.at_s % 60:.3f}") for each in sorted(said, key=lambda each: each.at_s)]
+def parse_phases(logs: dict[str, str]) -> list[tuple[str, str, str]]:
+    """Return the node, phase and second within the minute of each log entry, in time order."""
+    entries = [each for node, text in logs.items() for each in log.parse_patroni_log(node, text.splitlines())]
+    return [(each.node, each.phase, f"{each.at_s % 60:.3f}") for each in sorted(entries, key=lambda each: each.at_s)]
 
 
-def test_killed_postgres_is_noticed_by_its_own_agent() -> None:
-    assert told(POSTGRES_KILLED) == [
+def test_killed_postgres_is_first_detected_by_its_own_agent() -> None:
+    assert parse_phases(POSTGRES_KILLED) == [
         ("pg1", "detected", "20.085"),
         ("pg1", "detected", "20.208"),
         ("pg2", "detected", "20.370"),
@@ -83,23 +83,23 @@ def test_killed_postgres_is_noticed_by_its_own_agent() -> None:
     ]
 
 
-def test_a_killed_node_is_noticed_when_its_lease_has_ended_and_not_when_it_comes_back() -> None:
-    assert told(NODE_KILLED) == [("pg1", "detected", "54.796"), ("pg1", "elected", "54.994")]
+def test_killed_node_is_detected_at_lease_expiry_and_not_at_its_return() -> None:
+    assert parse_phases(NODE_KILLED) == [("pg1", "detected", "54.796"), ("pg1", "elected", "54.994")]
 
 
-def test_a_primary_that_is_cut_off_notices_it_itself() -> None:
+def test_partitioned_primary_detects_the_fault_itself() -> None:
     lines = "2026-12-17 17:52:15,883 INFO: demoting self because DCS is not accessible and I was a leader\n"
-    assert told({"pg1": lines}) == [("pg1", "detected", "15.883")]
+    assert parse_phases({"pg1": lines}) == [("pg1", "detected", "15.883")]
 
 
-def test_the_server_says_when_it_takes_writes() -> None:
-    (said,) = log.parse_postgres_log("pg2", SERVER.splitlines())
-    assert said == FailoverLogEntry(1797528440.751, "pg2", "promoted", said.text)
-    assert said.text.endswith("ready to accept connections")
+def test_promotion_time_is_read_from_the_postgres_log() -> None:
+    (entry,) = log.parse_postgres_log("pg2", SERVER.splitlines())
+    assert entry == FailoverLogEntry(1797528440.751, "pg2", "promoted", entry.text)
+    assert entry.text.endswith("ready to accept connections")
 
 
-def test_no_timing_is_changed_in_silence() -> None:
-    """Patroni would change them until they fit."""
+def test_invalid_timings_are_refused_rather_than_adjusted() -> None:
+    """Patroni itself would silently adjust the timings until they are consistent."""
     assert PATRONI.timings(FASTEST_PRESET, {"ttl": 25}) == PATRONI.timings(FASTEST_PRESET) | {"ttl": 25}
     for changed, problem in {
         "ttl": "ttl is 5, Patroni takes 20 or more",
@@ -120,7 +120,9 @@ def test_no_timing_is_changed_in_silence() -> None:
         (Replication("ANY", 1, "remote_apply"), "quorum", True, 1),
     ],
 )
-def test_commits_wait_as_they_are_told(wanted: Replication, mode: object, strict: bool, k: int | None) -> None:
+def test_replication_setting_maps_to_patroni_synchronous_mode(
+    wanted: Replication, mode: object, strict: bool, k: int | None
+) -> None:
     before = configuration.build_dynamic_config(
         PATRONI.timings(), {"wal_level": "replica"}, Replication("ANY", 2, "on")
     )
@@ -131,7 +133,7 @@ def test_commits_wait_as_they_are_told(wanted: Replication, mode: object, strict
     assert after["ttl"] == 30
 
 
-def test_everything_listens_on_loopback_and_asks_for_a_password(tmp_path: Path) -> None:
+def test_node_config_listens_on_loopback_and_requires_passwords(tmp_path: Path) -> None:
     passwords = {name: f"secret of {name}" for name in ("labkit_admin", "labkit_replication", "patroni", "etcd")}
     node = NodeState("pg1", 20001, tmp_path / "pg1")
     text = configuration.render_node_config(
@@ -152,7 +154,7 @@ def test_everything_listens_on_loopback_and_asks_for_a_password(tmp_path: Path) 
     assert sorted(each["password"] for each in used) == sorted(passwords.values())
 
 
-def test_the_servers_log_is_kept_apart_from_patronis(tmp_path: Path) -> None:
+def test_wrapper_sends_postgres_stderr_to_the_server_log(tmp_path: Path) -> None:
     node = NodeState("pg1", 20001, tmp_path / "it's here")
     node.folder.mkdir()
     server = tmp_path / "postgres"
@@ -167,15 +169,15 @@ def test_the_servers_log_is_kept_apart_from_patronis(tmp_path: Path) -> None:
     assert node.log.read_text(encoding="utf-8") == "a line\na line\n"
 
 
-def test_an_interpreter_that_is_named_is_used_or_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_labkit_python_interpreter_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_PYTHON", "/nowhere/python3")
     with pytest.raises(ProviderUnavailable, match=r"/nowhere/python3: No such file") as refused:
         interpreter.find_interpreter(account.choose_server_account())
     assert "LABKIT_PYTHON" in str(refused.value)
 
 
-def test_without_patroni_one_is_told_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As labkit comes without its extra: every interpreter runs, and none has it."""
+def test_missing_patroni_error_names_the_packages_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate labkit installed without its extra: every interpreter runs, but none has Patroni."""
 
     def none(name: str) -> NoReturn:
         raise metadata.PackageNotFoundError(name)
@@ -193,7 +195,7 @@ def test_without_patroni_one_is_told_what_to_install(monkeypatch: pytest.MonkeyP
     assert refused.value.remedy == Remedy("install", packages=interpreter.PACKAGES)
 
 
-def test_without_etcd_one_is_told_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_or_outdated_etcd_error_names_the_requirement(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ProviderUnavailable, match=r"etcd.*not installed.*etcd-server"):
         etcd.find_etcd()
@@ -224,10 +226,10 @@ def a_member(name: str, role: str = "replica", **facts: object) -> dict[str, obj
         (a_member("pg2", "sync_standby"), a_member("pg3"), True, ""),
     ],
 )
-def test_a_cluster_is_whole_when_it_could_lose_its_primary(
+def test_cluster_is_healthy_only_when_ready_for_a_failover(
     second: dict[str, object], third: dict[str, object], mode: object, lacks: str
 ) -> None:
-    """Before Patroni has written down who has every commit, it promotes nobody."""
+    """Patroni promotes no replica until it has recorded the synchronous standbys in the DCS."""
     members = [a_member("pg1", "leader"), second, third]
     config = {"synchronous_mode": mode, "synchronous_node_count": 1 if mode else None}
     found = cluster.find_health_problem(members, config, ["pg1", "pg2", "pg3"], "pg1", ["pg2", "pg3"], 2)

@@ -1,4 +1,4 @@
-"""What is read from the monitor's log; the lines are from clusters that ran, with the other nodes' reports left out."""
+"""Parsing the pg_auto_failover monitor's log. The lines are from real clusters, minus the other nodes' reports."""
 
 from __future__ import annotations
 
@@ -31,17 +31,25 @@ SWITCHOVER = """\
 """  # noqa: E501
 
 
-def test_the_phases_of_a_failover() -> None:
-    said = log.parse_monitor_log(WHOLE_NODE_KILLED.splitlines())
-    assert [(each.phase, each.node) for each in said] == [("detected", "pg1"), ("elected", "pg2"), ("promoted", "pg2")]
-    assert [round(each.at_s - said[0].at_s, 3) for each in said] == [0, 3.78, 9.971]
-    assert said[0].at_s == 1797529437.785, "seconds since 1970, whatever the time zone here"
+def test_monitor_log_is_parsed_into_failover_phases() -> None:
+    entries = log.parse_monitor_log(WHOLE_NODE_KILLED.splitlines())
+    assert [(each.phase, each.node) for each in entries] == [
+        ("detected", "pg1"),
+        ("elected", "pg2"),
+        ("promoted", "pg2"),
+    ]
+    assert [round(each.at_s - entries[0].at_s, 3) for each in entries] == [0, 3.78, 9.971]
+    assert entries[0].at_s == 1797529437.785, "seconds since 1970, whatever the time zone here"
 
 
-def test_a_primary_that_gets_its_first_replica_is_no_failover() -> None:
+def test_first_replica_joining_is_not_a_failover() -> None:
     assert log.parse_monitor_log(FIRST_REPLICA_JOINS.splitlines()) == []
 
 
-def test_a_switchover_has_the_same_phases() -> None:
-    said = log.parse_monitor_log((FIRST_REPLICA_JOINS + SWITCHOVER).splitlines())
-    assert [(each.phase, each.node) for each in said] == [("detected", "pg2"), ("elected", "pg1"), ("promoted", "pg1")]
+def test_switchover_has_the_same_phases_as_a_failover() -> None:
+    entries = log.parse_monitor_log((FIRST_REPLICA_JOINS + SWITCHOVER).splitlines())
+    assert [(each.phase, each.node) for each in entries] == [
+        ("detected", "pg2"),
+        ("elected", "pg1"),
+        ("promoted", "pg1"),
+    ]

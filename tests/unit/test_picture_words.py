@@ -1,4 +1,4 @@
-"""The words on a server claim no more than is known."""
+"""The captions on a server in the animation claim no more than is known."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from labkit.analysis.animation.captions import describe_rows
 
 
 @pytest.mark.parametrize(
-    ("price", "words"),
+    ("loss", "words"),
     [
         (PotentialLoss(0), "nothing lost"),
         (PotentialLoss(1), "1 row lost"),
@@ -24,21 +24,21 @@ from labkit.analysis.animation.captions import describe_rows
         (PotentialLoss(0, at_least=True, at_most=0), "nothing lost"),
     ],
 )
-def test_a_price_says_whether_it_is_a_bound(price: PotentialLoss, words: str) -> None:
-    assert format_loss(price, "row") == words
+def test_loss_caption_distinguishes_exact_counts_from_bounds(loss: PotentialLoss, words: str) -> None:
+    assert format_loss(loss, "row") == words
 
 
-def test_orders_are_on_the_way_only_if_they_can_arrive() -> None:
+def test_orders_are_captioned_in_flight_only_if_they_can_still_arrive() -> None:
     running, dead, split = made.running(10), made.dead(11), made.split(20)
-    copy = running.servers[1]
-    assert re.search("26 orders.*way", to_plain_text(describe_rows(copy, running)))
-    assert to_plain_text(describe_rows(replace(copy, wire="cut"), running)) == "26 orders missing"
+    replica = running.servers[1]
+    assert re.search("26 orders.*way", to_plain_text(describe_rows(replica, running)))
+    assert to_plain_text(describe_rows(replace(replica, wire="cut"), running)) == "26 orders missing"
     assert to_plain_text(describe_rows(dead.servers[1], dead)) == "26 orders missing"
     assert to_plain_text(describe_rows(replace(split.servers[2], lacks=212), split)) == "212 orders missing"
 
 
-def test_orders_that_the_primary_has_lost_are_not_on_the_way() -> None:
+def test_orders_lost_by_the_primary_are_captioned_missing() -> None:
     running = made.running(10)
-    primary, copy, other = running.servers
-    lost = replace(running, servers=(replace(primary, lacks=26), copy, other))
-    assert to_plain_text(describe_rows(copy, lost)) == "26 orders missing"
+    primary, replica, other = running.servers
+    lost = replace(running, servers=(replace(primary, lacks=26), replica, other))
+    assert to_plain_text(describe_rows(replica, lost)) == "26 orders missing"

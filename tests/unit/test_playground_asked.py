@@ -1,4 +1,4 @@
-"""What the playground does before, and without, any server."""
+"""The playground's behaviour that needs no server: argument checks, the idle timer and the frame history."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from labkit.course.playground.ui.session import downsample_frames
 from labkit.errors import BadInput
 
 
-def test_all_mistakes_are_told_at_once():
+def test_all_invalid_arguments_are_reported_at_once():
     with pytest.raises(BadInput) as raised:
         labkit.playground(confirm="all", distanse="room", quests=["win"], manager="repmgr", port="80")
     named = [problem.partition(":")[0] for problem in raised.value.problems]
     assert named == ["confirm", "distanse", "quests", "manager", "port"]
 
 
-def test_a_port_that_is_taken_starts_no_server(tmp_path):
+def test_port_in_use_is_refused_before_any_server_starts(tmp_path):
     refused = pytest.raises(BadInput, match="cannot be used")
     with socket.create_server(("127.0.0.1", 0)) as taken, paths.override_data_folder(tmp_path), refused:
         labkit.playground(port=taken.getsockname()[1], browser=False)
     assert not list(tmp_path.iterdir())
 
 
-def test_a_report_starts_nothing(tmp_path):
+def test_playground_starts_nothing_in_report_mode(tmp_path):
     with progress.report_mode(), paths.override_data_folder(tmp_path):
         shown = labkit.playground(manager="patroni")
         shown.close()
@@ -38,26 +38,26 @@ def test_a_report_starts_nothing(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_the_minute_without_a_page_does_not_pass_while_a_laptop_sleeps(monkeypatch):
+def test_idle_timer_does_not_expire_during_system_sleep(monkeypatch):
     now = [0.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    watchers = session.IdleTimer()
+    timer = session.IdleTimer()
 
-    def left_within(seconds: int, step_s: int = 1) -> bool:
+    def expires_within(seconds: int, step_s: int = 1) -> bool:
         for _ in range(seconds // step_s):
             now[0] += step_s
-            if watchers.has_expired():
+            if timer.has_expired():
                 return True
         return False
 
-    assert not left_within(300), "the first page may take its time"
-    watchers.reset()
-    assert not left_within(8 * 3600, step_s=8 * 3600)
-    assert not left_within(50)
-    assert left_within(10)
+    assert not expires_within(300), "the first page may take its time"
+    timer.reset()
+    assert not expires_within(8 * 3600, step_s=8 * 3600)
+    assert not expires_within(50)
+    assert expires_within(10)
 
 
-def test_a_reloaded_page_gets_fewer_frames_but_all_that_happened():
+def test_downsampled_history_keeps_events_and_caption_changes():
     marked = Frame(100.1, ("before",), marks=(EventMark(100.1, "plug", "pulled"),))
     frames = [marked if n == 1001 else Frame(n / 10, ("before" if n < 2003 else "after",)) for n in range(3000)]
     kept = downsample_frames(frames)
@@ -65,5 +65,5 @@ def test_a_reloaded_page_gets_fewer_frames_but_all_that_happened():
     assert {100.1, 200.3, 299.9} <= {frame.time_s for frame in kept}
 
 
-def test_a_replication_is_not_equal_to_what_is_no_text():
+def test_replication_is_not_equal_to_none_or_a_number():
     assert Replication("ANY", 1, "on") not in (None, 0)

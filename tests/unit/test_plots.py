@@ -1,4 +1,4 @@
-"""Figures: arms beside each other on one scale, units in the labels, nothing global touched."""
+"""Figures show arms side by side on one scale, label their units, and leave matplotlib's settings unchanged."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from labkit.results.store import Run
 
 
 @pytest.fixture(autouse=True)
-def settings_stay() -> Iterator[None]:
+def check_rcparams_unchanged() -> Iterator[None]:
     before = dict(mpl.rcParams)
     yield
     assert dict(mpl.rcParams) == before
@@ -58,14 +58,14 @@ def test_arms_are_columns_on_one_scale_and_workloads_rows(make_run: MakeRun) -> 
     assert 5000 < highest < 6500  # nothing of the higher arm is cut off
 
 
-def test_lines_hold_the_frame_s_values_and_break_between_rounds(seconds: pd.DataFrame) -> None:
+def test_lines_match_the_frame_and_break_between_rounds(seconds: pd.DataFrame) -> None:
     ax = panels.draw_throughput(one(seconds), Figure().subplots())
     drawn = ax.get_lines()[0].get_ydata()
     assert np.isnan(drawn).sum() == 2  # three rounds
     assert drawn[~np.isnan(drawn)].tolist() == one(seconds)["requests_per_s"].tolist()
 
 
-def test_an_arm_has_its_colour_everywhere(seconds: pd.DataFrame, recorded_run: Run) -> None:
+def test_each_arm_has_the_same_colour_in_every_panel(seconds: pd.DataFrame, recorded_run: Run) -> None:
     for frame, draw in ((seconds, panels.draw_throughput), (frames.ecdf(recorded_run), panels.draw_ecdf)):
         for arm in ("primary-only", "replicas-round-robin"):
             ax = draw(frame[(frame["workload"] == "get-user") & (frame["arm"] == arm)], Figure().subplots())
@@ -73,8 +73,8 @@ def test_an_arm_has_its_colour_everywhere(seconds: pd.DataFrame, recorded_run: R
     assert len({arm_colour(arm) for arm in (*ARMS, *MORE_ARMS)}) == 4
 
 
-def test_the_figures_of_a_distribution_stand_above_it_and_its_ticks_apart(make_run: MakeRun) -> None:
-    """Of three arms beside each other the curve crossed its own words, and the ticks ran together."""
+def test_ecdf_shows_percentiles_in_the_title_and_uses_a_log_axis(make_run: MakeRun) -> None:
+    """Regression: with three arms side by side, the curve crossed its labels and the ticks overlapped."""
     run = make_run(arms=(*ARMS, MORE_ARMS[0]), rounds=3, workloads=("get-user",))
     axes = plots.beside(frames.ecdf(run), plots.ECDF).subfigs[0].axes
     assert len(axes) == 3
@@ -94,7 +94,7 @@ def frame_for(panel: plots.Panel, run: Run) -> pd.DataFrame:
 
 
 @pytest.mark.parametrize("panel", ALL, ids=lambda panel: panel.title)
-def test_every_panel_draws_or_says_why_not(panel: plots.Panel, recorded_run: Run) -> None:
+def test_every_panel_is_drawn_or_marked_not_measured(panel: plots.Panel, recorded_run: Run) -> None:
     frame = one(frame_for(panel, recorded_run))
     sheet = plots.beside(frame, panel, frames.not_measured(recorded_run))
     svg = sheet.svg()
@@ -122,7 +122,7 @@ def test_a_node_without_a_metric_is_named_below_the_others(recorded_run: Run) ->
 
 
 @pytest.mark.parametrize("count", [3, 4])
-def test_text_can_be_read_stays_inside_and_lies_on_no_other_where_arms_are_many(make_run: MakeRun, count: int) -> None:
+def test_text_is_legible_and_does_not_overlap_with_many_arms(make_run: MakeRun, count: int) -> None:
     run = make_run(arms=(*ARMS, *MORE_ARMS)[:count], rounds=2, workloads=("search-users",))
     sheets = [
         plots.beside(frames.per_second(run), plots.LATENCY),
@@ -134,19 +134,19 @@ def test_text_can_be_read_stays_inside_and_lies_on_no_other_where_arms_are_many(
         check_legible(sheet)
 
 
-def test_a_comparison_is_a_panel_that_says_between_which_arms(make_run: MakeRun) -> None:
+def test_each_difference_panel_names_the_compared_arms(make_run: MakeRun) -> None:
     run = make_run(arms=(*ARMS, *MORE_ARMS), rounds=2, workloads=("get-user",))
     sheet = plots.differences(compare.arms(run), tables.original_differences())
     assert [
         ax.get_title(loc="left").replace("\n", " ").replace(" with more connections", "+").split(" against ")
         for ax in sheet.axes
     ] == [["replicas", "primary alone"], ["primary alone+", "primary alone"], ["replicas+", "primary alone+"]]
-    assert sheet.axes[-1].get_xlabel() == "difference, % (bar: 95 % interval)"
+    assert sheet.axes[-1].get_xlabel() == "difference, % (bar: 95 % CI)"
     one = plots.differences(compare.arms(make_run(rounds=2)))
     assert re.search("from primary alone.*95 %", one.axes[0].get_xlabel())
 
 
-def test_the_headline_shows_both_reports_with_whiskers_only_where_there_are_rounds(recorded_run: Run) -> None:
+def test_headline_plot_has_whiskers_for_this_run_but_not_the_original_report(recorded_run: Run) -> None:
     sheet = plots.headline(frames.rounds(recorded_run), frames.reference())
     this_run, original = sheet.axes[:2]
     assert (this_run.get_title(), original.get_title()) == ("get-user, this run", "get-user, original report")
@@ -155,8 +155,8 @@ def test_the_headline_shows_both_reports_with_whiskers_only_where_there_are_roun
     assert original.patches[0].get_height() == pytest.approx(2853.0, abs=0.1)
 
 
-def test_beside_attached_servers_stands_nothing_of_the_original_report(make_run: MakeRun) -> None:
-    """It measured one machine that all its servers shared."""
+def test_original_report_is_omitted_for_attached_servers(make_run: MakeRun) -> None:
+    """The original report measured servers that shared one machine, so it is not comparable."""
     run = make_run(rounds=4)
     assert "original report saw" in str(catalogue.verdicts(run))
     run.update(provider="attach")
@@ -174,17 +174,17 @@ def test_one_round_draws_bars_without_whiskers_and_no_differences(make_run: Make
     assert len(plots.headline(frames.rounds(run), frames.reference()).axes[0].containers) == 2
     sheet = plots.differences(compare.arms(run))
     assert len([line for line in sheet.axes[0].lines if line.get_linewidth() == 2.5]) == 0
-    assert "fewer than 3" in sheet.svg()
+    assert "interval needs 3 values" in sheet.svg()
 
 
-def test_nothing_but_gaps_is_no_failure(make_run: MakeRun) -> None:
+def test_plots_render_when_every_request_failed(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "primary-only"): 10**6}, rounds=2, workloads=("get-user",))
     sheet = plots.beside(frames.per_second(run), [plots.THROUGHPUT, plots.LATENCY])
     assert "get-user" in sheet.svg()
     assert "distribution" in plots.beside(frames.ecdf(run), plots.ECDF).svg()
 
 
-def test_two_runs_are_columns_too(recorded_run: Run, make_run: MakeRun) -> None:
+def test_two_runs_are_plotted_as_columns(recorded_run: Run, make_run: MakeRun) -> None:
     both = compare.together(frames.per_second, [recorded_run], [make_run(rounds=2)])
     rows = rows_of(plots.beside(both, plots.LATENCY, columns="run"))
     assert len(rows) == 4  # two workloads on two arms

@@ -1,4 +1,4 @@
-"""The figures of what is lost and what it costs not to lose: the durability matrix, and the price of commits."""
+"""The figures of the durability matrix and of the cost of synchronous commits."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ MODES = ("async", "FIRST 1", "ANY 1", "ANY 2")
 FAULTS = ("kill", "kill-all-behind")
 
 
-def made(modes: tuple[str, ...], levels: tuple[str, ...], faults: tuple[str, ...], kills: int) -> plots.Sheet:
-    """The figure of a matrix in which async loses in all trials but one, and nothing else loses."""
+def matrix_figure(modes: tuple[str, ...], levels: tuple[str, ...], faults: tuple[str, ...], kills: int) -> plots.Sheet:
+    """Plot a matrix in which async loses rows in all trials but one, and no other mode loses any."""
     cells, trials = [], []
     for number, (mode, level, fault) in enumerate(itertools.product(modes, levels, faults)):
         key = {"mode": mode, "level": level, "fault": fault}
@@ -42,14 +42,14 @@ def words(ax: Axes) -> list[str]:
 
 
 @pytest.mark.parametrize(("modes", "levels", "faults"), [(MODES, LEVELS, FAULTS), (("ANY 1",), ("on",), ("kill",))])
-def test_nothing_is_cut_off_nor_runs_into_its_neighbour(
+def test_durability_figure_has_no_clipped_or_overlapping_text(
     modes: tuple[str, ...], levels: tuple[str, ...], faults: tuple[str, ...]
 ) -> None:
-    check_legible(made(modes, levels, faults, kills=30))
+    check_legible(matrix_figure(modes, levels, faults, kills=30))
 
 
-def test_each_fault_has_its_losses_their_bound_and_the_price_beside_them() -> None:
-    sheet = made(("async", "ANY 1"), ("on",), FAULTS, kills=4)
+def test_each_fault_shows_losses_loss_bound_commit_latency_and_outage() -> None:
+    sheet = matrix_figure(("async", "ANY 1"), ("on",), FAULTS, kills=4)
     for fault, (losses, commit, rto) in zip(FAULTS, (sheet.axes[:3], sheet.axes[3:]), strict=True):
         assert fault in losses.get_title(loc="left")
         assert words(losses) == ["3 of 4 lost\n12k\n(10.0k–23k)", "0 of 4 lost\nrate\n≤ 63.0 %"]
@@ -62,13 +62,13 @@ def test_each_fault_has_its_losses_their_bound_and_the_price_beside_them() -> No
     assert sheet.axes[-1].get_xlabel() == "outage, ms"
 
 
-def test_every_level_has_a_style_a_mark_and_what_it_can_lose() -> None:
+def test_every_commit_level_has_a_safety_row_and_a_distinct_marker_and_style() -> None:
     assert list(safety().index) == list(replication.LEVELS)
     assert len({level_marker(level) for level in replication.LEVELS}) == len(replication.LEVELS)
     assert len({str(level_style(level)) for level in replication.LEVELS}) == len(replication.LEVELS)
 
 
-def test_a_price_has_the_colour_of_its_mode_whatever_its_label_says() -> None:
+def test_commit_cost_is_coloured_by_mode_rather_than_label() -> None:
     known = {"commit_p50_ms": 1.0, "commit_p50_ms_low": np.nan, "commit_p50_ms_high": np.nan}
     known |= {"rate_per_s": 10.0, "rate_per_s_low": np.nan, "rate_per_s_high": np.nan}
     rows = [{"label": f"number {n}", "mode": mode, "level": "on"} | known for n, mode in enumerate(("ANY 1", "async"))]

@@ -29,7 +29,7 @@ def test_each_column_shows_its_own_arm_on_a_shared_axis(recorded_run):
     assert len(set(colours[0].values())) == 3
 
 
-def test_each_title_stands_above_the_requests_of_its_run():
+def test_each_column_has_the_title_and_throughput_of_its_run():
     runs = {"first": labkit.open_run("422c93"), "second": labkit.open_run("3c6e03")}
     figure = side_by_side(runs, ["throughput"])
     assert [ax.get_title() for ax in figure.axes] == list(runs)
@@ -51,7 +51,7 @@ def test_the_wide_frame_agrees_with_the_samples(recorded_run):
         assert sampled.min()[key] - 1e-6 <= rows.cpu_percent.mean() <= sampled.max()[key] + 1e-6
 
 
-def test_the_fault_of_a_failover_is_marked_in_the_axes_that_are_given():
+def test_failover_fault_is_marked_in_caller_supplied_axes():
     run, (figure, axes) = labkit.open_run("422c93"), plt.subplots(2)
     assert side_by_side([run], ["throughput", "cpu"], axes=axes) is figure
     (mark,) = (line for line in axes[0].lines if line.get_gid() == "fault")
@@ -67,6 +67,6 @@ def test_all_wrong_arguments_are_reported(recorded_run):
     assert [problem.partition(":")[0] for problem in refused.value.problems] == ["metrics", "metrics", "axes"]
 
 
-def test_a_script_is_recognised_by_its_text():
+def test_script_text_is_distinguished_from_workload_and_file_names():
     assert all(map(is_script_text, ["SELECT 1", "select(1)", "\\set a 1\nSELECT :a", "-- mine\nTABLE t", "BEGIN;END"]))
     assert not any(map(is_script_text, ["get-user", "my queries/a.sql", "a b.sql@3, c.sql@1", "select-only"]))

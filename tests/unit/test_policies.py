@@ -1,4 +1,4 @@
-"""Policies: each picks nodes that exist, as fairly as it says, also when several threads ask."""
+"""Each routing policy picks existing nodes in its documented proportions, also from concurrent threads."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_every_policy_picks_a_node_that_exists(name: Policy, busy: list[int]) ->
     nodes=st.integers(1, 9),
     rounds=st.integers(1, 5),
 )
-def test_nodes_that_are_equally_busy_serve_in_turn(name: Policy, nodes: int, rounds: int) -> None:
+def test_equally_busy_nodes_are_picked_round_robin(name: Policy, nodes: int, rounds: int) -> None:
     pick = make_picker(name, [Pool(3) for _ in range(nodes)])
     assert [pick() for _ in range(nodes * rounds)] == [*range(nodes)] * rounds
 
@@ -50,32 +50,32 @@ def test_least_in_flight_never_picks_a_busier_node(busy: list[int], answers: lis
 
 
 @given(busy=st.lists(st.integers(0, 9), min_size=2, max_size=6, unique=True), seed=st.integers(0, 99))
-def test_of_two_random_choices_the_busier_node_is_never_picked(busy: list[int], seed: int) -> None:
+def test_two_random_choices_never_picks_the_busiest_node(busy: list[int], seed: int) -> None:
     pick = make_picker("two-random-choices", [Pool(operations) for operations in busy], random.Random(seed))
     served = Counter(pick() for _ in range(60))
     assert busy.index(max(busy)) not in served
     assert busy.index(min(busy)) in served
 
 
-def test_a_node_that_takes_three_times_as_long_gets_a_quarter() -> None:
+def test_latency_weighted_gives_a_three_times_slower_node_a_quarter() -> None:
     fast, slow = Pool(), Pool()
     for _ in range(200):
         fast.latency_ns, slow.latency_ns = update_ewma(fast.latency_ns, 1e6), update_ewma(slow.latency_ns, 3e6)
     pick = make_picker("latency-weighted", [fast, slow], random.Random(5))
     served = Counter(pick() for _ in range(8000))
     assert served[1] == pytest.approx(2000, rel=0.1)
-    slow.latency_ns = 0.0  # it is new
+    slow.latency_ns = 0.0  # a new node has no latency estimate
     assert Counter(pick() for _ in range(8000))[1] == pytest.approx(4000, rel=0.1)
 
 
-def test_random_gives_each_node_its_share() -> None:
+def test_random_policy_picks_nodes_uniformly() -> None:
     pick = make_picker("random", [Pool() for _ in range(4)], random.Random(11))
     served = Counter(pick() for _ in range(8000))
     assert all(abs(served[node] - 2000) < 5 * (8000 * 0.25 * 0.75) ** 0.5 for node in range(4)), served
 
 
 @pytest.mark.parametrize("name", ["round-robin", "round-robin-locked"])
-def test_threads_that_ask_at_once_skip_no_turn(name: Policy) -> None:
+def test_round_robin_stays_even_under_concurrent_threads(name: Policy) -> None:
     pick = make_picker(name, [Pool() for _ in range(3)])
     with ThreadPoolExecutor(4) as threads:
         served = Counter(

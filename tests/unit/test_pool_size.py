@@ -1,4 +1,4 @@
-"""How many connections are enough: said when the sweep shows it, with queueing theory only where that fits."""
+"""The sufficient pool size is reported only when the sweep shows it, and queueing theory only when the model fits."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ Sweep = Callable[..., Run]
 
 
 def a_pool(crowding: float = 0.0) -> dict[int, float]:
-    """Requests/s with so many connections to each of two nodes: 200 at most."""
+    """Return requests/s by pool size for a model of two nodes that saturates at 200."""
     pool = queueing.PoolModel(5e-3, 15e-3, crowding, intervals={}, missed={}, scatter=0.0)
     return {size: float(pool.rates(2 * size)[-1]) for size in SIZES}
 
 
 @pytest.fixture
 def sweep(tmp_path: Path) -> Sweep:
-    """Writes a run in which so many requests per second were answered at each pool size, in rounds of two seconds."""
+    """Return a function that writes a run with the given throughput per pool size, in rounds of two seconds."""
 
     def written(per_s: dict[int, float], noise: float = 0.01) -> Run:
         run = RunStore(tmp_path).create("read-scaling", {})
@@ -57,11 +57,11 @@ def sweep(tmp_path: Path) -> Sweep:
 
 
 def theory_of(run: Run) -> list[str]:
-    """Whether theory describes the sweep, and then its facts."""
+    """Return the theory table's values: whether the model fits, then its details."""
     return list(pool_size.theory_table(run).iloc[:, 0])
 
 
-def test_the_fewest_that_are_enough_are_named_and_theory_agrees(sweep: Sweep) -> None:
+def test_smallest_sufficient_pool_size_is_reported_and_matches_queueing_theory(sweep: Sweep) -> None:
     run = sweep(a_pool())
     assert re.search("4 per node.*64.*10 %", pool_size_follow_up(run).answer)
     fits, *_, enough, busy, _ = theory_of(run)
@@ -74,26 +74,26 @@ def test_the_fewest_that_are_enough_are_named_and_theory_agrees(sweep: Sweep) ->
     assert sheet.axes[0].get_title().startswith("4 connections")
 
 
-def test_more_connections_than_enough_can_do_harm(sweep: Sweep) -> None:
+def test_throughput_loss_of_an_oversized_pool_is_reported(sweep: Sweep) -> None:
     assert re.search(r"With 64 there are 3\d % fewer", pool_size_follow_up(sweep(a_pool(crowding=0.004))).answer)
 
 
-def test_rounds_that_scatter_show_no_number_that_is_enough(sweep: Sweep) -> None:
+def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> None:
     run = sweep(a_pool(), noise=0.2)
     assert pool_size.find_sufficient_size(pool_size.rates_by_round(run)).shown is None
-    assert pool_size_follow_up(run).answer.startswith("Not shown by 4 rounds")
+    assert pool_size_follow_up(run).answer.startswith("Inconclusive after 4 rounds")
     (fits,) = theory_of(run)
     assert fits.startswith("unknown")
 
 
-def test_the_most_that_were_tried_are_not_called_enough(sweep: Sweep) -> None:
+def test_largest_tried_size_is_reported_only_as_a_lower_bound(sweep: Sweep) -> None:
     run = sweep({size: 20.0 * size for size in (1, 2, 4, 8)})
     assert pool_size.find_sufficient_size(pool_size.rates_by_round(run)).shown is None
     assert pool_size_follow_up(run).answer.startswith("At least 8")
 
 
-def test_a_wrong_number_is_called_enough_as_rarely_as_said() -> None:
-    """Every number but 16 gives a tenth less than that one: the case in which most go wrong."""
+def test_wrong_size_is_called_sufficient_within_the_stated_error_rate() -> None:
+    """Worst case: every other size gives a tenth less throughput than size 16."""
     rng, truth = np.random.default_rng(1), np.where(np.array(SIZES) == 16, 1 + 1.01 * pool_size.MIN_GAIN, 1.0)
     drawn = (truth * np.exp(rng.normal(0, 0.03, (ROUNDS, len(SIZES)))) for _ in range(60))
     found = [pool_size.find_sufficient_size(pd.DataFrame(rates, columns=list(SIZES))).shown for rates in drawn]
@@ -101,7 +101,7 @@ def test_a_wrong_number_is_called_enough_as_rarely_as_said() -> None:
     assert found.count(16) > 45
 
 
-def test_theory_that_does_not_describe_the_sweep_says_so_and_names_no_number(sweep: Sweep) -> None:
+def test_poorly_fitting_queueing_model_gives_no_prediction(sweep: Sweep) -> None:
     run = sweep(dict(zip(SIZES, (90, 150, 80, 190, 190, 100, 190), strict=True)))
     assert pool_size_follow_up(run).answer.startswith("8 per node")
     fits, _largest_error, _allowed = theory_of(run)
@@ -109,7 +109,7 @@ def test_theory_that_does_not_describe_the_sweep_says_so_and_names_no_number(swe
     assert not any(name.startswith("theory") for name in pool_size.table(run))
 
 
-def test_a_run_without_pool_sizes_has_nothing_to_say_of_them(recorded_run: Run) -> None:
+def test_run_without_a_pool_size_sweep_reports_no_result(recorded_run: Run) -> None:
     assert pool_size_follow_up(recorded_run).command
     assert theory_of(recorded_run)[0].startswith("not fitted")
     assert "none" in pool_size.table(recorded_run).to_string()

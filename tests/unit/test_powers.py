@@ -1,4 +1,4 @@
-"""What providers say of their nodes before they are loaded, held against the controls that they really have."""
+"""The capabilities that providers declare before they are loaded match their real node controls."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.ha.failover import faults, journal
 from labkit.ha.failover.fault_spec import REQUIRED_CAPABILITY, Injection
 
-NODE_POWERS = (
+NODE_CAPABILITIES = (
     capabilities.Killable,
     capabilities.Isolatable,
     capabilities.CpuLimitable,
@@ -41,18 +41,22 @@ def control(name: str) -> Any:
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_a_declaration_is_what_the_control_of_a_node_can_do(name: ProviderName) -> None:
+def test_declared_capabilities_match_the_node_control_of_each_provider(name: ProviderName) -> None:
     declared = PROVIDER_DECLARATIONS[name]
-    assert {power for power in NODE_POWERS if isinstance(control(name), power)} == declared.powers & set(NODE_POWERS)
+    assert {
+        capability for capability in NODE_CAPABILITIES if isinstance(control(name), capability)
+    } == declared.powers & set(NODE_CAPABILITIES)
     assert issubclass(ALL[name], capabilities.SupportsReplicaRebuild) == (
         capabilities.SupportsReplicaRebuild in declared.powers
     )
     assert isinstance(control(name), capabilities.NodeControl)
-    assert declared.powers <= {*NODE_POWERS, capabilities.SupportsReplicaRebuild, Owned}
+    assert declared.powers <= {*NODE_CAPABILITIES, capabilities.SupportsReplicaRebuild, Owned}
 
 
-def test_clusters_of_one_name_are_apart_by_their_provider(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their folders, and so the notes of their failovers; a new provider has only to declare where."""
+def test_clusters_of_the_same_name_have_a_separate_folder_per_provider(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Failover journals are therefore separate too. A new provider only has to declare its root folder."""
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     assert len({declared.root() for declared in PROVIDER_DECLARATIONS.values()}) == len(PROVIDER_DECLARATIONS)
     for name, declared in PROVIDER_DECLARATIONS.items():
@@ -63,8 +67,8 @@ def test_clusters_of_one_name_are_apart_by_their_provider(tmp_path: Path, monkey
         assert (declared.root() / "own" / "failover.json").is_relative_to(tmp_path)
 
 
-def test_a_fault_without_a_branch_of_its_own_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is a bug, which raises; it once killed the whole tree."""
+def test_unhandled_fault_raises_without_touching_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unhandled fault is a bug and must raise. It once killed the node's process tree instead."""
     monkeypatch.setattr(faults, "Injection", Literal["unplug"])
     node = MagicMock()
     with pytest.raises(AssertionError):
@@ -72,19 +76,21 @@ def test_a_fault_without_a_branch_of_its_own_does_nothing(monkeypatch: pytest.Mo
     assert node.control.method_calls == []
 
 
-def test_what_is_lacking_is_said_with_who_has_it_and_why_this_one_has_not() -> None:
-    assert missing_capabilities("docker", dict.fromkeys([*NODE_POWERS, Owned], "all")) == []
-    (said,) = missing_capabilities("embedded", {capabilities.Isolatable: "fault: isolate", Owned: "fault: switchover"})
-    assert re.search("fault: isolate.*provider docker; embedded cannot", said)
-    (said,) = missing_capabilities("attach", {capabilities.Killable: "fault: kill"})
-    assert re.search("fault: kill.*embedded or docker; attach cannot.*attached servers", said)
+def test_missing_capability_error_names_the_providers_that_have_it() -> None:
+    assert missing_capabilities("docker", dict.fromkeys([*NODE_CAPABILITIES, Owned], "all")) == []
+    (message,) = missing_capabilities(
+        "embedded", {capabilities.Isolatable: "fault: isolate", Owned: "fault: switchover"}
+    )
+    assert re.search("fault: isolate.*provider docker; embedded cannot", message)
+    (message,) = missing_capabilities("attach", {capabilities.Killable: "fault: kill"})
+    assert re.search("fault: kill.*embedded or docker; attach cannot.*attached servers", message)
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
-def test_what_an_experiment_needs_some_provider_has(name: str) -> None:
+def test_every_capability_an_experiment_needs_is_offered_by_some_provider(name: str) -> None:
     parameters = EXPERIMENTS[name].parameters()
-    assert {power for each in PROVIDER_DECLARATIONS.values() for power in each.powers} >= {
+    assert {capability for each in PROVIDER_DECLARATIONS.values() for capability in each.powers} >= {
         *parameters.needs(),
         *REQUIRED_CAPABILITY.values(),
     }
-    assert not parameters.conflicts(), "the defaults can be driven"
+    assert not parameters.conflicts(), "the defaults can be run"
