@@ -125,7 +125,7 @@ def _print_comparison(
     answer = run_comparison.build_answer(a, b)
     if verdicts is not None:
         answer = run_comparison.apply_threshold_verdict(verdicts.applied_to(answer), verdicts, a, b)
-    page = None if no_report else _import_renderer().compared(a, b, answer, verdicts)
+    page = None if no_report else _import_renderer().write_comparison(a, b, answer, verdicts)
     report = {"report": shortest_path(page)} if page else {}
     if as_json:
         ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}
