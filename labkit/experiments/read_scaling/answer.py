@@ -58,7 +58,7 @@ def _build_summary(run: Run) -> Answer:
     limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
-        read_loads.precision_follow_up(first, "Did the replicas answer more?"),
+        read_loads.precision_follow_up(first, "Did the replicas serve more requests?"),
         read_loads.bottleneck_follow_up(run, pair.against, limit_question),
     ]
     summary = Answer(

@@ -24,7 +24,7 @@ _STEADY_STATE_SECTION, _FAILURE_SECTION = (
     "What does each route do in trouble?",
 )
 _CONDITION_PHRASES = {
-    "alike": "In normal operation",
+    "alike": "Without faults",
     "slowed": "With one slow replica",
     "behind": "With one replica behind",
 }
