@@ -1,4 +1,4 @@
-"""The ledger of a trial as the spans in which each node acknowledged rows."""
+"""A trial's ledger is summarized as the time spans in which each node acknowledged rows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SECOND = 1_000_000_000
 
 
 def ledger(*writes: tuple[str, float, str]) -> pd.DataFrame:
-    """Transactions of two rows each: node, when they ended in seconds, how."""
+    """Build a ledger of two-row transactions from (node, end time in seconds, outcome)."""
     rows = [
         {"key": 2 * number, "rows": 2, "node": node, "outcome": outcome, "done_ns": int(second * SECOND)}
         for number, (node, second, outcome) in enumerate(writes)
@@ -20,7 +20,7 @@ def ledger(*writes: tuple[str, float, str]) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["key", "rows", "node", "outcome", "done_ns"]).astype({"node": "category"})
 
 
-def test_a_pause_ends_a_span_and_what_failed_is_in_none() -> None:
+def test_pause_splits_acknowledgement_spans_and_failed_writes_are_excluded() -> None:
     written = ledger(
         ("pg1", 2.0, "ok"), ("pg1", 1.2, "ok"), ("pg2", 1.5, "ok"), ("pg1", 1.6, "fail"), ("pg1", 9.0, "ok")
     )
@@ -32,11 +32,11 @@ def test_a_pause_ends_a_span_and_what_failed_is_in_none() -> None:
     assert (third.node, third.rows, third.survived) == ("pg1", 2, 2)
 
 
-def test_what_was_not_read_back_has_not_vanished() -> None:
+def test_survivor_count_is_unknown_when_rows_were_not_read_back() -> None:
     (span,) = acknowledgement_spans(ledger(("pg1", 1.0, "ok"), ("pg1", 1.1, "unknown")), None)
     assert (span.rows, span.survived) == (2, None)
 
 
-def test_nothing_acknowledged_is_no_span() -> None:
+def test_ledger_without_acknowledged_writes_has_no_spans() -> None:
     assert acknowledgement_spans(ledger(("pg1", 1.0, "fail")), None) == []
     assert acknowledgement_spans(ledger(), np.array([1])) == []

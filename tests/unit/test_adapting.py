@@ -1,4 +1,4 @@
-"""A default gives way to what was given, and one line says so."""
+"""Defaults adapt to explicit parameters, and each adaptation is reported in one line."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from labkit.experiments.server_parameters import ServerParameters
         (DurabilityMatrix, {"replicas": 1}, {"modes": "async,FIRST 1,ANY 1"}),
     ],
 )
-def test_what_was_not_given_adapts_to_what_was(
+def test_defaults_adapt_to_explicit_parameters(
     kind: type[ServerParameters], given: dict[str, object], adapted: dict[str, object]
 ) -> None:
     defaults, p = kind().as_dict(), kind.build(given)
@@ -34,11 +34,11 @@ def test_what_was_not_given_adapts_to_what_was(
     assert {line.partition(":")[0] for line in p.adapted()} == adapted.keys() - {"comparison"}
     assert kind().adapted() == []
     assert kind.from_notebook(defaults | given) == p, "a notebook spells out the defaults"
-    assert kind.build(p.as_dict()) == p, "what a run records can be run again"
+    assert kind.build(p.as_dict()) == p, "recorded parameters can be run again"
     assert p.replace(**{name: defaults[name] for name in given}) == kind()
 
 
-def test_a_notebook_of_this_process_gets_the_parameters_that_were_checked() -> None:
+def test_in_process_notebook_receives_the_validated_parameters() -> None:
     p = ReadScaling.build({"rate": 5, "fail_if": "invalid"})
     with p.in_notebooks():
         handed = ReadScaling.from_notebook(p.as_dict())
@@ -46,6 +46,6 @@ def test_a_notebook_of_this_process_gets_the_parameters_that_were_checked() -> N
     assert ReadScaling.from_notebook({"vus": 7}).vus == 7
 
 
-def test_what_was_given_does_not_give_way() -> None:
+def test_conflicting_explicit_parameters_are_refused_instead_of_adapted() -> None:
     with pytest.raises(BadInput, match=r"20 rounds.*too short"):
         ReadScaling.build({"duration_s": 4, "rounds": 20})

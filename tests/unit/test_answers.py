@@ -1,4 +1,4 @@
-"""An answer never claims more than its ranges, its rounds or its trials allow."""
+"""A run's summary never claims more than its confidence intervals, rounds or trials support."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def rows_of_one_measure(draw):
 
 @settings(max_examples=150)
 @given(rows_of_one_measure())
-def test_what_is_said_of_a_gain_holds_for_all_that_the_ranges_leave(rows):
+def test_gain_verdict_agrees_with_all_confidence_intervals(rows):
     gains = [(row.low, row.high) if row.better == "more" else (-row.high, -row.low) for row in rows]
     least, most = 100 * min(low for low, _ in gains), 100 * max(high for _, high in gains)
     said = paired_changes.assess_gain(rows)
@@ -72,7 +72,7 @@ def test_what_is_said_of_a_gain_holds_for_all_that_the_ranges_leave(rows):
 
 @settings(max_examples=150)
 @given(st.tuples(SHARES, SHARES).map(sorted), st.tuples(st.floats(0, 1e7), st.floats(1e-6, 1e7)).map(sorted))
-def test_a_range_as_it_is_written_holds_the_range(change, value):
+def test_formatted_interval_contains_the_exact_interval(change, value):
     low, high = numbers(formatting.change_interval(*change))
     assert low - 1e-6 <= 100 * change[0] <= 100 * change[1] <= high + 1e-6
     *lower, upper = numbers(formatting.value_interval(*value))
@@ -80,7 +80,7 @@ def test_a_range_as_it_is_written_holds_the_range(change, value):
     assert value[1] <= upper * (1 + 1e-6)
 
 
-def test_a_gain_that_is_not_there_is_claimed_in_few_runs_and_its_bound_holds():
+def test_false_gains_and_wrong_upper_bounds_occur_in_at_most_5_percent_of_runs():
     """12 rounds with a skewed noise of 10 %, on a machine whose speed changes by half."""
     rng, claimed, bounded, held = np.random.default_rng(1), 0, 0, 0
     for _ in range(400):
@@ -97,10 +97,10 @@ def test_a_gain_that_is_not_there_is_claimed_in_few_runs_and_its_bound_holds():
 
 
 @given(st.lists(st.tuples(st.floats(1, 1e5), st.floats(1, 1e5)), max_size=8))
-def test_the_two_sides_of_a_row_agree_with_its_change(rounds):
+def test_paired_row_values_agree_with_their_relative_change(rounds):
     row = paired_changes.paired_row("a", "m", "more", [a for a, _ in rounds], [b for _, b in rounds])
     if len(rounds) < 3:
-        assert (row.change, row.low, paired_changes.assess_gain([row]).says) == (None, None, "Cannot tell.")
+        assert (row.change, row.low, paired_changes.assess_gain([row]).says) == (None, None, "Inconclusive.")
     elif row.change is not None:
         assert row.value / row.before == pytest.approx(1 + row.change)
 
@@ -120,11 +120,11 @@ def test_the_two_sides_of_a_row_agree_with_its_change(rounds):
         (formatting.change_interval(-0.057, 0.109), "−6 … +11"),
     ],
 )
-def test_figures_have_two_or_three_digits(said, expected):
+def test_figures_are_rounded_to_a_few_significant_digits(said, expected):
     assert said == expected
 
 
-def test_what_users_named_stays_text():
+def test_user_supplied_names_are_html_escaped():
     name = '<script>"mine"</script>'
     row = KeyFigure(label=name, measure=name, before=1.0, value=2.0, change=1.0, low=0.5, high=1.5, better="more")
     asked = FollowUp(question=name, answer=f"`{name}`", section=name, command=name)
@@ -148,24 +148,24 @@ def test_what_users_named_stays_text():
         assert '"mine"' not in page
 
 
-def test_two_arms_that_share_no_round_are_not_one_arm(make_run):
+def test_arms_without_a_common_round_are_not_compared(make_run):
     run = make_run(rounds=2, workloads=("get-user",))
     run.update(blocks=[b for b in run.blocks_of(LoadBlock) if (b.arm == "primary-only") == (b.round == 0)])
     assert re.search("Nothing.*No round", run.answer.heading)
 
 
-def test_a_loss_with_one_load_is_not_hidden_by_another_that_shows_nothing(make_run):
+def test_loss_in_one_workload_is_reported_when_another_is_unchanged(make_run):
     answer = make_run(rates={("get-user", "replicas-round-robin"): 600}).answer
     assert re.search("40 % fewer.*get-user", answer.says)
-    assert "search-users: no gain" in answer.adds
+    assert "search-users: no significant gain" in answer.adds
 
 
-def test_the_limit_of_throughput_is_not_given_as_the_cause_of_a_latency(make_run):
+def test_open_loop_follow_up_attributes_the_throughput_limit_to_the_primary_alone(make_run):
     answer = make_run(workloads=("get-user",), offered_per_s=1000.0).answer
     assert re.search("limited.*primary alone", answer.next[1].question)
 
 
-def test_a_failover_names_the_lost_rows_and_its_phases_add_up_to_the_outage():
+def test_failover_summary_counts_lost_rows_and_phases_sum_to_the_outage():
     run = labkit.open_run("3c6e03")
     assert re.search("7,448.*lost.*87 ms", run.answer.heading)
     plot, phases = catalogue.get_experiment("failover").answers.picture(run).charts
@@ -175,7 +175,7 @@ def test_a_failover_names_the_lost_rows_and_its_phases_add_up_to_the_outage():
     assert ((lost - kept)[lost > 0] * step).sum() == pytest.approx(7448)
 
 
-def test_a_manager_whose_rule_would_refuse_is_named(tmp_path):
+def test_summary_names_a_manager_that_would_refuse_to_promote(tmp_path):
     run = read_run(Path(shutil.copytree(labkit.open_run("422c93").path, tmp_path / "failover" / "copy")))
     (trial,) = run.blocks_of(TrialBlock)
     assert "refuse" not in str(labkit.verdicts(run))
@@ -183,16 +183,16 @@ def test_a_manager_whose_rule_would_refuse_is_named(tmp_path):
     assert "repmgr would refuse" in str(labkit.verdicts(read_run(run.path)))
 
 
-def test_a_loss_is_blamed_neither_on_a_mode_that_was_not_in_force_nor_on_a_replica_that_was_not_promoted():
+def test_loss_is_not_blamed_on_an_inactive_sync_mode_or_an_unpromoted_replica():
     run = read_run(labkit.open_run("3c6e03").path)
-    assert "replicas off" in run.answer.next[0].answer
+    assert "disconnects the replicas" in run.answer.next[0].answer
     run.record.blocks = [run.blocks[0].changed(mode="ANY 1", level="local", fault="kill-one-behind", rejoined=None)]
     assert run.answer.short.startswith("ANY 1/local: 7,448 rows lost")
     assert "No commit waited" in run.answer.next[0].answer
     assert "None ran" not in str(labkit.verdicts(run))
 
 
-def test_the_time_that_a_reader_took_is_the_first_doubt_whatever_other_programs_did(tmp_path):
+def test_manual_failover_warning_precedes_the_shared_cpu_warning(tmp_path):
     run = read_run(Path(shutil.copytree(labkit.open_run("422c93").path, tmp_path / "failover" / "copy")))
     disturbed = [block.changed(host_cpu=a_host_cpu(others=0.9, idle=0.0)) for block in run.blocks]
     run.update(blocks=disturbed)

@@ -1,4 +1,4 @@
-"""Arrivals are pure: these properties hold for every schedule."""
+"""Properties of arrival schedules and of their split into shards."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def test_a_schedule_ends_at_its_last_value(start: float, stages: list[tuple[floa
     assert Schedule(start, stages).at(sum(seconds for _, seconds in stages) + 1) == last
 
 
-def test_a_ramp_is_linear_and_a_stage_of_no_time_is_a_step() -> None:
+def test_ramp_is_linear_and_zero_length_stage_is_a_step() -> None:
     schedule = Schedule(0, [(100, 10), (50, 0), (50, 5)])
     assert [schedule.at(t) for t in (0, 5, 9.5, 10, 12)] == [0, 50, 95, 50, 50]
 
 
-def test_all_that_is_wrong_with_the_stages_is_said_at_once() -> None:
+def test_all_invalid_stages_are_reported_together() -> None:
     with pytest.raises(BadInput) as caught:
         Schedule(1, [(10, -1), (-5, 3)])
     assert len(caught.value.problems) == 2
@@ -53,7 +53,7 @@ def test_arrivals_ascend_and_keep_the_rate(rate: float, kind: str, seed: int) ->
     assert abs(times[-1] * rate / n - 1) < (1e-9 if kind == "constant" else 5 / n**0.5)
 
 
-def test_a_ramp_of_the_rate_gives_the_area_under_it() -> None:
+def test_rate_ramp_produces_as_many_arrivals_as_its_integral() -> None:
     arrivals = OpenLoop(0, "constant", stages=((100, 10), (0, 10)))
     times = list(arrivals.arrival_times(np.random.default_rng(0)))
     assert len(times) == 1000  # two triangles of 10 s by 100/s
@@ -69,24 +69,26 @@ shards = st.integers(1, 9)
 
 
 @given(start=values, stages=stages, begin=st.floats(0, 100), length=st.floats(0.1, 100))
-def test_the_mean_of_a_schedule_is_what_many_readings_give(
+def test_schedule_mean_matches_numerical_integration(
     start: float, stages: list[tuple[float, float]], begin: float, length: float
 ) -> None:
     schedule = Schedule(start, stages)
     n = 2000
     readings = [schedule.at(begin + length * (i + 0.5) / n) for i in range(n)]
-    # A reading next to a step may stand on its other side.
+    # A sample next to a step may fall on the wrong side of it.
     assert schedule.mean(begin, begin + length) == pytest.approx(np.mean(readings), abs=1000 * 6 / n + 1)
 
 
 @given(rate=st.floats(0.1, 1e6), begin=st.floats(0, 100), length=st.floats(1e-3, 1000))
-def test_the_mean_of_a_rate_that_stays_is_that_rate_to_the_last_digit(rate: float, begin: float, length: float) -> None:
-    """Trials of one rate are found again by it."""
+def test_mean_of_a_constant_rate_is_exact(rate: float, begin: float, length: float) -> None:
+    """Trials are grouped by this value, so it must have no rounding error."""
     assert Schedule(rate).mean(begin, begin + length) == rate
 
 
 @given(users=counts, stages=st.lists(st.tuples(counts, st.floats(0, 9)), max_size=4), n=shards)
-def test_no_user_is_lost_between_shards(users: int, stages: list[tuple[float, float]], n: int) -> None:
+def test_closed_loop_users_are_split_evenly_between_shards(
+    users: int, stages: list[tuple[float, float]], n: int
+) -> None:
     parts = ClosedLoop(users, 0.5, tuple(stages)).split(n)
     assert sum(part.users for part in parts) == users
     assert max(part.users for part in parts) - min(part.users for part in parts) <= 1
@@ -96,7 +98,7 @@ def test_no_user_is_lost_between_shards(users: int, stages: list[tuple[float, fl
 
 
 @given(counts=st.lists(st.integers(0, 50), min_size=1, max_size=5), n=shards)
-def test_connections_of_shards_are_those_of_the_load_and_even(counts: list[int], n: int) -> None:
+def test_connections_are_split_evenly_between_shards(counts: list[int], n: int) -> None:
     targets = tuple(Target(f"pg{i}", "", count) for i, count in enumerate(counts))
     spec = LoadSpec(GetUser(DatasetSpec(100)), targets, ClosedLoop(100), 1, 0, 1, 0, Path("part.parquet"))
     parts = spec.split(n)
@@ -109,7 +111,7 @@ def test_connections_of_shards_are_those_of_the_load_and_even(counts: list[int],
 
 
 @given(total=counts, n=shards)
-def test_what_remains_goes_to_the_first(total: int, n: int) -> None:
+def test_even_share_gives_the_remainder_to_the_first_shards(total: int, n: int) -> None:
     shares = [even_share(total, i, n) for i in range(n)]
     assert sum(shares) == total
     assert sorted(shares, reverse=True) == shares
@@ -117,7 +119,7 @@ def test_what_remains_goes_to_the_first(total: int, n: int) -> None:
 
 
 @given(rate=st.floats(1, 1000), n=shards, again=shards)
-def test_constant_arrivals_of_shards_are_those_of_the_whole(rate: float, n: int, again: int) -> None:
+def test_merged_constant_arrivals_of_shards_equal_the_unsharded_arrivals(rate: float, n: int, again: int) -> None:
     parts = [small for part in OpenLoop(rate, "constant").split(n) for small in part.split(again)]
     rng = np.random.default_rng(0)
     joined = sorted(t for part in parts for t in itertools.islice(part.arrival_times(rng), 20))
@@ -127,7 +129,7 @@ def test_constant_arrivals_of_shards_are_those_of_the_whole(rate: float, n: int,
 
 
 @given(start=st.floats(0, 50), stages=st.lists(st.tuples(st.floats(0, 50), st.floats(0, 5)), max_size=4))
-def test_as_many_arrivals_as_the_area_under_the_rate(start: float, stages: list[tuple[float, float]]) -> None:
+def test_arrival_count_matches_the_integral_of_any_schedule(start: float, stages: list[tuple[float, float]]) -> None:
     arrivals = OpenLoop(start, "constant", stages=(*stages, (0, 0)))
     end = sum(seconds for _, seconds in stages)
     area = arrivals.schedule().mean(0, end) * end if end else 0

@@ -1,4 +1,4 @@
-"""The audit finds what was planted, whatever else is there: properties, and the cases that must not pass."""
+"""The write audit finds every injected defect, and gives no verdict on insufficient evidence."""
 
 from __future__ import annotations
 
@@ -35,9 +35,11 @@ def _ledger(outcomes: list[str], rows: int = 1) -> pd.DataFrame:
     )
 
 
-@settings(deadline=None)  # pandas takes its time on first use
+@settings(deadline=None)  # pandas is slow on first use
 @given(st.lists(OUTCOMES, max_size=60), st.data())
-def test_planted_deletions_duplicates_and_inventions_are_all_found(outcomes: list[str], data: st.DataObject) -> None:
+def test_audit_finds_all_injected_deletions_duplicates_and_unexpected_rows(
+    outcomes: list[str], data: st.DataObject
+) -> None:
     writes = _ledger(outcomes)
     acknowledged = [i for i, outcome in enumerate(outcomes) if outcome == "ok"]
     uncertain = [i for i, outcome in enumerate(outcomes) if outcome in ("unknown", "ok-with-warning")]
@@ -60,7 +62,7 @@ def test_planted_deletions_duplicates_and_inventions_are_all_found(outcomes: lis
 
 
 @given(st.lists(OUTCOMES, max_size=20), st.integers(1, 5))
-def test_every_row_of_a_transaction_counts(outcomes: list[str], rows: int) -> None:
+def test_audit_counts_every_row_of_a_transaction(outcomes: list[str], rows: int) -> None:
     writes = _ledger(outcomes, rows)
     everything = keys(range(len(outcomes) * rows))
     found = audit.audit_writes(writes, everything)
@@ -68,18 +70,18 @@ def test_every_row_of_a_transaction_counts(outcomes: list[str], rows: int) -> No
     assert len(found.contradicted) == outcomes.count("fail") * rows
 
 
-def test_a_promotion_that_failed_is_unknown_and_not_zero_lost() -> None:
+def test_failed_promotion_gives_an_unknown_verdict_instead_of_zero_lost_rows() -> None:
     found = audit.audit_writes(_ledger(["ok"] * 5), None)
     assert found.verdict == "unknown"
     assert re.search("nothing.* 5 acknowledged", found.reason)
     assert set(found.counts.values()) == {None}
 
 
-def test_an_empty_table_lost_everything() -> None:
+def test_empty_table_means_all_acknowledged_rows_are_lost() -> None:
     assert len(audit.audit_writes(_ledger(["ok"] * 5), keys([])).lost) == 5
 
 
-def test_nothing_acknowledged_shows_nothing() -> None:
+def test_verdict_is_unknown_without_acknowledged_writes() -> None:
     assert audit.audit_writes(_ledger(["unknown"] * 3), keys([])).verdict == "unknown"
 
 
@@ -89,7 +91,7 @@ def test_rows_read_before_the_last_acknowledgement_give_no_verdict() -> None:
     assert re.search("^2 rows.* after", found.reason)
 
 
-def test_a_ledger_whose_lab_was_killed_is_read_as_unknown_where_it_ends(tmp_path: Path) -> None:
+def test_truncated_ledger_marks_in_flight_writes_as_unknown(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("failover", {})
     book = ledger.Ledger(run.path / "ledger" / "block-00000.ledger", ["pg1", "pg2"], epoch_ns=0)
     for key in range(3):

@@ -7,7 +7,7 @@ from labkit.loadgen.routing.balancers.spec import READ, BalancerConfig, Frontend
 
 
 @pytest.mark.parametrize(("version", "setting"), [("4.3.5", "socket_dir"), ("4.6.1", "unix_socket_directories")])
-def test_pgpool_is_told_where_its_socket_goes_in_the_words_of_its_version(tmp_path, version, setting):
+def test_pgpool_socket_setting_name_matches_the_pgpool_version(tmp_path, version, setting):
     login = {"dbname": "labkit", "user": "somebody"}
     node = Upstream(
         name="pg1", host="h", port=1, private_host="h", application_name="pg1", is_replica=False, app=login, admin=login

@@ -1,4 +1,4 @@
-"""The benchmarks, without a server: what others can read of them while they run."""
+"""Benchmark scripts, without a server: passwords stay off command lines, and the docs match the scripts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ echo "tps = 10.0"
 """
 
 
-def test_a_contender_reads_its_job_from_its_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_benchmark_client_receives_credentials_on_stdin_not_in_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: dict[str, Any] = {}
 
     def run(words: list[str], **options: Any) -> subprocess.CompletedProcess[str]:
@@ -39,7 +39,7 @@ def test_a_contender_reads_its_job_from_its_standard_input(monkeypatch: pytest.M
     assert json.loads(seen["input"]) == asdict(JOB)
 
 
-def test_pgbench_takes_the_server_from_its_environment(tmp_path: Path) -> None:
+def test_pgbench_receives_credentials_in_the_environment_not_in_arguments(tmp_path: Path) -> None:
     program, seen = tmp_path / "pgbench", tmp_path / "seen"
     program.write_text(PGBENCH.format(seen=seen))
     program.chmod(0o755)
@@ -50,16 +50,16 @@ def test_pgbench_takes_the_server_from_its_environment(tmp_path: Path) -> None:
     assert {"PGPASSWORD=hunter2", "PGHOST=h", "PGPORT=5", "PGUSER=u", "PGDATABASE=d"} <= set(environment)
 
 
-def test_the_manual_and_the_evidence_have_the_same_commands() -> None:
+def test_documented_commands_match_the_evidence_steps() -> None:
     pages = "\n".join(page.read_text(encoding="utf-8") for page in (paths.home() / "docs").glob("*.md"))
-    said = pages.replace('"', "")  # that a shell needs around ANY 1
+    said = pages.replace('"', "")  # the docs quote ANY 1 for the shell
     known = {" ".join(step.words) for step in evidence.STEPS}
     assert [words for words in known if not re.search(re.escape(words) + "[\n`]", said)] == []
     results = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8").replace('"', "")
     assert {f"run {words}" for words in re.findall("labkit run ([^`\n]+)", results)} <= known
 
 
-def test_every_picture_of_the_manual_can_be_drawn_again() -> None:
+def test_every_docs_image_has_a_generator() -> None:
     drawn = {name for of_experiment in figures.FIGURES.values() for name in of_experiment}
     photographed = {Path(step.options.split()[-1]).stem for step in evidence.STEPS if "--screenshot" in step.options}
     assert {*drawn, *photographed, figures.REPORT, scan_tables.PICTURE} == {
@@ -67,9 +67,7 @@ def test_every_picture_of_the_manual_can_be_drawn_again() -> None:
     }
 
 
-def test_a_step_of_the_evidence_that_fails_keeps_no_other_from_being_done(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_evidence_step_does_not_stop_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     steps = [evidence.Step("lost", 1, module="no_such_module"), evidence.Step("found", 1, module="this")]
     monkeypatch.setattr(evidence, "STEPS", steps)

@@ -1,4 +1,4 @@
-"""What limited a run is what a change has shown, never how busy something was."""
+"""A bottleneck is identified by an intervention that raises throughput, never by utilization alone."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from labkit.results.schema import LoadBlock
 from labkit.results.store import Run, read_run
 
 BOTH = ("get-user", "search-users")
-USED_UP = a_host_cpu(servers={"pg1": 1.3}, generator=0.6, lab=0.03, others=0.02, idle=0.05)
+SATURATED = a_host_cpu(servers={"pg1": 1.3}, generator=0.6, lab=0.03, others=0.02, idle=0.05)
 # Get-user, 1,000 users, 32 connections, servers and generator on two cores: twice the connections cost 28 %.
 CROWDED = {"connections doubled": 0.72, "users halved": 1.0, "one load generator more": 0.93}
 
@@ -30,16 +30,16 @@ def make_run(make_run: MakeRun) -> MakeRun:
     return functools.partial(make_run, workloads=("get-user",))
 
 
-def on_the_primary(run: Run) -> tuple[str, str]:
-    """The verdict on get-user, and how it is known."""
+def primary_bottleneck(run: Run) -> tuple[str, str]:
+    """Return the bottleneck of get-user on the primary alone, and the reason for it."""
     row = bottleneck(run).iloc[0]
     assert (row["workload"], row["arm"]) == ("get-user", "primary-only")
     return row["limit"], row["reason"]
 
 
-def test_waiting_for_a_connection_is_no_verdict_where_more_of_them_cost_throughput(make_run: MakeRun) -> None:
-    run = make_run(workloads=BOTH, host_cpu=USED_UP, changes=CROWDED, pool_busy_fraction=1.0, wait_share=0.97)
-    limit, reason = on_the_primary(run)
+def test_busy_pool_is_not_the_bottleneck_when_more_connections_lower_throughput(make_run: MakeRun) -> None:
+    run = make_run(workloads=BOTH, host_cpu=SATURATED, changes=CROWDED, pool_busy_fraction=1.0, wait_share=0.97)
+    limit, reason = primary_bottleneck(run)
     assert limit == "host"
     assert "1.95 of 2 cores (servers 1.30, load generator 0.60, lab 0.03, other programs 0.02) were busy" in reason
     assert re.search("nothing.*10 %.*connections −2", reason)
@@ -60,8 +60,8 @@ def test_waiting_for_a_connection_is_no_verdict_where_more_of_them_cost_throughp
         ("CPU limit doubled", "servers"),
     ],
 )
-def test_the_limit_is_what_raised_throughput_however_busy_the_rest(make_run: MakeRun, change: str, limit: str) -> None:
-    found, reason = on_the_primary(make_run(host_cpu=USED_UP, changes={**CROWDED, change: 1.4}))
+def test_bottleneck_is_the_resource_whose_change_raised_throughput(make_run: MakeRun, change: str, limit: str) -> None:
+    found, reason = primary_bottleneck(make_run(host_cpu=SATURATED, changes={**CROWDED, change: 1.4}))
     assert found == limit
     changed = {"pool": "connections", "users": "users", "servers": "CPU limit", "client": "generator"}
     assert changed[limit] in reason.partition("(")[0]
@@ -69,34 +69,34 @@ def test_the_limit_is_what_raised_throughput_however_busy_the_rest(make_run: Mak
     assert "4 short rounds) raised throughput, with 1.95 of 2 cores (servers 1.30, " in reason
 
 
-def test_of_several_changes_that_help_the_surest_names_the_limit(make_run: MakeRun) -> None:
-    limit, reason = on_the_primary(make_run(changes={"users halved": 1.2, "connections doubled": 1.6}))
+def test_most_certain_of_several_gains_determines_the_bottleneck(make_run: MakeRun) -> None:
+    limit, reason = primary_bottleneck(make_run(changes={"users halved": 1.2, "connections doubled": 1.6}))
     assert limit == "pool"
-    assert reason.index("twice the connections") < reason.index("half the users"), "and the others are told"
+    assert reason.index("twice the connections") < reason.index("half the users"), "the other gains are listed too"
 
 
-def test_a_run_that_ended_before_its_short_rounds_gives_no_advice_about_them(make_run: MakeRun) -> None:
-    run = as_if_asked(make_run(host_cpu=USED_UP), "read-scaling", interventions_s=20.0)
+def test_bottleneck_is_unknown_if_the_run_ended_before_its_short_rounds(make_run: MakeRun) -> None:
+    run = as_if_asked(make_run(host_cpu=SATURATED), "read-scaling", interventions_s=20.0)
     run.mark("failed", "interrupted by SIGTERM")
-    limit, reason = on_the_primary(read_run(run.path))
+    limit, reason = primary_bottleneck(read_run(run.path))
     assert limit == "unknown"
     assert "did not reach" in reason
 
 
 @pytest.mark.parametrize("when", ["while it was measured", "in the short rounds afterwards"])
-def test_on_a_machine_that_others_used_nothing_is_told(make_run: MakeRun, when: str) -> None:
-    run = make_run(host_cpu=USED_UP, changes={"connections doubled": 1.5})
+def test_bottleneck_is_unknown_when_other_programs_used_the_cpu(make_run: MakeRun, when: str) -> None:
+    run = make_run(host_cpu=SATURATED, changes={"connections doubled": 1.5})
     shared = a_host_cpu(others=0.98, idle=0.02)
     short = when == "in the short rounds afterwards"
     run.update(blocks=[b.changed(host_cpu=shared) if bool(b.intervention) is short else b for b in run.blocks])
-    limit, reason = on_the_primary(run)
+    limit, reason = primary_bottleneck(run)
     assert limit == "unknown"
     assert reason == f"other programs used 0.98 of 2 cores {when}"
 
 
-def test_without_short_rounds_there_is_no_verdict(make_run: MakeRun) -> None:
+def test_bottleneck_is_unknown_without_short_rounds(make_run: MakeRun) -> None:
     run = make_run(
-        workloads=BOTH, host_cpu=USED_UP, wait_share=0.97, pool_busy_fraction=1.0, generator_cpu_percent=99.0
+        workloads=BOTH, host_cpu=SATURATED, wait_share=0.97, pool_busy_fraction=1.0, generator_cpu_percent=99.0
     )
     assert set(bottleneck(run)["limit"]) == {"unknown"}
     assert interventions(run).empty
@@ -104,33 +104,34 @@ def test_without_short_rounds_there_is_no_verdict(make_run: MakeRun) -> None:
 
 
 # In four rounds: +11 % and +7 % with intervals from below zero to far above 10 %.
-SCATTERED: dict[str, tuple[float, ...]] = {
+NOISY: dict[str, tuple[float, ...]] = {
     "connections doubled": (0.98, 1.25, 1.05, 1.18),
     "users halved": (1.15, 0.96, 1.14, 1.05),
 }
 
 
-def test_what_could_not_be_shown_to_help_is_not_said_not_to_help(make_run: MakeRun) -> None:
+def test_inconclusive_interventions_leave_the_bottleneck_unknown(make_run: MakeRun) -> None:
     """Absence of evidence: an interval that reaches from a loss to a gain shows neither, however busy the machine."""
-    run = make_run(host_cpu=USED_UP, changes=SCATTERED)
+    run = make_run(host_cpu=SATURATED, changes=NOISY)
     tried = interventions(run)
     assert (tried["low"] < 0).all()
     assert (tried["high"] > 0.1).any()
-    limit, reason = on_the_primary(run)
+    limit, reason = primary_bottleneck(run)
     assert limit == "unknown"
     assert reason.startswith("1.95 of 2 cores (")
     said = (
-        "were busy, and nothing that was tried could be shown to raise throughput, nor that it gains less than 10 %: "
+        "were busy, and nothing that was tried raised throughput significantly, "
+        "but a gain of 10 % cannot be ruled out: "
     )
     assert said + "twice the connections +1" in reason
-    limit, reason = on_the_primary(make_run(host_cpu=a_host_cpu(), changes=SCATTERED))
+    limit, reason = primary_bottleneck(make_run(host_cpu=a_host_cpu(), changes=NOISY))
     assert limit == "unknown"
     assert reason.startswith("only 1.50 of 2 cores")
 
 
-def test_a_change_that_was_not_measured_in_every_round_costs_the_others_nothing(make_run: MakeRun) -> None:
+def test_missing_rounds_of_one_intervention_do_not_affect_the_others(make_run: MakeRun) -> None:
     """A busy machine may not start one more load generator in time."""
-    whole = make_run(host_cpu=USED_UP, changes={**CROWDED, "connections doubled": 1.4})
+    whole = make_run(host_cpu=SATURATED, changes={**CROWDED, "connections doubled": 1.4})
     last, before = "one load generator more", interventions(whole).set_index("intervention")
 
     def without(*rounds: int, change: str = last) -> Run:
@@ -146,14 +147,14 @@ def test_a_change_that_was_not_measured_in_every_round_costs_the_others_nothing(
     assert found["low"].notna().all()
     run = without(2)
     assert interventions(run).set_index("intervention")["low"].isna().to_dict()[last]
-    assert on_the_primary(run)[0] == "pool", "what was shown is shown"
+    assert primary_bottleneck(run)[0] == "pool", "a significant gain still counts"
     run = without(0, 1, 2, 3, change="connections doubled")
-    limit, reason = on_the_primary(run)
+    limit, reason = primary_bottleneck(run)
     assert limit == "unknown"
     assert "too few" in reason
-    assert last in reason
+    assert "one more load generator" in reason
     run = without(0, 1, 2, 3, change="nothing")
-    assert on_the_primary(run)[0] == "unknown"
+    assert primary_bottleneck(run)[0] == "unknown"
     assert interventions(run).empty
 
 
@@ -161,85 +162,89 @@ MORE = ("primary-only", "primary-only-more-connections")
 
 
 def with_more_connections(make_run: MakeRun, times: float, **facts: Any) -> Run:
-    """A run with an arm that differs in its connections alone: 8 instead of 4, and answers so many times as much."""
-    facts = {"arms": MORE, "rounds": 4, "host_cpu": USED_UP, "changes": SCATTERED} | facts
+    """Build a run whose second arm has 8 connections instead of 4, and `times` times the throughput."""
+    facts = {"arms": MORE, "rounds": 4, "host_cpu": SATURATED, "changes": NOISY} | facts
     return make_run(rates={("get-user", MORE[1]): 1000.0 * times}, **facts)
 
 
-def test_an_arm_with_more_connections_is_heard_as_the_comparison_of_arms_is(make_run: MakeRun) -> None:
-    """The short rounds alone show nothing (SCATTERED), while the head says that more connections answered more."""
+def test_gain_of_the_more_connections_arm_identifies_a_pool_bottleneck(make_run: MakeRun) -> None:
+    """The short rounds are inconclusive (NOISY), but the measured rounds show a gain from more connections."""
     run = with_more_connections(make_run, 1.2)
     (more,) = compare.arms(run, ["requests_per_s"]).itertuples()
     said = percent_interval(more.relative_low, more.relative_high)
-    limit, reason = on_the_primary(run)
+    limit, reason = primary_bottleneck(run)
     assert limit == "pool"
     assert reason.startswith("8 connections instead of 4 (+")
     assert f"95 % interval {said}, 4 measured rounds) raised throughput, with 1.95 of 2 cores" in reason
     assert bottleneck(run)["limit"].tolist() == ["pool", "unknown"], "nothing was tried on the arm that has them"
     row = tables.bottleneck(run).loc[("get-user", arm_label(MORE[0]))]
     assert row["more connections, in the measured rounds"].startswith("4 → 8: +")
-    assert row["connections doubled"].startswith("+1"), "the short rounds stay in sight"
-    assert on_the_primary(with_more_connections(make_run, 1.2, changes={}))[0] == "pool", "without short rounds too"
+    assert row["connections doubled"].startswith("+1"), "the short rounds are still shown"
+    assert primary_bottleneck(with_more_connections(make_run, 1.2, changes={}))[0] == "pool", "without short rounds too"
 
 
-def test_an_arm_whose_connections_cost_throughput_speaks_for_the_short_rounds(make_run: MakeRun) -> None:
+def test_loss_of_the_more_connections_arm_overrides_the_short_rounds(make_run: MakeRun) -> None:
     cost = {**CROWDED, "connections doubled": 1.4}
-    assert on_the_primary(make_run(host_cpu=USED_UP, changes=cost))[0] == "pool", "which those alone would name"
-    limit, reason = on_the_primary(with_more_connections(make_run, 0.72, changes=cost))
+    assert primary_bottleneck(make_run(host_cpu=SATURATED, changes=cost))[0] == "pool", (
+        "the verdict of the short rounds alone"
+    )
+    limit, reason = primary_bottleneck(with_more_connections(make_run, 0.72, changes=cost))
     assert limit == "host"
     assert re.search("nothing.*10 %.*8 connections.*4 −2", reason)
     assert ", 4 measured rounds), half the users" in reason
     assert "twice the connections" not in reason
-    limit, reason = on_the_primary(with_more_connections(make_run, 0.72, changes={}))
+    limit, reason = primary_bottleneck(with_more_connections(make_run, 0.72, changes={}))
     assert limit == "unknown"
     assert re.search("nothing but connections.*interventions_s", reason)
-    # Two rounds give no interval: then the short rounds are heard.
-    limit, reason = on_the_primary(with_more_connections(make_run, 1.2, rounds=2, changes=CROWDED))
+    # Two rounds give no interval: the short rounds decide.
+    limit, reason = primary_bottleneck(with_more_connections(make_run, 1.2, rounds=2, changes=CROWDED))
     assert limit == "host"
     assert "twice the connections" in reason
 
 
-def test_nothing_is_told_from_more_connections_on_a_machine_that_others_used(make_run: MakeRun) -> None:
+def test_bottleneck_is_unknown_when_the_more_connections_arm_was_disturbed(make_run: MakeRun) -> None:
     run = with_more_connections(make_run, 1.5)
     shared = a_host_cpu(others=0.98, idle=0.02)
     run.update(blocks=[b.changed(host_cpu=shared) if b.arm == MORE[1] else b for b in run.blocks])
     said = "other programs used 0.98 of 2 cores while more connections were measured"
-    assert on_the_primary(run) == ("unknown", said)
+    assert primary_bottleneck(run) == ("unknown", said)
 
 
-def test_a_rate_that_was_answered_is_its_own_limit(make_run: MakeRun) -> None:
-    limit, reason = on_the_primary(make_run(offered_per_s=1000.0, host_cpu=a_host_cpu()))
+def test_offered_rate_is_the_limit_only_when_fully_served(make_run: MakeRun) -> None:
+    limit, reason = primary_bottleneck(make_run(offered_per_s=1000.0, host_cpu=a_host_cpu()))
     assert limit == "offered"
     assert re.search(r"^1,000 requests/s.* (99\d|1,00\d) ", reason)
-    limit, _ = on_the_primary(make_run(offered_per_s=1500.0, host_cpu=a_host_cpu()))
-    assert limit == "unknown", "a third of it was not answered"
+    limit, _ = primary_bottleneck(make_run(offered_per_s=1500.0, host_cpu=a_host_cpu()))
+    assert limit == "unknown", "a third of the offered load was not served"
 
 
-def test_users_who_think_are_their_own_limit_unless_the_machine_is(make_run: MakeRun) -> None:
+def test_think_time_is_the_limit_unless_the_host_is_saturated(make_run: MakeRun) -> None:
     thinking: dict[str, Any] = {"vus": 50, "think_s": 0.048}  # 1,000/s of at most 1,042/s
-    limit, reason = on_the_primary(make_run(**thinking, host_cpu=a_host_cpu()))
+    limit, reason = primary_bottleneck(make_run(**thinking, host_cpu=a_host_cpu()))
     assert limit == "offered"
-    assert "users who think 0.048 s ask for 1,042 requests/s at most" in reason
-    assert on_the_primary(make_run(**thinking, host_cpu=USED_UP))[0] == "unknown"
-    assert on_the_primary(make_run(vus=50, think_s=0.03, host_cpu=a_host_cpu()))[0] == "unknown", "they wait as well"
+    assert "users who think 0.048 s can send at most 1,042 requests/s" in reason
+    assert primary_bottleneck(make_run(**thinking, host_cpu=SATURATED))[0] == "unknown"
+    assert primary_bottleneck(make_run(vus=50, think_s=0.03, host_cpu=a_host_cpu()))[0] == "unknown", (
+        "they wait as well"
+    )
 
 
-def test_requests_that_were_dropped_were_not_answered() -> None:
+def test_offered_load_is_not_the_limit_with_dropped_requests_or_without_think_time() -> None:
     met = a_load(vus=None, offered_per_s=100.0, measured=100, requests=100)
     assert offered_load.explain_load_limit([met]) is not None
     assert offered_load.explain_load_limit([met.changed(dropped=1)]) is None
     assert offered_load.explain_load_limit([a_load(vus=4.0)]) is None, (
-        "users who do not think ask as fast as they are answered"
+        "without think time, users send as fast as they are served"
     )
 
 
-def test_a_fifth_that_was_not_answered_is_no_chance_though_requests_are_few() -> None:
-    """200 requests/s for 1.3 s, 0.3 s of it warm-up: three blocks that answered 162/s, as a busy machine did."""
+def test_shortfall_of_20_percent_is_not_mistaken_for_poisson_noise() -> None:
+    """200 requests/s for 1.3 s, 0.3 s of it warm-up: three blocks that served 162/s, as a busy machine did."""
     facts = {"vus": None, "offered_per_s": 200.0, "arrival": "poisson", "requests": 260}
     facts |= {"warm_until_ns": 300_000_000, "to_ns": 1_300_000_000}
     assert offered_load.explain_load_limit([a_load(**facts, measured=162)] * 3) is None
     assert re.search(
         "^200 requests/s.* 195 ", str(offered_load.explain_load_limit([a_load(**facts, measured=195)] * 3))
     )
-    fewer = facts | {"requests": 230}  # by chance fewer came, and all of them were answered
+    fewer = facts | {"requests": 230}  # by chance fewer arrived, and all were served
     assert offered_load.explain_load_limit([a_load(**fewer, measured=176)] * 3) is not None

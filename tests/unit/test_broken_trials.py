@@ -1,4 +1,4 @@
-"""Trials whose cluster does not come up, or does not become whole again: what is tried, and what is waited for."""
+"""Retries, cleanup and waits in managed-failover trials whose cluster fails to start or to recover."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from labkit.results.store import Run, RunStore
 P = ManagedFailover.build({"manager": "labkit"})
 
 
-class Recreating:
-    """Counts how often a cluster was to be made; none ever is."""
+class FailingRecreate:
+    """Counts attempts to create a cluster, and fails each one."""
 
     def __init__(self) -> None:
         self.asked = 0
 
     def __call__(self, *_: object) -> NoReturn:
         self.asked += 1
-        raise WaitTimeout("timed out after 120 s waiting for cluster managed to be whole")
+        raise WaitTimeout("timed out after 120 s waiting for cluster managed to be healthy")
 
 
 @pytest.fixture
@@ -41,24 +41,24 @@ def a_lane() -> Lane:
 
 
 @pytest.mark.parametrize(("ended", "attempts"), [(False, 3), (True, 1)])
-def test_a_cluster_that_does_not_come_up_is_tried_again(run: Run, ended: bool, attempts: int) -> None:
-    lane, recreate = a_lane(), Recreating()
+def test_failed_cluster_setup_is_retried_unless_the_lane_has_ended(run: Run, ended: bool, attempts: int) -> None:
+    lane, recreate = a_lane(), FailingRecreate()
     lane.ended = ended
-    with pytest.raises(ClusterError, match="to be whole"):
+    with pytest.raises(ClusterError, match="to be healthy"):
         drive._run_trial(P, 0, P.cells[0], run, lane, recreate)
     assert recreate.asked == attempts
     assert len(run.events_of(events.TrialSetupFailed)) == attempts - 1
 
 
-def test_a_cluster_that_cannot_be_removed_yet_keeps_no_other_from_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is being made by a lane that has not noticed; what is raised is what went wrong first."""
+def test_failed_removal_of_one_cluster_does_not_stop_removal_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lane that has not noticed the failure may still be creating its cluster. The first error is raised."""
     removed: list[str] = []
     killed: list[object] = []
 
     class Provider:
         def down(self, name: str, *, purge: bool) -> None:
             assert purge
-            assert len(killed) == 2, "no writer holds a lane by now"
+            assert len(killed) == 2, "all writers are killed before the first removal"
             removed.append(name)
             raise WaitTimeout("timed out after 120 s waiting for another labkit")
 
@@ -74,7 +74,7 @@ def test_a_cluster_that_cannot_be_removed_yet_keeps_no_other_from_it(monkeypatch
     monkeypatch.setattr("labkit.clusters.providers.get_provider", lambda _: Provider())
     both = [Lane("one", made[0]), Lane("two", made[1])]
     with pytest.raises(ClusterError, match="it broke"):
-        drive.drive(both, work, TrialQueue([], 1))
+        drive.run_lanes(both, work, TrialQueue([], 1))
     assert removed == ["one", "two"]
     assert all(lane.ended for lane in both)
 
@@ -93,10 +93,10 @@ def a_program(*, runs: bool) -> Any:
         (True, True, False, False),
     ],
 )
-def test_nobody_is_waited_for_whom_nothing_could_start(
+def test_node_is_abandoned_when_down_with_no_agent_to_restart_it(
     agent: bool | None, watcher: bool, server: bool, abandoned: bool
 ) -> None:
-    """`agent`: whether that of the node runs; None: one program watches all nodes."""
+    """`agent` is whether the node's agent runs, or None if one program watches all nodes."""
     agents = {} if agent is None else {"pg1": a_program(runs=agent)}
     cluster: Any = SimpleNamespace(agents=agents, stores=[a_program(runs=watcher)])
     node: Any = SimpleNamespace(name="pg1", control=a_program(runs=server))

@@ -1,4 +1,4 @@
-"""Which replica is promoted: the table, the managers' rules, and when none is."""
+"""Choice of the replica to promote: the ranking, each manager's rule, and the reasons to refuse."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ASYNC = Replication("off")
 LSN = st.integers(1, 2**40)
 
 
-def test_the_highest_received_wins_although_another_has_replayed_more() -> None:
+def test_highest_received_lsn_wins_over_highest_replayed_lsn() -> None:
     decision = decide(
         [SurveyedReplica("pg2", received=100, replayed=90), SurveyedReplica("pg3", received=120, replayed=80)], ANY_1
     )
@@ -27,7 +27,7 @@ def test_the_highest_received_wins_although_another_has_replayed_more() -> None:
     assert decision.table()[0].behind_best_bytes == 20
 
 
-def test_a_newer_timeline_wins_over_more_bytes() -> None:
+def test_newer_timeline_wins_over_higher_lsn() -> None:
     decision = decide(
         [SurveyedReplica("pg2", received=100, timeline=2), SurveyedReplica("pg3", received=120, timeline=1)], ASYNC
     )
@@ -35,7 +35,7 @@ def test_a_newer_timeline_wins_over_more_bytes() -> None:
     assert decision.chosen.name == "pg2"
 
 
-def test_managers_may_choose_differently() -> None:
+def test_pg_auto_failover_prefers_priority_while_other_managers_prefer_lsn() -> None:
     """pg3 has the most WAL, pg2 the higher priority; pg_auto_failover fetches what pg2 lacks."""
     survivors = [SurveyedReplica("pg2", received=100, priority=200), SurveyedReplica("pg3", received=120)]
     assert decide(survivors, ANY_1).choices == {
@@ -62,14 +62,14 @@ def test_managers_may_choose_differently() -> None:
         ("FIRST 1", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], "pg2"),
     ],
 )
-def test_patronis_rule_is_what_patroni_does(
+def test_modelled_patroni_choice_matches_observed_patroni_behaviour(
     replication: str, survivors: list[SurveyedReplica], promoted: str | None
 ) -> None:
     """Seen on Patroni 4.1.5; the cases that tell rules apart are tried again in tests/cluster/test_patroni.py."""
     assert decide(survivors, Replication.parse(replication)).choices["Patroni"] == promoted
 
 
-def test_repmgr_takes_a_replica_that_has_not_streamed_since_its_restart_for_empty() -> None:
+def test_repmgr_ignores_wal_of_a_replica_that_has_not_streamed_since_restart() -> None:
     """pg3 has more WAL, all of it replayed. repmgr promotes pg2, and what only pg3 has is lost."""
     choices = decide(
         [SurveyedReplica("pg2", received=100, replayed=100), SurveyedReplica("pg3", replayed=120)], ASYNC
@@ -82,13 +82,13 @@ def test_repmgr_takes_a_replica_that_has_not_streamed_since_its_restart_for_empt
     ("answering", "chosen"),
     [([True], "pg0"), ([True, False], None), ([True, True, False], "pg0"), ([True, False, False], None)],
 )
-def test_repmgr_promotes_nobody_unless_most_replicas_answer(answering: list[bool], chosen: str | None) -> None:
+def test_repmgr_promotes_only_if_most_replicas_respond(answering: list[bool], chosen: str | None) -> None:
     survivors = [SurveyedReplica(f"pg{i}", answers=answers, received=100) for i, answers in enumerate(answering)]
     assert decide(survivors, ASYNC).choices["repmgr"] == chosen
 
 
-def test_pg_auto_failover_promotes_nobody_when_all_are_far_behind() -> None:
-    """How far the replica with the most WAL is behind decides, also if that may never be promoted itself."""
+def test_pg_auto_failover_refuses_when_all_replicas_lag_too_far() -> None:
+    """The lag of the most advanced replica decides, even if that replica has priority 0."""
     far = 17 * 2**20
 
     def choice(*survivors: SurveyedReplica) -> str | None:
@@ -99,10 +99,10 @@ def test_pg_auto_failover_promotes_nobody_when_all_are_far_behind() -> None:
     assert choice(SurveyedReplica("pg2", received=far), SurveyedReplica("pg3", received=2 * far, priority=0)) == "pg2"
 
 
-def test_a_quorum_that_cannot_be_proven_is_refused_and_says_why() -> None:
+def test_unprovable_quorum_is_refused_with_reason_and_remedy() -> None:
     decision = decide([SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], ANY_1)
     assert "quorum cannot" in decision.refusals[0]
-    assert "pg3 does not answer" in decision.refusals[0]
+    assert "pg3 does not respond" in decision.refusals[0]
     assert decision.remedies == (advice("start pg3"),)
     assert decision.choices["pg_auto_failover"] is None
 
@@ -112,7 +112,7 @@ def test_asynchronous_replication_has_no_quorum_to_prove() -> None:
     assert not decide(survivors, ASYNC, primary_lsn=100).refusals
 
 
-def test_an_unknown_position_is_not_a_lag_of_zero() -> None:
+def test_unknown_primary_lsn_is_refused_unless_a_quorum_proves_safety() -> None:
     survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=100)]
     (refusal,) = decide(survivors, ASYNC).refusals
     assert re.search("pg2.*not known", refusal)
@@ -125,7 +125,7 @@ def test_a_replica_too_far_behind_is_refused() -> None:
     assert "4,900 bytes" in decision.refusals[0]
 
 
-def test_a_paused_replica_that_has_more_is_a_reason_to_refuse() -> None:
+def test_promotion_is_refused_when_a_paused_replica_has_more_wal() -> None:
     survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=120, replay_paused=True)]
     decision = decide(survivors, ANY_1)
     assert decision.chosen is not None
@@ -146,7 +146,7 @@ def test_a_paused_replica_that_has_more_is_a_reason_to_refuse() -> None:
     ],
 )
 def test_without_an_eligible_replica_nothing_can_be_promoted(survivors: list[SurveyedReplica], helps: str) -> None:
-    """What helps is not a part of the reason: each place words it for itself."""
+    """The remedy is separate from the reason, so that each interface can format it."""
     decision = decide(survivors, ASYNC)
     assert decision.chosen is None
     assert decision.impossible
@@ -155,7 +155,7 @@ def test_without_an_eligible_replica_nothing_can_be_promoted(survivors: list[Sur
 
 
 @given(st.lists(LSN, min_size=1, max_size=6), st.integers(1, 6), st.data())
-def test_what_is_promoted_without_refusal_has_every_commit_that_the_quorum_promised(
+def test_replica_promoted_without_refusal_has_every_quorum_acknowledged_commit(
     received: list[int], k: int, data: st.DataObject
 ) -> None:
     """A commit is acknowledged when any k replicas have it; then some replicas are lost with the primary."""

@@ -121,7 +121,7 @@ def capture(log: str, *options: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", LOGS)
-def test_every_wrapper_gives_the_original_calls(name: str) -> None:
+def test_every_log_format_yields_the_original_calls(name: str) -> None:
     tally = Counter[str]()
     calls = list(join_calls(parse_entries(iter(LOGS[name]().splitlines(keepends=True)), tally), tally))
     assert sorted((call.sql.strip(), call.detail.strip()) for call in calls) == sorted(CALLS)
@@ -138,7 +138,7 @@ def times(found: dict[str, Any]) -> dict[str, float]:
     return {script["statement"][-1]: script["time_ms"] for script in found["scripts"]}
 
 
-def test_durations_go_to_the_statement_of_their_session() -> None:
+def test_durations_are_attributed_to_the_statement_of_the_same_session() -> None:
     found = capture(
         "[1] LOG:  duration: 50.0 ms\n"  # parse
         "[1] LOG:  execute s: SELECT $1 FROM a\n"
@@ -170,7 +170,7 @@ def test_without_session_ids_overlapping_statements_get_no_duration() -> None:
     "prefix", ["u@{} 10.0.0.1 ", "[u@{}] ", "u@x.org@{}/psql ", "h(1):u@{}:[7]:", 'database="{}" ', "dbname={};u=v "]
 )
 @pytest.mark.parametrize("spaces", [" ", "  "])
-def test_database_selects_only_its_own_statements(prefix: str, spaces: str) -> None:
+def test_database_option_filters_statements_by_log_line_prefix(prefix: str, spaces: str) -> None:
     sent = [(prefix.format("app"), "a"), (prefix.format("app2"), "b"), ("", "c")]
     log = "".join(f"{before}LOG:{spaces}statement: SELECT * FROM {table}\n" for before, table in sent)
     found = capture(log, "--database", "app")
@@ -193,14 +193,14 @@ def test_database_comes_from_the_connection_or_is_reported_as_unknown() -> None:
         ('{"line": "LOG:  statement: SELECT 1"}\n', "CloudNativePG"),
     ],
 )
-def test_a_refusal_names_the_cause(log: str, cause: str) -> None:
+def test_unsupported_log_format_is_refused_with_the_cause(log: str, cause: str) -> None:
     Path("log").write_text(log)
     done = invoke("capture", "log")
     assert (done.exit_code, cause in done.output) == (2, True)
 
 
 @pytest.mark.parametrize("depth", [30, 1500])
-def test_deeply_nested_sql_is_a_script_or_is_left_out(depth: int) -> None:
+def test_deeply_nested_sql_is_captured_or_skipped_without_crashing(depth: int) -> None:
     nested = [
         "(" * depth + "'x'" + ")" * depth,
         "'x'" + " || b" * depth,

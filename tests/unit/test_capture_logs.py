@@ -1,4 +1,4 @@
-"""labkit capture on logs as people have them, without a server."""
+"""labkit capture on realistic server logs, without a server."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ SAVED: dict[str, Callable[[str], bytes]] = {
 
 
 @pytest.mark.parametrize("saved", SAVED)
-def test_each_call_counts_once_however_the_log_was_saved(saved: str) -> None:
+def test_each_call_counts_once_in_any_encoding_or_compression(saved: str) -> None:
     Path("log").write_bytes(SAVED[saved](LOG))
     found = json.loads(invoke("capture", "log", "--json", "--encoding", "latin1").stdout)
     assert [each["calls"] for each in found["left_out"]] == [2, 1]
@@ -64,7 +64,7 @@ def test_each_call_counts_once_however_the_log_was_saved(saved: str) -> None:
     assert "b = E'Zürich'', $2 = ''\\u000aLOG:  statement: SELECT 1';" in mix.scripts[1].text
 
 
-def test_a_log_of_slow_calls_is_called_so_and_values_are_from_all_of_it() -> None:
+def test_slow_query_log_is_flagged_and_values_are_sampled_uniformly() -> None:
     lines = (f"{PREFIX}LOG:  duration: 250.0 ms  statement: SELECT a FROM t WHERE b = {n}\n" for n in range(2000))
     Path("log").write_text("".join(lines))
     assert "weights are those of slow calls" in invoke("capture", "log").output
@@ -73,7 +73,7 @@ def test_a_log_of_slow_calls_is_called_so_and_values_are_from_all_of_it() -> Non
     assert 35 < sum(int(value) < 1000 for value in values) < 65
 
 
-def test_all_problems_are_told_at_once_and_nothing_is_overwritten() -> None:
+def test_all_invalid_options_and_an_existing_output_folder_are_reported_together() -> None:
     Path("captured").mkdir()
     said = invoke("capture", "missing", "--most", "129", "--values", "0", "--seconds", "nan", "--encoding", "rot13")
     assert said.exit_code == 2
@@ -93,14 +93,14 @@ def test_all_problems_are_told_at_once_and_nothing_is_overwritten() -> None:
     ],
     ids=["empty", "binary", "German", "cut", "zstd", "no values"],
 )
-def test_a_log_of_no_use_is_refused_with_the_cause(content: bytes, cause: str) -> None:
+def test_unusable_log_is_refused_with_the_cause(content: bytes, cause: str) -> None:
     Path("log").write_bytes(content)
     said = invoke("capture", "log")
     assert (said.exit_code, cause in said.output, Path("captured").exists()) == (2, True, False)
 
 
 def scripts_of(log: str) -> tuple[str, str]:
-    """All that a capture of it writes, and what it prints."""
+    """Capture the log, and return the text of all scripts and the command's output."""
     Path("log").write_bytes(f"{PREFIX}LOG:  duration: 9.0 ms  statement: SELECT 1\n{log}".encode())
     said = invoke("capture", "log")
     assert said.exit_code == 0, said.output
@@ -111,7 +111,7 @@ SENT = f"{PREFIX}LOG:  statement: "
 NEVER_RAN = {
     "unknown prefix": f"db > {SENT}DELETE FROM t\ndb > \tWHERE a = '\ndb > \tLOG:  statement: DELETE FROM t --'\n",
     "lost syslog chunk": f"h postgres[7]: [5-1] {SENT}DELETE FROM t\nh postgres[7]: [5-3] #011AND a = 1\n",
-    "blanks for a tab": f"{SENT}DELETE FROM t\n    WHERE a = 1\n",
+    "spaces for a tab": f"{SENT}DELETE FROM t\n    WHERE a = 1\n",
     "end of the file": f"{SENT}DELETE FROM t",
     "escaped quote": f"{SENT}SELECT 'x\\'; DELETE FROM t; --'\n",
     "continued text": f"{SENT}SELECT E'a'\n\t'b\\'; DELETE FROM t; --'\n",
@@ -120,14 +120,14 @@ NEVER_RAN = {
 
 
 @pytest.mark.parametrize("case", NEVER_RAN)
-def test_no_script_is_made_of_a_piece_of_a_statement_or_of_a_value(case: str) -> None:
+def test_statement_fragments_and_literals_never_become_scripts(case: str) -> None:
     scripts, said = scripts_of(NEVER_RAN[case])
     assert "DELETE" not in scripts
     assert "Left out" in said
     assert "slow calls" in said  # although some have no duration
 
 
-def test_passwords_are_in_no_script() -> None:
+def test_passwords_are_redacted_from_scripts() -> None:
     sent = [
         "UPDATE users SET password = 'hunter2', name = 'kept' WHERE id = 1",
         """INSERT INTO users ("name", "passwordHash") VALUES ('kept', md5('hunter2'))""",
@@ -139,12 +139,12 @@ def test_passwords_are_in_no_script() -> None:
     assert (scripts.count("kept"), "hunter" in scripts, "'{0,0}'" in scripts) == (4, False, True)
 
 
-def test_different_tokens_stay_different_as_their_column_may_be_unique() -> None:
+def test_redacted_tokens_stay_distinct_for_unique_columns() -> None:
     scripts, _ = scripts_of("".join(f"{SENT}UPDATE users SET token = 'hunter{n}' WHERE id = {n}\n" for n in (7, 8)))
     assert all(sql in scripts for sql in ["'0' WHERE id = 7", "'1' WHERE id = 8"])
 
 
-def test_writes_in_disguise_are_marked_and_an_interval_keeps_its_type() -> None:
+def test_hidden_writes_are_marked_and_interval_parameters_keep_their_type() -> None:
     writes = ["WITH RECURSIVE r AS (SELECT 1 a) CYCLE a SET c USING p DELETE FROM t", "SELECT * FROM search(1, 2)"]
     read = f"{PREFIX}LOG:  execute a: SELECT now() - $1\n{PREFIX}DETAIL:  parameters: $1 = '3 days'\n"
     scripts, _ = scripts_of("".join(f"{SENT}{sql}\n" for sql in writes) + read)
@@ -152,15 +152,15 @@ def test_writes_in_disguise_are_marked_and_an_interval_keeps_its_type() -> None:
     assert "now() - '3 days'::interval;" in scripts
 
 
-def test_a_folder_that_lists_nothing_is_no_workload(tmp_path: Path) -> None:
+def test_workload_folder_with_an_empty_weights_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "weights.txt").write_text("\n")
-    with pytest.raises(BadInput, match="names no script"):
+    with pytest.raises(BadInput, match="lists no script"):
         read_script_mix(str(tmp_path))
 
 
 @settings(max_examples=200)
 @given(st.text("'\"\\:;$-/*\n aé1", max_size=12))
-def test_a_text_stays_one_constant_and_has_no_variable(text: str) -> None:
+def test_quoted_literal_round_trips_and_contains_no_pgbench_variable(text: str) -> None:
     constant = normalization.quote_literal(text)
     assert normalization.normalize_sql(f"SELECT {constant} -- it's") == [
         (f"SELECT {normalization.PLACEHOLDER}", (constant,))

@@ -1,4 +1,4 @@
-"""What is refused before anything starts."""
+"""Validation of cluster specs, ports and attach files before any server starts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from labkit.clusters.system.conf_files import escape_values
 from labkit.errors import BadInput, ClusterError
 
 
-def test_all_problems_are_in_one_message() -> None:
+def test_all_cluster_spec_problems_are_reported_together() -> None:
     spec = ClusterSpec("../up", 99, 80, {"port": "1", "work mem": "1MB", "work_mem": "1\nfsync=off"})
     with pytest.raises(BadInput) as error:
         checks.check_spec(spec)
@@ -36,20 +36,20 @@ def test_all_problems_are_in_one_message() -> None:
 
 
 @given(st.text(max_size=50))
-def test_a_name_that_passes_is_one_plain_folder(name: str) -> None:
+def test_valid_cluster_name_is_a_single_path_component(name: str) -> None:
     if not declarations.cluster_name_problems(name):
         assert Path(name).name == name
         assert not name.startswith((".", "-"))
 
 
 @given(st.text(alphabet=st.characters(exclude_characters="\n\r\0", exclude_categories=["Cs"])))
-def test_a_quoted_value_never_ends_its_quotes(value: str) -> None:
+def test_escaped_setting_value_cannot_close_its_quotes(value: str) -> None:
     inside = escape_values({"name": value})["name"]
     assert inside.replace("\\\\", "").replace("''", "").count("'") == 0
     assert inside.replace("''", "'").replace("\\\\", "\\") == value
 
 
-def test_a_taken_port_names_the_node_and_the_process() -> None:
+def test_port_in_use_error_names_the_node_and_the_process() -> None:
     with (
         taken_port() as port,
         pytest.raises(ClusterError, match=rf"pg2: port {port} .*process \d+.*labkit\.down\(.*purge=True\)"),
@@ -65,7 +65,7 @@ def test_free_ports_are_distinct_and_avoid_those_of_other_nodes() -> None:
     assert not set(ports) & set(taken)
 
 
-def test_a_port_is_free_again_while_connections_of_its_last_server_linger(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_with_only_time_wait_connections_counts_as_free(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         monkeypatch.setenv("LABKIT_PORTS", f"{port}-{port}")
@@ -77,7 +77,7 @@ def test_a_port_is_free_again_while_connections_of_its_last_server_linger(monkey
     assert local_ports.find_free_ports(1, 0, []) == [port]
 
 
-def test_free_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_ports_come_from_the_labkit_ports_range(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_PORTS", "20500-20599")
     assert set(local_ports.find_free_ports(8, 0, [])) <= set(range(20500, 20600))
     for wrong in ("20500", "20599-20500", "80-90", "some"):
@@ -86,7 +86,7 @@ def test_free_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.M
             local_ports.find_free_ports(1, 0, [])
 
 
-def test_a_server_that_is_named_twice_in_a_file_is_refused(tmp_path: Path) -> None:
+def test_duplicate_server_name_in_an_attach_file_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "servers.yaml"
     file.write_text("lead: postgresql://host1/a\nlead: postgresql://host2/a\n")
     with pytest.raises(BadInput, match=f"{file}: 'lead' .*twice.* 1 and 2"):

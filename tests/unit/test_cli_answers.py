@@ -1,4 +1,4 @@
-"""What the terminal shows: an answer in 15 lines, all of it on request, and the help."""
+"""Terminal output: the 15-line summary, the full report, and the help."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def _no_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rows_taken(printed: str) -> int:
-    """On a terminal of 100 columns."""
+    """Count the rows that the text takes on a terminal of 100 columns."""
     return sum(max(1, -(-len(line) // 100)) for line in printed.splitlines())
 
 
 @shares_samples
 @pytest.mark.parametrize("experiment", SAMPLES)
-def test_a_run_is_answered_in_15_lines_and_in_full_on_request(experiment: str) -> None:
+def test_report_prints_a_15_line_summary_and_full_details_on_request(experiment: str) -> None:
     run = shared_run(SAMPLES[experiment])
     answer, printed = run.answer, invoke("report", run.id).stdout
     assert rows_taken(printed) <= 15
@@ -72,7 +72,7 @@ def test_the_answer_is_bold_in_a_terminal_only() -> None:
     assert "\x1b" not in invoke(*words).stdout
 
 
-def test_a_long_path_problems_and_a_doubt_still_fit(capsys: pytest.CaptureFixture[str]) -> None:
+def test_summary_with_long_path_problems_and_warning_fits_15_lines(capsys: pytest.CaptureFixture[str]) -> None:
     row = KeyFigure(label="a script " * 12, measure="p99, ms", before=1.0, value=2.0, change=1.0, low=0.5, high=1.5)
     answer = Answer(
         question="Why? " * 16,
@@ -95,7 +95,7 @@ def test_a_long_path_problems_and_a_doubt_still_fit(capsys: pytest.CaptureFixtur
 
 
 @given(st.lists(st.lists(st.floats(-0.99, 50), min_size=3, max_size=3).map(sorted), min_size=1, max_size=4))
-def test_a_drawn_range_keeps_off_the_line_of_no_change_if_it_excludes_that(spans: list[list[float]]) -> None:
+def test_text_interval_touches_the_zero_line_only_if_it_includes_zero(spans: list[list[float]]) -> None:
     rows = [
         KeyFigure(label="a", measure="b", before=1.0, value=1.0, low=low, change=at, high=high)
         for low, at, high in spans
@@ -109,7 +109,7 @@ def test_a_drawn_range_keeps_off_the_line_of_no_change_if_it_excludes_that(spans
         assert high >= 0 or line.index("●") < zero
 
 
-def test_the_help_has_every_command_in_one_group_and_loads_none_of_them() -> None:
+def test_help_groups_every_command_once_without_importing_heavy_modules() -> None:
     grouped = [name for group in help_text.GROUPS.values() for name in group]
     modules = {module for group in help_text.GROUPS.values() for module, _ in group.values()}
     defined = [each for module in modules for each in vars(import_module(f"labkit.cli.{module}")).values()]
@@ -122,7 +122,7 @@ def test_the_help_has_every_command_in_one_group_and_loads_none_of_them() -> Non
     assert re.findall(r"(?m)^  ([a-z]+)  +[A-Z]", printed) == grouped
 
 
-def test_no_description_is_cut_off() -> None:
+def test_help_descriptions_are_not_truncated() -> None:
     for name in commands.names():
         done = invoke(*name.split()[1:], "--help")
         assert done.exit_code == 0
@@ -136,7 +136,7 @@ def test_the_help_of_run_lists_the_experiments_and_the_parameters_of_one(experim
     assert sorted(listed) == sorted(catalogue.default_parameters(experiment))
 
 
-def test_a_comparison_says_which_run_is_a_and_which_is_b(tmp_path: Path) -> None:
+def test_compare_output_identifies_runs_a_and_b(tmp_path: Path) -> None:
     a, b = (open_run(name) for name in ("777bd0", "bda1f1"))
     for run in (a, b):
         shutil.copytree(run.path, tmp_path / "runs" / run.id)
@@ -149,7 +149,7 @@ def test_a_comparison_says_which_run_is_a_and_which_is_b(tmp_path: Path) -> None
     assert "A is 777bd0 · B is bda1f1" in page
 
 
-def test_runs_that_cannot_be_compared_give_their_own_answers_and_the_experiments_that_can() -> None:
+def test_compare_refusal_shows_each_summary_and_lists_comparable_experiments() -> None:
     done = invoke("compare", "3c6e03", "422c93")
     assert (done.exit_code, done.stdout) == (2, "")
     assert all(open_run(name).answer.short in done.stderr for name in ("3c6e03", "422c93"))
@@ -157,7 +157,7 @@ def test_runs_that_cannot_be_compared_give_their_own_answers_and_the_experiments
         assert all(name in "".join(said.split()) for name in ("read-scaling", "cpu-budget", "routing"))
 
 
-def test_a_wide_table_becomes_blocks_that_name_their_rows_and_keep_a_range_with_its_figure() -> None:
+def test_wide_table_is_split_with_row_labels_and_intervals_beside_their_values() -> None:
     columns = {"first": ["a" * 20] * 2, "second": ["b" * 20, ""], "95 % interval": ["1 … 2", ""]}
     first, second = wide_tables.fit_to_width(pd.DataFrame(columns, index=["x", "y"]), 49).split("\n\n")
     assert first.split() == ["first", "x", "a" * 20, "y", "a" * 20]

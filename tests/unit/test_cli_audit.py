@@ -1,4 +1,4 @@
-"""labkit audit: what it says of a run with many trials, and of one that keeps no ledger. No server."""
+"""Output and exit codes of `labkit audit` for runs with many trials or without a ledger. No server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ASYNC, SAFE = ("async", "on"), ("ANY 1", "on")
 
 
 def matrix(folder: Path, trials: list[tuple[tuple[str, str], list[int]]], written: int = 3) -> Run:
-    """A recorded matrix: each trial acknowledged the keys 0, 1, 2 or more, and these were read back."""
+    """Record a durability matrix. Each trial acknowledges `written` keys and reads back the listed ones."""
     run = RunStore(folder).create("durability-matrix", {})
     for number, ((mode, level), there) in enumerate(trials):
         book = ledger.Ledger(run.path / "ledger" / f"block-{number:05d}.ledger", ["pg1", "pg2"], epoch_ns=0)
@@ -38,7 +38,7 @@ def matrix(folder: Path, trials: list[tuple[tuple[str, str], list[int]]], writte
     return run
 
 
-def test_a_loss_that_replication_allows_is_a_finding_and_any_other_a_failure(tmp_path: Path) -> None:
+def test_audit_passes_loss_allowed_by_the_replication_mode_and_fails_any_other(tmp_path: Path) -> None:
     allowed = matrix(tmp_path / "allowed", [(SAFE, [0, 1, 2]), (ASYNC, [0]), (("FIRST 1", "local"), [0, 1])])
     done = invoke("audit", str(allowed.path))
     safe, asynchronous, local = done.stdout.splitlines()
@@ -50,14 +50,14 @@ def test_a_loss_that_replication_allows_is_a_finding_and_any_other_a_failure(tmp
     assert invoke("audit", str(broken.path)).exit_code == 1
     invented = matrix(tmp_path / "invented", [(ASYNC, [0, 7])])
     assert invoke("audit", str(invented.path)).exit_code == 1
-    assert re.search("2 confirmed.*lost, 1 unexpected", invoke("audit", str(invented.path)).stdout)
+    assert re.search("2 acknowledged.*lost, 1 unexpected", invoke("audit", str(invented.path)).stdout)
     assert "lost: 1" in invoke("audit", str(allowed.path), "--block", "1").stdout
     none = invoke("audit", str(allowed.path), "--block", "9")
     assert none.exit_code == 2
     assert "has no trial 9; there are 0 to 2" in none.stderr
 
 
-def test_lost_keys_are_ranges_and_json_has_all_of_them(tmp_path: Path) -> None:
+def test_lost_keys_are_printed_as_ranges_and_listed_fully_in_json(tmp_path: Path) -> None:
     run = matrix(tmp_path, [(ASYNC, list(range(0, 60, 5)))], written=57)
     lines = invoke("audit", str(run.path)).stdout.splitlines()
     assert lines[-2:] == ["  lost: 46 to 49", "  lost: 5 more keys; --json lists all"]
@@ -67,7 +67,7 @@ def test_lost_keys_are_ranges_and_json_has_all_of_them(tmp_path: Path) -> None:
     assert (told["verdict"], told["passed"], done.exit_code) == ("false", True, 0)
 
 
-def test_a_trial_that_cannot_be_judged_keeps_no_other_from_its_verdict(tmp_path: Path) -> None:
+def test_missing_evidence_of_one_trial_does_not_block_other_verdicts(tmp_path: Path) -> None:
     run = matrix(tmp_path, [(SAFE, [0, 1, 2]), (SAFE, [0, 1, 2]), (SAFE, [0, 1, 2])])
     (run.path / "ledger" / "block-00001.ledger").unlink()
     missing = run.path / "survivors" / "block-00002-promoted.parquet"
@@ -86,7 +86,7 @@ def test_a_trial_that_cannot_be_judged_keeps_no_other_from_its_verdict(tmp_path:
     assert set(told["counts"].values()) == {None}, "nothing read back is never 0 lost"
 
 
-def test_a_damaged_ledger_is_the_verdict_of_its_own_trial_only(tmp_path: Path) -> None:
+def test_damaged_ledger_affects_only_its_own_trial(tmp_path: Path) -> None:
     run = matrix(tmp_path, [(SAFE, [0, 1, 2]), (SAFE, [0, 1, 2])])
     damaged = run.path / "ledger" / "block-00000.ledger"
     damaged.write_bytes(b"no ledger at all")
@@ -101,24 +101,24 @@ def test_a_damaged_ledger_is_the_verdict_of_its_own_trial_only(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("path", sorted((paths.sample_runs() / "durability-matrix").iterdir()), ids=lambda p: p.name)
-def test_a_matrix_without_its_ledger_tells_what_run_json_knows_and_that_it_is_not_judged_again(path: Path) -> None:
+def test_audit_without_a_ledger_prints_the_recorded_verdicts_as_unchecked(path: Path) -> None:
     recorded = json.loads((path / "run.json").read_text(encoding="utf-8"))["blocks"]
     done = invoke("audit", str(path))
     assert done.exit_code == 2
     assert "no ledger" in done.stderr
     first, *lines = done.stdout.splitlines()
-    assert "as judged" in first
+    assert "verdicts from when it was recorded" in first
     for line, b in zip(lines, recorded, strict=True):
         lost = b["counts"]["lost"]
         assert (
-            f": {lost:,} confirmed row" if lost else f": audit {VERDICT_WORDS[b['verdict']]}, {b['reason']}"
+            f": {lost:,} acknowledged row" if lost else f": audit {VERDICT_WORDS[b['verdict']]}, {b['reason']}"
         ) in line
     rows = json.loads(invoke("audit", str(path), "--json").stdout)
     assert all(row["recorded"] for row in rows)
     assert [row["counts"] for row in rows] == [b["counts"] for b in recorded]
 
 
-def test_what_readers_saw_is_judged_again(tmp_path: Path) -> None:
+def test_audit_rechecks_read_anomalies_and_flags_mismatches_with_run_json(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-consistency", {})
     rows = {"block": [0, 0], "session": [1, 1], "key": [9, 9], "version": [1, 0], "reply_to": [0, 0]}
     rows |= {"start_ns": [0, 20], "end_ns": [10, 30], "op": ["write", "read"], "outcome": ["ok", "ok"]}

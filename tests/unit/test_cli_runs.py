@@ -1,4 +1,4 @@
-"""labkit run, runs, report, compare: what is refused before anything starts, and what is listed."""
+"""labkit run, runs, report, compare: input validation, run lookup and the run list."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ def run(root: Path) -> Run:
     return build(root, Recipe(rounds=2))
 
 
-def test_a_parameter_file_of_the_project_is_found_from_anywhere(
+def test_bundled_parameter_file_is_found_from_any_directory(
     root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     done = invoke("run", "failover", "-f", "configs/experiments/quick/failover.yaml", "-p", "vus=1")
     assert done.exit_code == 2
     assert "unknown parameter 'vus'" in done.output
-    assert "cannot read" not in done.output
+    assert "cannot be read" not in done.output
     assert not root.exists()
 
 
-def test_an_unknown_experiment_and_its_bad_words_are_refused_together(root: Path) -> None:
+def test_unknown_experiment_and_invalid_options_are_reported_together(root: Path) -> None:
     done = invoke("run", "read-scale", "-p", "x", "-f", "/nowhere.yaml")
     assert done.exit_code == 2
     for problem in ("did you mean 'read-scaling'", "'x' is not of the form", "/nowhere.yaml"):
@@ -53,7 +53,7 @@ def test_an_unknown_experiment_and_its_bad_words_are_refused_together(root: Path
     assert not root.exists()
 
 
-def test_runs_lists_a_run_in_one_line_with_its_answer_and_a_name_that_finds_it(run: Run) -> None:
+def test_runs_lists_each_run_on_one_line_with_summary_and_usable_id(run: Run) -> None:
     done = invoke("runs", "-n", "1")
     assert done.exit_code == 0
     _, line, *_ = done.stdout.splitlines()
@@ -62,13 +62,13 @@ def test_runs_lists_a_run_in_one_line_with_its_answer_and_a_name_that_finds_it(r
     assert run.answer.short in line
 
 
-def test_a_name_that_fits_another_run_too_is_not_offered(run: Run) -> None:
+def test_runs_never_lists_an_ambiguous_short_id(run: Run) -> None:
     shutil.copytree(run.path, run.path.with_name(f"20200101T000000Z-{run.id[-6:]}"))
     names = [line.split()[0] for line in invoke("runs", "-n", "2").stdout.splitlines()[1:3]]
     assert len({labkit.open_run(name).path for name in names}) == 2
 
 
-def test_runs_takes_the_kept_answer_unless_the_run_went_on(run: Run) -> None:
+def test_runs_uses_the_stored_summary_unless_outdated(run: Run) -> None:
     summary = catalogue.build_summary(run)
     kept = summary.model_copy(update={"answer": run.answer.model_copy(update={"short": "as it was kept"})})
     run.keep_summary(kept)
@@ -78,7 +78,7 @@ def test_runs_takes_the_kept_answer_unless_the_run_went_on(run: Run) -> None:
         assert run.answer.short in invoke("runs", "-n", "1").stdout
 
 
-def test_an_answer_is_computed_once_for_the_list_and_again_when_the_run_changes(run: Run) -> None:
+def test_runs_caches_summaries_and_recomputes_them_when_files_change(run: Run) -> None:
     first = invoke("runs", "-n", "1").stdout
     script = "import sys; from labkit.cli import main; main(['runs', '-n', '1'], standalone_mode=False); "
     script += "assert not {'numpy', 'pydantic', 'psycopg'} & set(sys.modules)"
@@ -89,7 +89,7 @@ def test_an_answer_is_computed_once_for_the_list_and_again_when_the_run_changes(
     assert invoke("runs", "-n", "1").stdout.splitlines()[1].endswith("unreadable")
 
 
-def test_a_run_without_an_end_says_so_in_its_line(root: Path) -> None:
+def test_runs_shows_running_killed_and_failed_states(root: Path) -> None:
     run = RunStore(root).create("failover", {})
     with run.driven():
         assert invoke("runs", "-n", "1").stdout.splitlines()[1].endswith("running")
@@ -99,7 +99,7 @@ def test_a_run_without_an_end_says_so_in_its_line(root: Path) -> None:
     assert (line.endswith("failed"), len(line)) == (True, 100)
 
 
-def test_runs_as_json(run: Run) -> None:
+def test_runs_json_lists_own_runs_with_parameters_and_headline(run: Run) -> None:
     """Without the samples, as `labkit.runs()`."""
     (listed,) = json.loads(invoke("runs", "-n", "0", "--json").output)
     assert not listed["sample"]
@@ -109,7 +109,7 @@ def test_runs_as_json(run: Run) -> None:
     assert {row["workload"] for row in listed["headline"]} == {"get-user", "search-users"}
 
 
-def test_no_damaged_or_empty_run_keeps_the_others_from_being_listed(run: Run, root: Path) -> None:
+def test_damaged_or_empty_runs_do_not_break_the_listing(run: Run, root: Path) -> None:
     for name in catalogue.EXPERIMENTS:
         RunStore(root).create(name, {}).mark("complete")
     twice = RunStore(root).create("durability-matrix", {})
@@ -117,7 +117,7 @@ def test_no_damaged_or_empty_run_keeps_the_others_from_being_listed(run: Run, ro
     file = twice.path / "run.json"
     file.write_text(file.read_text(encoding="utf-8").replace('"block": 1', '"block": 0'), encoding="utf-8")
     other = build(root, Recipe(rounds=2))
-    other.record.digests = None  # as runs of before, of which only the columns can show it
+    other.record.digests = None  # as in older runs, where only the column types reveal damage
     other.mark("complete")
     part = next((other.path / "ops").iterdir())
     pd.DataFrame({"block": [0]}).to_parquet(part)
@@ -133,8 +133,8 @@ def test_no_damaged_or_empty_run_keeps_the_others_from_being_listed(run: Run, ro
 
 
 @shares_samples
-def test_runs_lists_ones_own_before_the_samples_newest_first_and_writes_nothing_there(run: Run) -> None:
-    before = set(paths.sample_runs().glob("failover/**/*.json"))  # another test may draw a sample of read-scaling
+def test_runs_lists_own_runs_before_samples_and_leaves_samples_unmodified(run: Run) -> None:
+    before = set(paths.sample_runs().glob("failover/**/*.json"))  # another test may render a sample of read-scaling
     samples = [name[-6:] for name in reversed(RunStore(paths.sample_runs()).ids())]
     own = run.id[-6:]
     for last, listed in ((1, [own]), (2, [own, samples[0]]), (0, [own, *samples])):
@@ -147,8 +147,8 @@ def test_runs_lists_ones_own_before_the_samples_newest_first_and_writes_nothing_
     assert set(paths.sample_runs().glob("failover/**/*.json")) == before
 
 
-def test_a_run_that_does_not_exist_is_answered_with_those_of_the_experiment_that_was_meant(run: Run) -> None:
-    """Asked of a notebook, that is its own experiment; asked of a command, the one that the name begins with."""
+def test_unknown_run_error_suggests_runs_of_the_intended_experiment(run: Run) -> None:
+    """A notebook intends its own experiment; a command intends the one that the run ID begins with."""
     with pytest.raises(RunNotFound) as refused:
         run_setup.open_recorded_run(labkit.Failover(run_id="yesterday"))
     sample = RunStore(paths.sample_runs()).ids("failover")[-1]
@@ -165,7 +165,7 @@ def test_a_run_that_does_not_exist_is_answered_with_those_of_the_experiment_that
 
 
 @pytest.mark.usefixtures("root")
-def test_where_there_is_no_run_at_all_the_samples_are_named_and_how_to_make_one() -> None:
+def test_unknown_run_error_without_own_runs_lists_samples_and_a_run_command() -> None:
     for words in (("report", "nosuch"), ("audit", "nosuch"), ("compare", "nosuch", "latest")):
         done = invoke(*words)
         assert done.exit_code == 2
@@ -174,27 +174,27 @@ def test_where_there_is_no_run_at_all_the_samples_are_named_and_how_to_make_one(
         assert "there is none; `labkit run read-scaling` makes one" in done.output
 
 
-def test_a_run_is_found_by_its_path_from_the_project_s_folder_on(
+def test_run_path_resolves_relative_to_the_project_root(
     root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a notebook writes it, which runs in a folder of its own."""
+    """Notebooks use such paths, but run in a folder of their own."""
     assert not root.exists()
     monkeypatch.chdir(tmp_path)
     sample = RunStore(paths.sample_runs()).ids("failover")[0]
     assert labkit.open_run(f"data/sample/{sample}").id == sample
 
 
-def test_latest_is_the_newest_of_the_experiment_that_is_asked_for(root: Path, run: Run) -> None:
+def test_latest_resolves_within_the_requested_experiment(root: Path, run: Run) -> None:
     RunStore(root).create("failover", {})
     assert run_setup.open_recorded_run(labkit.ReadScaling(run_id="latest")).id == run.id
 
 
-def test_a_run_directory_is_its_owner_s_alone(run: Run) -> None:
+def test_run_directory_is_accessible_only_to_its_owner(run: Run) -> None:
     assert run.path.stat().st_mode & 0o777 == 0o700
 
 
 @pytest.mark.parametrize("text", ["vus: 5\nrounds: 2\nvus: 7\n", "{vus: 5, vus: 7}"])
-def test_a_parameter_that_is_given_twice_is_refused_with_all_else(root: Path, tmp_path: Path, text: str) -> None:
+def test_duplicate_yaml_parameter_is_reported_with_other_problems(root: Path, tmp_path: Path, text: str) -> None:
     file = tmp_path / "p.yaml"
     file.write_text(text)
     done = invoke("run", "read-scaling", "-f", str(file), "-p", "cluster=../lab", "-p", "rounds=0")
@@ -204,7 +204,7 @@ def test_a_parameter_that_is_given_twice_is_refused_with_all_else(root: Path, tm
     assert not root.exists()
 
 
-def test_an_option_that_is_given_twice_is_refused_with_all_else(root: Path) -> None:
+def test_duplicate_option_is_reported_with_other_problems(root: Path) -> None:
     twice = ["-p", "users=10", "-p", "vus=0", "-p", "users=20", "-p", "nonsense", "-p", "nonsense"]
     done = invoke("run", "read-scaling", *twice)
     assert done.exit_code == 2
@@ -222,7 +222,7 @@ def test_an_option_that_is_given_twice_is_refused_with_all_else(root: Path) -> N
         ("vus: 5\nusers: \x01\n", "not valid YAML: special characters are not allowed (#x0001) in line 2"),
     ],
 )
-def test_what_is_no_yaml_is_told_by_file_and_line(root: Path, tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_yaml_error_names_file_and_line(root: Path, tmp_path: Path, text: str, said: str) -> None:
     file = tmp_path / "p.yaml"
     file.write_text(text)
     done = invoke("run", "read-scaling", "-f", str(file))
@@ -233,21 +233,21 @@ def test_what_is_no_yaml_is_told_by_file_and_line(root: Path, tmp_path: Path, te
 
 
 @pytest.mark.usefixtures("root")
-def test_no_runs_says_how_to_make_one() -> None:
+def test_empty_run_list_suggests_a_run_command() -> None:
     done = invoke("runs", "-n", "1")
     assert done.exit_code == 0
     assert "labkit run read-scaling" in done.output
 
 
 @pytest.mark.parametrize("words", [("report", "nowhere"), ("compare", "nowhere", "latest")])
-def test_an_unknown_run_is_answered_with_the_newest(run: Run, words: tuple[str, ...]) -> None:
+def test_unknown_run_error_lists_the_newest_runs(run: Run, words: tuple[str, ...]) -> None:
     done = invoke(*words)
     assert done.exit_code == 2
     assert "no run 'nowhere'" in done.output
     assert run.id in done.output
 
 
-def test_what_a_report_cannot_be_written_to_is_refused_before_it_is_drawn(
+def test_impossible_report_output_is_refused_before_rendering(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", "")
@@ -263,8 +263,8 @@ def test_what_a_report_cannot_be_written_to_is_refused_before_it_is_drawn(
     assert not run.page.exists()
 
 
-def test_scripts_get_several_runs_of_a_side_as_a_list_and_one_as_a_text(root: Path) -> None:
+def test_compare_json_gives_several_run_ids_as_a_list_and_one_as_a_string(root: Path) -> None:
     a, b, c = (build(root, Recipe(workloads=("get-user",), rounds=1, seed=seed)).id for seed in range(3))
     _, told = answers.invoke(f"labkit compare {a},{b} {c} --json")
     assert (told["a"], told["b"]) == ([a, b], c)
-    assert told["answer"]["says"].startswith("Cannot tell")
+    assert told["answer"]["says"].startswith("Inconclusive")

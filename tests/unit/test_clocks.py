@@ -1,4 +1,4 @@
-"""Clocks of other machines: the true offset lies within the bound, whatever the delays are."""
+"""Clock offsets of remote workers: the true offset is within the error bound for any network delay."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from labkit.loadgen.generator.clock_offsets import ClockOffset, host_id, measure
 HOUR_NS = 3_600_000_000_000
 
 
-def test_the_offset_of_a_distant_clock_lies_within_its_bound() -> None:
+def test_remote_clock_offset_is_within_the_error_bound() -> None:
     def read(_: int) -> tuple[str, int]:
         # Delays on the way there and back differ, as on a network.
         time.sleep(0.02 + random.uniform(0, 0.01))
@@ -29,12 +29,12 @@ def test_the_offset_of_a_distant_clock_lies_within_its_bound() -> None:
     assert abs(clock.offset_ns - HOUR_NS) <= clock.bound_ns < 1_000_000_000
 
 
-def test_workers_on_this_machine_have_its_clock() -> None:
+def test_local_workers_have_zero_clock_offset() -> None:
     with ThreadPoolExecutor(2) as executor:
         assert measure_offsets(executor, 2, read_clock) == {host_id(): ClockOffset(0, 0)}
 
 
-def test_workers_that_do_not_answer_are_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_workers_fail_the_clock_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clock_offsets, "_TIMEOUT_S", 0.05)
 
     released = threading.Event()
@@ -44,11 +44,11 @@ def test_workers_that_do_not_answer_are_an_error(monkeypatch: pytest.MonkeyPatch
         return "slow", 0
 
     with ThreadPoolExecutor(1) as executor:
-        with pytest.raises(LoadError, match="not all answered"):
+        with pytest.raises(LoadError, match="workers responded within"):
             measure_offsets(executor, 2, read)
         released.set()
 
 
-def test_a_worker_whose_clock_was_not_compared_runs_no_load() -> None:
+def test_worker_without_a_measured_clock_offset_refuses_to_run() -> None:
     with pytest.raises(LoadError, match="clock"):
         generator_pool.run_remote_shard(None, {"another host": ClockOffset(0, 0)})  # type: ignore[arg-type]

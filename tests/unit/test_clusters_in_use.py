@@ -1,4 +1,4 @@
-"""labkit down, failover, rejoin, replicas on a cluster that an experiment uses: only that one is left alone."""
+"""labkit down, failover, rejoin and replicas refuse a cluster that an experiment has reserved, and only that one."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def in_use(clusters: list[str]) -> Iterator[None]:
 
 @pytest.mark.usefixtures("in_use")
 @pytest.mark.parametrize(("purge", "state_of_others"), [([], "stopped"), (["--purge"], "removed")])
-def test_a_cluster_in_use_keeps_no_other_from_being_taken_down(purge: list[str], state_of_others: str) -> None:
+def test_down_all_skips_a_reserved_cluster_and_stops_the_others(purge: list[str], state_of_others: str) -> None:
     done = invoke("down", "--all", *purge)
     assert done.exit_code == 2
     assert done.stdout.splitlines() == [
@@ -73,7 +73,7 @@ def test_a_cluster_in_use_keeps_no_other_from_being_taken_down(purge: list[str],
         "replicas clean --purge",
     ],
 )
-def test_what_an_experiment_uses_is_left_alone(words: str) -> None:
+def test_commands_refuse_to_modify_a_reserved_cluster(words: str) -> None:
     done = invoke(*shlex.split(words))
     assert done.exit_code == 2
     assert IN_USE in done.stderr
@@ -89,7 +89,7 @@ def test_what_an_experiment_uses_is_left_alone(words: str) -> None:
         lambda: labkit.FailoverDrill(labkit.Failover()),
     ],
 )
-def test_a_second_experiment_on_a_cluster_is_refused_before_it_has_a_run(drive: Callable[[], object]) -> None:
+def test_second_experiment_on_a_cluster_is_refused_before_creating_a_run(drive: Callable[[], object]) -> None:
     with pytest.raises(ClusterError, match=r"wait.*LABKIT_WAIT_S.*`cluster`") as refused:
         drive()
     assert not refused.value.notes
@@ -97,8 +97,8 @@ def test_a_second_experiment_on_a_cluster_is_refused_before_it_has_a_run(drive: 
 
 
 @pytest.mark.usefixtures("in_use")
-def test_what_an_experiment_has_done_to_a_managed_cluster_lasts() -> None:
-    """`labkit up` resumes agents, mends links and starts what was killed."""
+def test_up_refuses_to_repair_a_reserved_managed_cluster() -> None:
+    """`labkit up` would undo the experiment's faults: it resumes agents, heals links and restarts servers."""
     manager_record.write("lab", ManagerRecord("patroni", ready=True))
     done = invoke("up")
     assert done.exit_code == 2
@@ -106,15 +106,15 @@ def test_what_an_experiment_has_done_to_a_managed_cluster_lasts() -> None:
 
 
 @pytest.mark.usefixtures("clusters")
-def test_an_experiment_has_all_of_its_clusters_for_itself() -> None:
-    """Those beside the first as well: `labkit down --all` would end them, `labkit status` call them left over."""
+def test_parallel_experiment_must_reserve_all_of_its_clusters() -> None:
+    """Otherwise `labkit down --all` would stop the extra clusters, and `labkit status` would call them left over."""
     two = labkit.ManagedFailover.build({"manager": "labkit", "cluster": "beside", "at_once": 2})
     with reserve_cluster("embedded", "beside-2"), pytest.raises(ClusterError, match="uses cluster beside-2"):
         labkit.managed_failover(two)
     assert not paths.runs().exists()
 
 
-def test_a_run_that_was_killed_is_known_by_what_it_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_left_by_a_killed_run_is_detected_as_abandoned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     with reservation.guard_teardown("embedded", "run-1", "lab"):
         assert reservation.abandoned_by("embedded", "lab") == "run-1", "as after SIGKILL: nobody holds the cluster"

@@ -1,4 +1,4 @@
-"""Comparisons of arms and of runs: what they are made of, what they say, and when they say nothing."""
+"""Comparisons of arms and of runs: their statistics, their summaries, and when they are inconclusive."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ BASELINE_RATES = (490.0, 500.0, 510.0)
 SHORT: dict[str, Any] = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.1, "rate": 500.0}
 
 
-def test_arms_are_compared_round_by_round_beside_the_figures_of_the_headline(make_run: MakeRun) -> None:
+def test_arms_are_paired_by_round_and_match_the_headline_values(make_run: MakeRun) -> None:
     run = make_run(rates={("get-user", "replicas-round-robin"): 900.0}, rounds=5)
     compared = compare.arms(run).set_index(["workload", "metric"])
     headline = frames.headline(run).set_index(["workload", "arm"])
@@ -43,7 +43,7 @@ def test_arms_are_compared_round_by_round_beside_the_figures_of_the_headline(mak
     assert rate["n"] == 5
 
 
-def test_table_sentence_and_figure_tell_the_same_difference(make_run: MakeRun) -> None:
+def test_table_summary_and_plot_show_the_same_difference(make_run: MakeRun) -> None:
     run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 900.0}, rounds=4)
     row = compare.arms(run, ["requests_per_s"]).iloc[0]
     shown, limits = (
@@ -59,7 +59,7 @@ def test_table_sentence_and_figure_tell_the_same_difference(make_run: MakeRun) -
     assert point.get_xdata() == pytest.approx([100 * row["relative"]])
 
 
-def test_a_round_that_one_arm_did_not_finish_makes_no_pair(make_run: MakeRun) -> None:
+def test_round_missing_from_one_arm_is_not_paired(make_run: MakeRun) -> None:
     run = make_run(rounds=3, workloads=("get-user",))
     run.update(blocks=run.blocks[:-1])
     assert set(compare.arms(run)["n"]) == {2}
@@ -71,21 +71,21 @@ def test_a_round_that_one_arm_did_not_finish_makes_no_pair(make_run: MakeRun) ->
     assert catalogue.build_answer(run).says == "Nothing was compared."
 
 
-def test_an_arm_without_one_right_answer_gives_no_interval_and_does_not_break(make_run: MakeRun) -> None:
+def test_arm_without_a_successful_response_gives_no_interval(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "replicas-round-robin"): 10**6}, rounds=3, workloads=("get-user",))
     compared = compare.arms(run).set_index("metric")
     assert compared.loc["requests_per_s", "other"] == 0
     assert compared.loc[["requests_per_s", "p99_ms"], "relative_low"].isna().all()
     found = catalogue.build_answer(run)
-    assert found.says == "Cannot tell."
+    assert found.says == "Inconclusive."
     assert "replicas failed" in found.adds, "these are not too few rounds"
     assert {row.change for row in found.rows} == {None}
-    assert any("not one right" in problem for problem in found.problems)
+    assert any("no successful response" in problem for problem in found.problems)
 
 
 @pytest.fixture
 def runs_at(make_run: MakeRun) -> RunsAt:
-    """Runs of so many requests per second each, of so many rounds."""
+    """Return a function that builds one run for each request rate."""
 
     def make(rates: Sequence[float], rounds: int, seed: int) -> list[Run]:
         return [make_run(**SHORT | {"rate": rate}, rounds=rounds, seed=seed + i) for i, rate in enumerate(rates)]
@@ -103,7 +103,7 @@ def sides(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
     ]
 
 
-def test_runs_are_one_value_each_however_many_rounds_they_have(sides: list[list[Run]]) -> None:
+def test_run_comparison_treats_each_run_as_one_sample(sides: list[list[Run]]) -> None:
     a, b = sides
     compared = compare.runs(a, b, ["requests_per_s"])
     assert len(compared) == 2
@@ -120,23 +120,21 @@ def test_runs_are_one_value_each_however_many_rounds_they_have(sides: list[list[
     assert found.next[0].answer.startswith("No parameter differs")
     assert sentences.two_runs(a, b)[0] == found.heading
     assert "% lower throughput" in run_comparison.build_answer(b, a).says
-    assert "95 % range" in run_comparison.build_chart(run_comparison.build_answer(a, b)).html()
+    assert "95 % CI" in run_comparison.build_chart(run_comparison.build_answer(a, b)).html()
     for metric in compare.METRICS:
         assert sentences.two_runs(a, b, [metric])
 
 
-def test_noise_between_runs_is_no_difference(runs_at: RunsAt) -> None:
+def test_noise_between_runs_is_reported_as_inconclusive(runs_at: RunsAt) -> None:
     """Rounds of a run agree with each other within 1 %, runs of equal parameters only within 40 %."""
     found = run_comparison.build_answer(runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10))
-    assert (found.says, {row.shows for row in found.rows}) == ("Cannot tell.", {"nothing"})
-    assert "lies between" in found.adds
+    assert (found.says, {row.shows for row in found.rows}) == ("Inconclusive.", {"nothing"})
+    assert "is between" in found.adds
 
 
-def test_sides_that_are_alike_show_no_difference_and_say_how_large_one_could_be(
-    sides: list[list[Run]], runs_at: RunsAt
-) -> None:
+def test_equal_runs_show_no_significant_difference_with_an_upper_bound(sides: list[list[Run]], runs_at: RunsAt) -> None:
     found = run_comparison.build_answer(sides[0], runs_at(BASELINE_RATES, 2, 10), ["requests_per_s"])
-    assert found.says == "No difference shown."
+    assert found.says == "No significant difference."
     under = float(found.adds.split()[-2]) / 100
     assert all(-under <= row.low <= 0 <= row.high <= under for row in found.rows)
 
@@ -152,10 +150,10 @@ def two_a_side(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
 
 
 @pytest.mark.parametrize("several", [1, 2])
-def test_with_fewer_than_three_runs_a_side_nothing_is_claimed(two_a_side: list[list[Run]], several: int) -> None:
+def test_fewer_than_three_runs_per_side_are_inconclusive(two_a_side: list[list[Run]], several: int) -> None:
     a, b = (side[:several] for side in two_a_side)
     (said, *_) = sentences.two_runs(a, b)
-    assert said.startswith(f"Cannot tell from {formatting.count(several, 'run')} a side")
+    assert said.startswith(f"Inconclusive with {formatting.count(several, 'run')} each")
     assert {row.change for row in run_comparison.build_answer(a, b).rows} == {None}
     assert "%" not in run_comparison.build_chart(run_comparison.build_answer(a, b)).html().striptags()
     assert "%" not in str(sentences.two_runs(a, b))
@@ -166,24 +164,24 @@ def test_with_fewer_than_three_runs_a_side_nothing_is_claimed(two_a_side: list[l
 
 
 @pytest.mark.parametrize("others", [0.9, None])
-def test_disturbed_runs_prove_no_difference_and_where_that_is_unknown_it_is_a_doubt(
+def test_disturbed_run_is_inconclusive_and_unknown_disturbance_only_warns(
     sides: list[list[Run]], runs_at: RunsAt, others: float | None
 ) -> None:
-    """It is unknown for servers that are attached on this machine."""
+    """Disturbance is unknown for servers that are attached on this machine."""
     a, (first, _, last) = sides
     b = [first, *runs_at([600.0], 2, 11), last]
     b[1].update(blocks=[block.changed(host_cpu=a_host_cpu(others=others, idle=0.0)) for block in b[1].blocks])
     found = run_comparison.build_answer(a, b)
     (named,) = found.notes
     assert named.startswith(f"B ({b[1].id}): ")
-    what = "this run carries no account of other programs' CPU" if others is None else "disturbed: in 4 of 4 blocks"
+    what = "this run has no record of other programs' CPU" if others is None else "disturbed: in 4 of 4 blocks"
     assert what in named
-    assert found.says.startswith("B has ") if others is None else found.says == "Cannot tell."
+    assert found.says.startswith("B has ") if others is None else found.says == "Inconclusive."
     assert ("%" in found.heading) == (others is None)
     assert "1 of 6 runs" in found.doubt
 
 
-def test_what_was_asked_differently_and_what_makes_a_side_no_side(make_run: MakeRun) -> None:
+def test_parameter_differences_between_and_within_sides_are_reported(make_run: MakeRun) -> None:
     four, six = make_run(**SHORT, rounds=4), make_run(**SHORT, rounds=6, seed=2)
     assert compare.parameters([four], [six]).set_index("parameter").loc["rounds"].tolist() == [4, 6]
     assert tables.parameters([four], [make_run(**SHORT, rounds=4, seed=3)]).to_numpy().tolist() == [["none"]]
@@ -209,7 +207,7 @@ def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
         compare.comparable([a], [as_if_asked(b, "failover")])
 
 
-def test_a_run_beside_itself_differs_in_nothing(make_run: MakeRun) -> None:
+def test_comparing_a_run_with_itself_is_reported_as_the_same_run(make_run: MakeRun) -> None:
     run = make_run(**SHORT)
     (sentence,) = sentences.two_runs(*compare.sides(str(run.path), str(run.path)))
     assert "same run" in sentence
@@ -227,7 +225,7 @@ def test_the_defaults_compare_the_newest_run_with_the_one_before(
     assert (a[0].path, b[0].path) == (older.path, newer.path)
 
 
-def test_runs_of_a_side_are_joined_end_to_end(make_run: MakeRun) -> None:
+def test_time_series_of_one_side_are_concatenated_and_latencies_pooled(make_run: MakeRun) -> None:
     a, b = [make_run(**SHORT, rounds=2, seed=i) for i in (1, 2)], [make_run(**SHORT, rounds=2, seed=3)]
     seconds = compare.together(frames.per_second, a, b).query("workload == 'get-user' and arm == 'primary-only'")
     joined = seconds[seconds["run"] == "A"]
@@ -239,33 +237,33 @@ def test_runs_of_a_side_are_joined_end_to_end(make_run: MakeRun) -> None:
     assert curve.set_index("share").loc[0.99, "latency_ms"] == pytest.approx(pooled["p99_ms"])
 
 
-def test_the_sentences_of_earlier_releases_are_still_there(make_run: MakeRun) -> None:
+def test_deprecated_of_arms_still_works_and_warns(make_run: MakeRun) -> None:
     run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 400.0}, rounds=4)
     row = compare.arms(run, ["requests_per_s"]).iloc[0]
     with pytest.warns(DeprecationWarning, match="labkit.sentences.of_arms"):
         assert "% fewer get-user requests" in sentences.of_arms(run, row)  # type: ignore[attr-defined]
 
 
-def test_a_side_whose_requests_failed_is_named(make_run: MakeRun) -> None:
+def test_comparison_warning_names_the_side_whose_requests_failed(make_run: MakeRun) -> None:
     failing = make_run(**SHORT, failures={("get-user", "replicas-round-robin"): 10**6})
     found = run_comparison.build_answer(make_run(**SHORT), failing)
     assert re.search("100 %.*B failed", found.doubt)
     assert found.problems == (f"{failing.id}: {failing.answer.problems[0]}",)
 
 
-def test_a_few_errors_are_a_doubt_and_no_reason_to_withhold_the_answer(make_run: MakeRun) -> None:
+def test_few_errors_cause_a_warning_but_keep_the_result(make_run: MakeRun) -> None:
     found = make_run(workloads=("get-user",), failures={("get-user", "primary-only"): 2}).answer
     assert (found.problems, found.tag) == ((), "errors")
     assert found.doubt.startswith("6 of ")
     assert found.rows[0].low is not None
 
 
-def test_a_rate_that_one_side_was_asked_for_is_not_compared_as_throughput(
+def test_throughput_is_not_compared_when_one_side_has_a_fixed_rate(
     two_a_side: list[list[Run]], make_run: MakeRun
 ) -> None:
     found = run_comparison.build_answer(two_a_side[0], [make_run(**SHORT, offered_per_s=500.0)])
     assert {row.measure for row in found.rows} == {"p99, ms"}
-    assert found.says == "Cannot tell from 2 runs against 1."
+    assert found.says == "Inconclusive with 2 runs against 1."
 
 
 def test_runs_without_a_common_workload_are_not_compared(make_run: MakeRun) -> None:
@@ -275,7 +273,7 @@ def test_runs_without_a_common_workload_are_not_compared(make_run: MakeRun) -> N
 
 @shares_samples
 @pytest.mark.parametrize("name", ["bda1f1", "777bd0"])
-def test_the_table_has_the_values_of_the_answer_beside_their_change(name: str) -> None:
+def test_headline_table_shows_the_same_values_as_the_summary(name: str) -> None:
     run = open_run(name)
     table = tables.headline(run)
     for row in run.answer.rows:
@@ -286,7 +284,7 @@ def test_the_table_has_the_values_of_the_answer_beside_their_change(name: str) -
     assert "typical round" in catalogue.answer_chart(run).html()
 
 
-def test_parameters_that_differ_weigh_more_than_other_programs_and_the_load_is_named_first(make_run: MakeRun) -> None:
+def test_parameter_warning_precedes_cpu_warning_and_lists_load_parameters_first(make_run: MakeRun) -> None:
     a = make_run(**SHORT, host_cpu=a_host_cpu(others=0.9, idle=0.0))
     other = make_run(**SHORT, rounds=6, seed=2)
     found = run_comparison.build_answer(a, other)

@@ -1,4 +1,4 @@
-"""`labkit.compare`: an assertion on its frame holds only where the runs show that it does."""
+"""`labkit.compare`: an assertion on the returned frame passes only if the runs support it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ONE = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.2}
 def test_two_runs_are_compared_by_their_rounds(make_run: Callable[..., Run]) -> None:
     before, same, slower = (make_run(**ONE, rounds=6, rate=rate, seed=n) for n, rate in enumerate((4000, 4000, 2000)))
     assert labkit.compare(before, same).loc["p50_ms", "relative_high"].max() < 0.1
-    with pytest.warns(UserWarning, match="no 95 % interval") as told:
+    with pytest.warns(UserWarning, match="not a 95 % CI") as told:
         found = labkit.compare(before, slower).loc["p50_ms"]
     assert [warning.filename for warning in told] == [__file__]
     assert found["before"].tolist() == before.table()["p50_ms"].tolist()
@@ -32,7 +32,7 @@ def test_two_runs_are_compared_by_their_rounds(make_run: Callable[..., Run]) -> 
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
-def test_three_runs_a_side_have_the_intervals_of_the_command(make_run: Callable[..., Run]) -> None:
+def test_three_runs_per_side_give_the_same_intervals_as_the_command(make_run: Callable[..., Run]) -> None:
     before, after = ([make_run(**ONE, rounds=1, rate=rate + n, seed=rate + n) for n in range(3)] for rate in (300, 400))
     found, known = labkit.compare(before, after).loc["p99_ms"], statistics.runs(before, after, ["p99_ms"])
     for column in ("relative", "relative_low", "relative_high"):
@@ -41,7 +41,7 @@ def test_three_runs_a_side_have_the_intervals_of_the_command(make_run: Callable[
 
 
 @shares_samples
-def test_failovers_of_two_modes_compare_and_one_trial_rules_nothing_out() -> None:
+def test_single_failover_trials_compare_with_unbounded_intervals() -> None:
     found = labkit.compare("422c93", "3c6e03")
     assert found.loc["lost", "difference"] == 7448
     assert found.loc["rto_ms", "relative"] == pytest.approx(86.6 / 95.7 - 1, abs=0.001)
@@ -59,21 +59,21 @@ def test_a_run_of_any_experiment_does_not_differ_from_itself(experiment: str) ->
         assert found["n"].min() >= 3, "each arm of the report has its trials or rounds"
 
 
-def test_runs_that_are_not_valid_or_not_complete_are_refused(make_run: Callable[..., Run]) -> None:
+def test_invalid_or_incomplete_runs_are_refused(make_run: Callable[..., Run]) -> None:
     failing, cut = make_run(**ONE, failures={("get-user", "primary-only"): 200}), make_run(**ONE, seed=2)
     cut.mark("failed", "interrupted")
     with pytest.raises(BadInput, match=r"(?s)is not valid: .*were errors.*is not complete: .*interrupted"):
         labkit.compare(failing, cut)
 
 
-def test_an_arm_that_a_side_lacks_is_named(make_run: Callable[..., Run]) -> None:
+def test_arm_missing_from_one_side_is_dropped_with_a_warning(make_run: Callable[..., Run]) -> None:
     before, after = make_run(**ONE, rate=200), make_run(**ONE, rate=200, arms=("primary-only",))
-    with pytest.warns(UserWarning, match=f"{after.id} .*lacks: get-user, replicas"):
+    with pytest.warns(UserWarning, match=f"{after.id} lacks .*: get-user, replicas"):
         assert set(labkit.compare(before, after)["arm"]) == {"primary-only"}
 
 
 @shares_samples
-def test_the_rounds_of_a_disturbed_run_rule_nothing_out() -> None:
+def test_disturbed_run_gives_unbounded_intervals() -> None:
     with pytest.warns(UserWarning, match="disturbed read-consistency"):
         assert set(labkit.compare("5679e8", "5679e8")["relative_high"]) == {np.inf}
 
@@ -87,7 +87,7 @@ def test_a_sweep_is_compared_step_by_step() -> None:
     assert np.isfinite(found["relative_high"]).all()
 
 
-def test_all_that_keeps_runs_from_being_compared_is_said_at_once(recorded_run: Run) -> None:
+def test_all_reasons_against_a_comparison_are_reported_together(recorded_run: Run) -> None:
     with pytest.raises(BadInput, match=r"(?s)runs of read-scaling and failover.*named twice"):
         labkit.compare([recorded_run, recorded_run], "422c93")
     with pytest.raises(BadInput, match=r"after.*no run"):

@@ -1,4 +1,4 @@
-"""In every comparison that is stated one thing differs; where it is not so, that is said."""
+"""Every reported comparison varies exactly one factor, or warns that it is confounded."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FILES = sorted((paths.configs() / "experiments").rglob("*.yaml"))
 
 
 def planned(p: ReadLoadParameters, rounds: int = 2) -> list[LoadBlock]:
-    """The blocks that a read load with these parameters would note: nodes and connections as `Serving` shares them."""
+    """Return the blocks that these parameters would record, with connections split by `ServingNodes`."""
     pg = [f"pg{i + 1}" for i in range(p.replicas + 1)]
     blocks: list[LoadBlock] = []
     for turn, arm in itertools.product(range(rounds), p.measured):
@@ -49,7 +49,7 @@ def costs(p: QuorumCommit) -> list[Block]:
 
 
 @pytest.mark.parametrize("kind", EXPERIMENTS.values(), ids=lambda kind: kind.name)
-def test_one_thing_differs_in_every_comparison_of_every_experiment(kind: Any) -> None:
+def test_every_comparison_of_every_experiment_varies_exactly_one_factor(kind: Any) -> None:
     named = [file for file in FILES if f"labkit run {kind.name} -f" in file.read_text(encoding="utf-8")]
     for p in [kind.parameters(), *map(kind.parameters.load, named)]:
         blocks: list[Any] = []
@@ -60,10 +60,10 @@ def test_one_thing_differs_in_every_comparison_of_every_experiment(kind: Any) ->
         found = list_comparisons(kind.name, blocks)
         assert [len(pair.differs) for pair in found] == [1] * len(found), found
         if kind.name in ("read-scaling", "cpu-budget", "concurrency-sweep"):
-            assert len(found) == len(p.arms) - 1  # every arm but one says something
+            assert len(found) == len(p.arms) - 1  # every arm but the baseline is compared
 
 
-def test_a_service_is_compared_with_the_same_nodes_asked_directly_over_as_many_connections() -> None:
+def test_service_is_compared_with_direct_access_at_equal_nodes_and_connections() -> None:
     pools: dict[str, dict[str, int]] = {names.PRIMARY_ONLY: {"pg1": 4}, names.REPLICAS: {"pg2": 2, "pg3": 2}}
     blocks = []
     for arm, pool in pools.items():
@@ -93,7 +93,7 @@ READS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE, REPLICAS_MORE)
     processes=st.integers(1, 4),
     name=st.sampled_from(["read-scaling", "concurrency-sweep"]),
 )
-def test_whatever_is_accepted_compares_one_thing_over_connections_that_add_up(
+def test_accepted_parameters_vary_one_factor_and_spread_connections_evenly(
     arms: list[Any], replicas: int, connections: int, processes: int, name: str
 ) -> None:
     asked = {"arms": ",".join(map(str, arms)), "replicas": replicas, "connections": connections}
@@ -123,12 +123,12 @@ LEVELS = {"concurrency-sweep": {"levels": "4,8,16,32"}}
         ),
     ],
 )
-def test_arms_that_differ_in_two_things_alone_are_refused(arms: str, said: str) -> None:
+def test_arms_that_differ_in_two_factors_are_refused(arms: str, said: str) -> None:
     with pytest.raises(BadInput, match=said):
         get_experiment("read-scaling").parameters.build({"arms": arms})
 
 
-def test_the_head_says_what_replicas_change_and_what_connections_change(make_run: MakeRun) -> None:
+def test_summary_separates_the_effects_of_replicas_and_connections(make_run: MakeRun) -> None:
     rates = {("get-user", "replicas-round-robin"): 950.0, ("get-user", "primary-only-more-connections"): 700.0}
     run = make_run(arms=(*ARMS, MORE_ARMS[0]), rounds=6, rates=rates, workloads=("get-user",))
     answer = run.answer
@@ -142,12 +142,12 @@ def test_the_head_says_what_replicas_change_and_what_connections_change(make_run
     assert pools == "connections: 4 → 8"
 
 
-def test_a_run_from_before_says_that_two_things_differ(make_run: MakeRun) -> None:
+def test_legacy_run_warns_that_nodes_and_connections_both_differ(make_run: MakeRun) -> None:
     run = make_run(pools_to_each_node=True, rounds=3, workloads=("get-user",))
     assert re.search("nodes.*connections.*unknown", run.answer.doubt)
 
 
-def test_a_run_from_before_and_one_from_now_differ_in_connections_though_as_many_were_asked_for(
+def test_legacy_and_current_runs_differ_in_effective_connections(
     make_run: MakeRun,
 ) -> None:
     before, now = (make_run(pools_to_each_node=pools, rounds=1, workloads=("get-user",)) for pools in (True, False))
@@ -157,7 +157,7 @@ def test_a_run_from_before_and_one_from_now_differ_in_connections_though_as_many
     assert compare.parameters([now], [now]).empty
 
 
-def test_what_run_json_says_is_not_derived_again(tmp_path: Path) -> None:
+def test_comparisons_stored_in_run_json_are_not_recomputed(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
     run.note_block(a_load())
     run.note_block(a_load(block=1, arm="replicas-round-robin", nodes=["pg2"], connections={"pg2": 4}))
@@ -167,7 +167,7 @@ def test_what_run_json_says_is_not_derived_again(tmp_path: Path) -> None:
     assert compare.comparisons(read_run(run.path))[0].differs == [noted]
 
 
-def test_what_was_noted_as_one_text_is_read_in_its_parts(tmp_path: Path) -> None:
+def test_legacy_difference_string_is_parsed_into_fields(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
     pair = {"arm": "primary-only-more-connections", "against": "primary-only", "differs": ["connections: 1 → 2 or 4"]}
     edit(run, lambda content: content.update(comparisons=[pair]), without=("seal",))
@@ -179,14 +179,14 @@ def test_what_was_noted_as_one_text_is_read_in_its_parts(tmp_path: Path) -> None
         read_run(run.path)
 
 
-def test_the_parts_of_a_difference_are_fields_of_the_record_whatever_words_they_hold() -> None:
+def test_difference_fields_survive_separator_characters_in_values() -> None:
     node, other = "pg: 1 → old", {"block": 1, "arm": "replicas-round-robin", "nodes": ["pg2"]}
     (pair,) = list_comparisons("read-scaling", [a_load(nodes=[node]), a_load(**other)])
     (found,) = pair.as_json()["differs"]
     assert found == {"thing": "nodes that serve reads", "before": node, "after": "pg2"}
 
 
-def test_anything_else_that_differs_is_found() -> None:
+def test_differences_in_load_generators_and_cpu_limit_are_detected() -> None:
     base = {"vus": 10.0}
     other = {"block": 1, "arm": "replicas-round-robin", "nodes": ["pg2"], "connections": {"pg2": 4}}
 
@@ -205,17 +205,17 @@ def test_anything_else_that_differs_is_found() -> None:
     assert re.search("CPUs.*no limit → 0.25", difference)
 
 
-def test_the_levels_of_a_round_are_compared_with_the_same_levels() -> None:
+def test_sweep_blocks_are_paired_at_the_same_concurrency_level() -> None:
     blocks = []
     for turn, levels in enumerate(((1, 2, 4), (4, 2, 1))):
         for vus, (arm, node) in itertools.product(levels, (("primary-only", "pg1"), ("replicas-round-robin", "pg2"))):
             facts = {"block": len(blocks), "round": turn, "arm": arm, "vus": float(vus)}
             blocks.append(a_load(**facts, nodes=[node], connections={node: 4}))
-    (pair,) = list_comparisons("concurrency-sweep", blocks[:-1])  # the last was cut off
+    (pair,) = list_comparisons("concurrency-sweep", blocks[:-1])  # the last block was interrupted
     assert [(each.before, each.after) for each in pair.differs] == [("pg1", "pg2")]
 
 
-def test_a_stall_is_seen_by_users_and_by_a_rate_and_a_server_is_compared_with_itself() -> None:
+def test_measuring_honestly_pairs_closed_with_open_loop_and_a_server_with_itself() -> None:
     closed, opened = {"vus": 16.0, "think_s": 0.01}, {"vus": None, "offered_per_s": 1500.0, "arrival": "constant"}
     blocks = [a_load(arm=CLOSED, **closed), a_load(block=1, arm=OPEN, **opened)]
     blocks += [a_load(block=2 + i, arm=arm, vus=16.0) for i, arm in enumerate(SELF_COMPARISON)]
@@ -224,7 +224,7 @@ def test_a_stall_is_seen_by_users_and_by_a_rate_and_a_server_is_compared_with_it
     assert (second.arm, second.against, second.differs) == ("A again", "A", [])
 
 
-def test_a_step_of_safety_from_off_to_a_replica_is_two_and_is_not_stated() -> None:
+def test_quorum_commit_omits_comparisons_that_change_two_factors() -> None:
     found = list_comparisons("quorum-commit", costs(QuorumCommit.build({"levels": "off,on,remote_apply"})))
     assert ("FIRST 1/on", "async/off") not in [(pair.arm, pair.against) for pair in found]
     assert [(pair.arm, pair.against) for pair in found if pair.arm.startswith("FIRST")] == [

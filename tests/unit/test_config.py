@@ -1,4 +1,4 @@
-"""Parameters: names, types, ranges and combinations are checked at once, whichever way they come in."""
+"""Parameters: names, types, ranges and combinations are validated together, whatever their source."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_every_problem_is_named_in_one_error() -> None:
         ("users", [1]),
     ],
 )
-def test_a_wrong_value_is_refused_with_its_name(name: str | int, value: object) -> None:
+def test_invalid_value_error_names_the_parameter(name: str | int, value: object) -> None:
     with pytest.raises(BadInput, match=str(name)):
         ReadScaling.build({name: value})
 
@@ -93,7 +93,7 @@ def test_a_wrong_value_is_refused_with_its_name(name: str | int, value: object) 
         ),
     ],
 )
-def test_combinations_that_cannot_work_are_all_named(values: dict[str, object], words: list[str]) -> None:
+def test_all_invalid_parameter_combinations_are_reported(values: dict[str, object], words: list[str]) -> None:
     with pytest.raises(BadInput) as caught:
         ReadScaling.build(values)
     for word in words:
@@ -107,7 +107,7 @@ def test_combinations_that_cannot_work_are_all_named(values: dict[str, object], 
         {"vus": 4, "processes": 4, "think_s": 0.5, "stages": "1000:3", "rounds": 6},
     ],
 )
-def test_combinations_that_can_work_are_accepted(values: dict[str, object]) -> None:
+def test_valid_parameter_combinations_are_accepted(values: dict[str, object]) -> None:
     assert ReadScaling.build(values).as_dict().items() >= values.items()
 
 
@@ -118,8 +118,7 @@ def test_combinations_that_can_work_are_accepted(values: dict[str, object]) -> N
         (CpuBudget, {"arms": "replicas-round-robin"}, "primary-only,replicas-round-robin", 12),
     ],
 )
-def test_what_cannot_be_measured_as_usual_is_measured_as_it_can_be(kind, values, arms, rounds) -> None:
-    """And one line says so."""
+def test_arms_are_adapted_to_the_parameters_with_one_notice(kind, values, arms, rounds) -> None:
     p = kind.build(values)
     assert (",".join(p.measured), p.rounds) == (arms, rounds)
     assert p.block_s * rounds == pytest.approx(p.duration_s)
@@ -127,12 +126,12 @@ def test_what_cannot_be_measured_as_usual_is_measured_as_it_can_be(kind, values,
     assert kind().adapted() == []
 
 
-def test_who_reads_from_an_attached_primary_alone_is_told_to_name_a_replica() -> None:
+def test_attached_primary_without_replicas_is_refused_with_a_labkit_attach_hint() -> None:
     with pytest.raises(BadInput, match=r"at least 1.*LABKIT_ATTACH"):
         ReadConsistency.build({"provider": "attach", "replicas": 0, "scenarios": "steady"})
 
 
-def test_master_is_accepted_as_the_word_of_the_original_report() -> None:
+def test_master_only_is_an_alias_of_primary_only() -> None:
     assert ReadScaling.build({"arms": "master-only"}).as_dict()["arms"] == "primary-only"
 
 
@@ -143,7 +142,7 @@ def test_overrides_win_over_the_file_and_the_file_over_defaults(tmp_path: Path) 
     assert (loaded.vus, loaded.users, loaded.seed) == (9, 5000, ReadScaling().seed)
 
 
-def test_words_that_older_yaml_takes_for_truth_values_are_words_and_parameters_read_what_they_want(
+def test_yaml_on_off_and_yes_are_interpreted_by_parameter_type(
     tmp_path: Path,
 ) -> None:
     file = tmp_path / "p.yaml"
@@ -157,14 +156,14 @@ def test_words_that_older_yaml_takes_for_truth_values_are_words_and_parameters_r
 
 
 @pytest.mark.parametrize("content", ["- 1\n- 2\n", "vus: [1", "just words", "\x00"])
-def test_a_broken_file_is_named(tmp_path: Path, content: str) -> None:
+def test_malformed_parameter_file_error_names_the_file(tmp_path: Path, content: str) -> None:
     file = tmp_path / "broken.yaml"
     file.write_text(content, encoding="utf-8")
     with pytest.raises(BadInput, match=r"broken\.yaml"):
         ReadScaling.load(file)
 
 
-def test_a_missing_file_and_a_word_without_a_value_are_bad_input(tmp_path: Path) -> None:
+def test_missing_file_and_assignment_without_a_value_are_bad_input(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match="cannot be read"):
         ReadScaling.load(tmp_path / "none.yaml")
     with pytest.raises(BadInput, match="name=value"):
@@ -178,7 +177,7 @@ def test_the_table_explains_every_parameter() -> None:
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
-def test_every_experiment_has_a_quick_preset_that_asks_for_less(name: str) -> None:
+def test_every_experiment_has_a_quick_preset_with_the_same_cluster_setup(name: str) -> None:
     kind = get_experiment(name).parameters
     quick = kind.load(paths.configs() / "experiments" / "quick" / f"{name}.yaml")
     changed = {field: value for field, value in quick.as_dict().items() if value != kind().as_dict()[field]}
@@ -186,12 +185,12 @@ def test_every_experiment_has_a_quick_preset_that_asks_for_less(name: str) -> No
     assert not changed.keys() & {"run_id", "provider", "cluster", "replicas", "seed", "keep_cluster"}
 
 
-# quick.yaml is an earlier name of another.
+# quick.yaml is the former name of another file.
 EXPERIMENT_FILES = sorted(file for file in (paths.configs() / "experiments").rglob("*.yaml") if file.stem != "quick")
 
 
 @pytest.mark.parametrize("file", EXPERIMENT_FILES, ids=lambda f: f.stem)
-def test_every_experiment_file_loads_as_the_experiment_that_its_first_lines_name(file: Path) -> None:
+def test_every_config_file_loads_for_the_experiment_named_in_its_header(file: Path) -> None:
     path = file.relative_to(paths.home())
     # Samples are recorded by `make sample`, as data/README.md says.
     words = (
@@ -207,20 +206,20 @@ def test_every_experiment_file_loads_as_the_experiment_that_its_first_lines_name
 @pytest.mark.parametrize(
     "name", ["read-scaling", "cpu-budget", "max-throughput", "concurrency-sweep", "measuring-honestly"]
 )
-def test_more_connections_than_the_servers_are_configured_for_are_refused_before_there_is_one(name: str) -> None:
+def test_connections_above_max_connections_are_refused_before_servers_start(name: str) -> None:
     terms = get_experiment(name).parameters
     most = configured_max_connections() - SPARE_CONNECTIONS
     alone = {"arms": "primary-only"} if "arms" in terms.model_fields else {}
     assert terms.build(alone | {"connections": most}).connections == most
     with pytest.raises(BadInput, match=rf"max_connections .* {configured_max_connections() + 1}"):
         terms.build(alone | {"connections": most + 1})
-    # What others own is asked of them; a recorded run needs no server.
+    # Attached servers are queried for their limit; a recorded run needs no server.
     assert ReadScaling.build({"connections": most + 1, "provider": "attach"})
     assert terms.build({"connections": most + 1, "run_id": "from-a-larger-machine"})
 
 
-def test_connections_are_checked_as_one_node_has_them() -> None:
-    """Two replicas share them; the primary with more has twice as many."""
+def test_connection_limit_is_checked_per_node() -> None:
+    """Two replicas share the connections; the more-connections arm gives the primary twice as many."""
     most = configured_max_connections() - SPARE_CONNECTIONS
     assert ReadScaling.build({"arms": "replicas-round-robin", "connections": 2 * most})
     with pytest.raises(BadInput, match=f"{most + 1} .* replicas-round-robin"):

@@ -1,4 +1,4 @@
-"""$LABKIT_ATTACH: which servers it names, however it does."""
+"""Parsing of $LABKIT_ATTACH: URIs, YAML files, libpq services and Patroni's REST API."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_attached_servers_are_named_in_order_or_by_a_file(tmp_path: Path) -> Non
     }
 
 
-def test_a_string_with_several_hosts_stands_for_each_of_them(tmp_path: Path) -> None:
+def test_multi_host_string_expands_to_one_server_per_host(tmp_path: Path) -> None:
     every = connection_strings({"LABKIT_ATTACH": "postgresql://a:b@h1:1,h2:2/db?target_session_attrs=read-write"})
     assert {name: conninfo_to_dict(dsn) for name, dsn in every.items()} == {
         name: {"user": "a", "password": "b", "dbname": "db", "host": host, "port": port}
@@ -43,7 +43,7 @@ def test_a_string_with_several_hosts_stands_for_each_of_them(tmp_path: Path) -> 
     assert conninfo_to_dict(named["east-2"]) == {"user": "a", "host": "h2", "port": "7"}
 
 
-def test_a_service_of_libpq_stands_for_its_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_libpq_service_expands_to_its_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (file := tmp_path / "pg_service.conf").write_text("[prod]\nhost=127.0.0.1,127.0.0.2\nport=1,2\nuser=a\ndbname=db\n")
     monkeypatch.setenv("PGSERVICEFILE", str(file))
     found = [
@@ -59,7 +59,7 @@ def test_a_service_of_libpq_stands_for_its_hosts(tmp_path: Path, monkeypatch: py
 
 @pytest.fixture
 def patroni() -> Iterator[str]:
-    """The address of a REST API that knows four members, as Patroni 4 tells of them: the last two do not run."""
+    """Yield the URL of a mock Patroni 4 REST API with four members, of which the last two are not running."""
     states = {"db1": "running", "db2": "streaming", "db3": "stopped"}
     members = [
         {"name": name, "role": "replica", "state": state, "host": "10.0.0.7", "port": 5430 + i}
@@ -80,7 +80,9 @@ def patroni() -> Iterator[str]:
         server.shutdown()
 
 
-def test_a_patroni_tells_which_servers_there_are(patroni: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_running_servers_are_discovered_through_the_patroni_api(
+    patroni: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     found = connection_strings({"LABKIT_ATTACH": patroni})
     assert "db3 (stopped), db4 (not started)" in capsys.readouterr().err
     assert {name: conninfo_to_dict(dsn)["port"] for name, dsn in found.items()} == {"db1": "5431", "db2": "5432"}
@@ -91,7 +93,7 @@ def test_a_patroni_tells_which_servers_there_are(patroni: str, capsys: pytest.Ca
         connection_strings({"LABKIT_ATTACH": f"{patroni}/elsewhere"})
 
 
-def test_a_broken_connection_string_is_refused_without_showing_it() -> None:
+def test_invalid_connection_string_is_refused_without_leaking_the_password() -> None:
     with pytest.raises(BadInput) as refused:
         connection_strings(
             {
@@ -102,7 +104,7 @@ def test_a_broken_connection_string_is_refused_without_showing_it() -> None:
     assert "secret" not in str(refused.value)
     with pytest.raises(BadInput, match="no servers"):
         connection_strings({})
-    # Split at its blanks, each part of it would be a connection string of its own.
+    # Split at its spaces, each part of it would be a connection string of its own.
     with pytest.raises(BadInput, match="URIs") as refused:
         connection_strings({"LABKIT_ATTACH": "host=h1 port=5432 password=secret"})
     assert "secret" not in str(refused.value)
@@ -110,8 +112,8 @@ def test_a_broken_connection_string_is_refused_without_showing_it() -> None:
         connection_strings({"LABKIT_ATTACH": "postgresql://a@h1/db postgresql://a@h2/db postgresql://b@h1:5432/other"})
 
 
-def test_a_server_whose_cable_is_pulled_is_given_up_soon_unless_its_owner_says_otherwise() -> None:
-    """Without keepalives whoever reads rows back from it would wait for two hours."""
+def test_attached_servers_get_tcp_keepalives_unless_overridden() -> None:
+    """With the default keepalives, reading rows back from a disconnected server would hang for two hours."""
     node = AttachedNode("pg1", "postgresql://labkit@host1/db?keepalives_idle=60")
     told = conninfo_to_dict(node.conninfo())
     assert (told["keepalives_idle"], told["keepalives_interval"], told["keepalives_count"]) == ("60", "5", "3")
@@ -131,7 +133,7 @@ def test_a_string_that_libpq_would_misread_is_refused_with_the_cause(given: str,
         connection_strings({"LABKIT_ATTACH": given})
 
 
-def test_no_part_of_a_password_is_shown_or_taken_for_something_else(tmp_path: Path) -> None:
+def test_password_fragments_never_leak_into_errors_or_other_fields(tmp_path: Path) -> None:
     choose, file = random.Random(1), tmp_path / "servers.yaml"
     forms = [
         "postgresql://u:{0}@h1/db",
@@ -156,7 +158,7 @@ def test_no_part_of_a_password_is_shown_or_taken_for_something_else(tmp_path: Pa
         assert not re.search("Zq|77", shown.replace(str(file), "")), file.read_text() if given == str(file) else given
 
 
-def test_there_are_as_many_replicas_as_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_count_defaults_to_the_number_of_attached_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_ATTACH", "postgresql://a@h1/db postgresql://a@h2/db")
     assert ReadScaling.build({"provider": "attach"}).replicas == 1
     assert ReadScaling.build({"provider": "attach", "replicas": 2}).replicas == 2

@@ -1,4 +1,4 @@
-"""Anomalies that readers see: none where one copy of the data explains everything, and every one that is there."""
+"""The consistency checkers find every read anomaly, and none in a linearizable history."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def rows(*operations: tuple[int, str, int, int, str, int, int, str, int]) -> pd.
 
 
 def snapshots(*seen: tuple[int, str, int, list[int]]) -> pd.DataFrame:
-    """Of observers: number, node, start in ms, versions."""
+    """Build observer snapshots from (observer, node, start in ms, versions)."""
     return pd.DataFrame(
         [(observer, node, at * MS, at * MS + 1, np.array(versions)) for observer, node, at, versions in seen],
         columns=["observer", "node", "start_ns", "end_ns", "versions"],
@@ -53,7 +53,7 @@ def found(judged: ConsistencyResult, anomaly: str) -> AnomalySummary:
     return next(each for each in judged.found if each.anomaly == anomaly)
 
 
-# --- what a definition says, one pair of operations after the other ------------------------------------------------
+# --- brute-force definitions, applied to every pair of operations -- ------------------------------------------------
 
 
 def stale(due: Operation, read: Operation) -> bool:
@@ -92,7 +92,7 @@ histories = st.lists(
 
 @pytest.mark.parametrize("checker", DEFINITIONS, ids=lambda each: each.__name__)
 @given(history=histories)
-def test_the_checkers_find_what_their_definitions_name_and_nothing_else(
+def test_session_checkers_match_brute_force_definitions(
     checker: Callable[[Operations], StaleReads], history: list[Operation]
 ) -> None:
     answered = [(place, each) for place, each in enumerate(history) if each.outcome == "ok"]
@@ -118,7 +118,7 @@ def test_the_checkers_find_what_their_definitions_name_and_nothing_else(
         )
     )
 )
-def test_a_long_fork_is_two_snapshots_that_each_have_what_the_other_lacks(seen: list[tuple[int, list[int]]]) -> None:
+def test_long_fork_checker_finds_exactly_the_incomparable_snapshots(seen: list[tuple[int, list[int]]]) -> None:
     versions = np.array([each for _, each in seen], dtype=np.int32).reshape(len(seen), len(seen[0][1]))
     result = long_fork.find_conflicts(versions, np.array([node for node, _ in seen], dtype=np.int64))
 
@@ -133,8 +133,10 @@ def test_a_long_fork_is_two_snapshots_that_each_have_what_the_other_lacks(seen: 
 # --- whole histories ------------------------------------------------------------------------------------------------
 
 
-def one_copy(random: np.random.Generator, sessions: int = 4, operations: int = 40) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """What clients of a single copy of two registers see, whose operations overlap; some answers are lost."""
+def linearizable(
+    random: np.random.Generator, sessions: int = 4, operations: int = 40
+) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Generate a linearizable history of two registers, with overlapping operations and some lost responses."""
     plan = []
     for session in range(sessions):
         clock = int(random.integers(0, 5))
@@ -164,14 +166,14 @@ def one_copy(random: np.random.Generator, sessions: int = 4, operations: int = 4
 
 @settings(max_examples=30)
 @given(st.integers(0, 2**32))
-def test_whatever_one_copy_of_the_data_explains_is_no_anomaly(seed: int) -> None:
-    sessions, seen = one_copy(np.random.default_rng(seed))
+def test_linearizable_history_has_no_anomalies(seed: int) -> None:
+    sessions, seen = linearizable(np.random.default_rng(seed))
     for each in judged(sessions, seen, bound_ms=0).found:
         assert (each.count, each.witness) == (0, []), each.anomaly
         assert each.chances > 0 or each.anomaly == "reply-before-original"
 
 
-def test_a_saved_profile_that_a_reload_does_not_show() -> None:
+def test_stale_replica_reads_count_as_stale_own_write_and_unseen_write() -> None:
     history = rows(
         (7, "write", 9, 1, "pg1", 0, 2 * MS, "ok", 0),
         (7, "write", 9, 2, "pg1", 3 * MS, 4 * MS, "ok", 0),
@@ -191,7 +193,7 @@ def test_a_saved_profile_that_a_reload_does_not_show() -> None:
     assert (result.reads, result.commits, result.reads_per_s, result.on_primary) == (3, 2, 3.0, 1 / 3)
 
 
-def test_a_reply_without_what_it_answers_shows_all_four_steps() -> None:
+def test_reply_before_original_has_a_four_step_witness() -> None:
     history = rows(
         (1, "write", 0, 1, "pg1", 0, 1, "ok", 0),
         (2, "write", 1, 1, "pg1", 2, 3, "unknown", 1),  # it was seen, so it was committed
@@ -203,7 +205,7 @@ def test_a_reply_without_what_it_answers_shows_all_four_steps() -> None:
     assert [each.who for each in reply.witness] == ["session 1", "session 2", "session 3", "session 3"]
 
 
-def test_two_dashboards_that_show_two_commits_in_opposite_orders() -> None:
+def test_commits_observed_in_opposite_orders_are_a_long_fork() -> None:
     history = rows((1, "write", 0, 5, "pg1", 0, MS, "ok", 0), (2, "write", 1, 8, "pg1", 0, MS, "ok", 0))
     seen = snapshots((0, "pg1", 1, [5, 7]), (1, "pg2", 1, [4, 8]), (0, "pg1", 2, [5, 8]), (1, "pg2", 2, [5, 8]))
     fork = found(judged(history, seen), "long-fork")
@@ -225,13 +227,13 @@ def test_reads_of_the_promoted_primary_count_as_reads_of_the_primary() -> None:
     assert [(span.node, span.operations) for span in result.served] == [("pg1", 1)] * 2 + [("pg2", 1)] * 2
 
 
-def test_nothing_was_written_and_nothing_observed() -> None:
+def test_empty_history_has_no_anomalies_or_statistics() -> None:
     result = judged(rows())
     assert all((each.chances, each.count) == (0, 0) for each in result.found)
     assert (result.read_p50_ms, result.on_primary, result.served) == (None, None, [])
 
 
-def test_the_first_read_after_a_write_is_counted_for_the_level_of_its_session() -> None:
+def test_first_read_after_a_write_is_counted_per_synchronous_commit_level() -> None:
     sessions = rows(
         (0, "write", 0, 1, "pg1", 0, MS, "ok", 0),
         (1, "write", 1, 1, "pg1", 0, MS, "ok", 0),

@@ -1,4 +1,4 @@
-"""What is said of read policies, on synthetic runs: it follows from them, and what is not known is called unknown."""
+"""Findings about read policies on synthetic runs: each follows from the data, or is reported as unknown."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from labkit.results.schema import AnomalySummary, ConsistencyBlock, ReadsAfterWr
 OWN, FORK = {"stale-own-write": 460, "long-fork": 64}, {"long-fork": 58}
 
 
-def test_what_readers_saw_and_the_cheapest_policy_that_shows_own_writes(consistency_run: MakeRun) -> None:
+def test_summary_gives_anomaly_rates_and_the_cheapest_read_your_writes_policy(consistency_run: MakeRun) -> None:
     rates: dict[ReadPolicy, tuple[float, dict[str, int]]] = {
         "primary-only": (6000, {}),
         "round-robin": (12000, OWN),
@@ -44,7 +44,7 @@ def test_what_readers_saw_and_the_cheapest_policy_that_shows_own_writes(consiste
     cheapest, fork, _ = (asked.answer for asked in found.next)
     assert "round-robin, 0.32 %" in fork
     assert cheapest.startswith("token-wait")
-    assert "against the primary" not in cheapest, "ratios that do not scatter have no range"
+    assert "against the primary" not in cheapest, "ratios without variance have no confidence interval"
     assert findings.validity(run) == []
     table = tables.table(run)
     assert table.loc["round-robin", "own write missed"] == "2.3 %"
@@ -52,7 +52,7 @@ def test_what_readers_saw_and_the_cheapest_policy_that_shows_own_writes(consiste
     assert findings.headline(run).set_index("arm").loc["round-robin", "stale_own_write"] == 460 / CHANCES
 
 
-def test_queries_of_ones_own_are_named_and_have_to_be_answered(consistency_run: MakeRun) -> None:
+def test_custom_workload_is_named_and_its_errors_invalidate_the_run(consistency_run: MakeRun) -> None:
     own = {"workload": "mine.sql", "generator_cpu_percent": 97.0}
     run = consistency_run([a_policy(p, 9000, round=n, **own) for n in range(3) for p in ("primary-only", "token-wait")])
     assert "mine.sql" in run.answer.setup
@@ -67,8 +67,8 @@ def test_queries_of_ones_own_are_named_and_have_to_be_answered(consistency_run: 
 @pytest.mark.parametrize(
     ("facts", "said"),
     [
-        ({"gone": ["pg3"]}, "pg3 answered at the start, but not throughout round 2 of round-robin"),
-        ({"nodes": ["pg1", "pg2"]}, "pg3 answered at the start"),
+        ({"gone": ["pg3"]}, "pg3 was available at the start, but not throughout round 2 of round-robin"),
+        ({"nodes": ["pg1", "pg2"]}, "pg3 was available at the start"),
         ({"commits": 0}, "no commit succeeded on pg1"),
         ({"sqlstates": {DEADLINE: 2000}, "problems": {DEADLINE: "pg1: no answer"}}, "such as pg1: no answer"),
     ],
@@ -78,27 +78,27 @@ def test_a_policy_whose_servers_failed_gets_no_verdict(consistency_run: MakeRun,
     (problem,) = findings.validity(run)
     assert said in problem
     found = answer(run)
-    assert (found.says, found.doubts) == ("Cannot tell.", ())
+    assert (found.says, found.doubts) == ("Inconclusive.", ())
     assert [(row.label, row.value) for row in found.rows] == [("round-robin", None), ("primary-only", 0)]
     assert "round-robin" not in found.next[0].answer
 
 
-def test_an_anomaly_of_the_control_makes_the_run_worthless(consistency_run: MakeRun) -> None:
+def test_anomaly_in_the_primary_only_control_invalidates_the_run(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy("primary-only", seen=FORK)])
     (problem,) = findings.validity(run)
     assert re.search("long-fork.* 58 of 20,000 .*control", problem)
 
 
-def test_too_few_operations_are_no_proof_and_it_says_how_many_more_it_takes(consistency_run: MakeRun) -> None:
+def test_too_few_operations_are_inconclusive_and_the_shortfall_is_reported(consistency_run: MakeRun) -> None:
     few = [AnomalySummary(anomaly=anomaly, chances=700, count=0) for anomaly in ANOMALIES]
     run = consistency_run([a_policy("token-wait", found=few)])
-    assert run.answer.says == "Cannot tell."
+    assert run.answer.says == "Inconclusive."
     assert [row.value for row in run.answer.rows] == [None]
     assert "2,988 more" in run.answer.doubt
     assert tables.table(run).loc["token-wait", "own write missed"] == "–"
 
 
-def test_how_far_behind_reads_were_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
+def test_read_staleness_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
     def stale(versions: dict[int, int], ms: dict[float, int], worst_ms: float, number: int) -> ConsistencyBlock:
         found = AnomalySummary(anomaly="unseen-write", chances=90, count=0, versions=versions, ms=ms, worst_ms=worst_ms)
         reads = [ServingSpan(node="pg2", what="reads", from_ns=0, to_ns=SECOND, operations=1000)]
@@ -110,14 +110,14 @@ def test_how_far_behind_reads_were_is_pooled_over_rounds(consistency_run: MakeRu
     assert list(clean.values())[1:] == ["none", *["–"] * 5]
 
 
-def test_a_broken_promise_is_named(consistency_run: MakeRun) -> None:
+def test_violated_policy_guarantee_is_reported(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy("token-skip", seen={"stale-own-write": 1})])
-    assert run.answer.tag == "broken promise"
+    assert run.answer.tag == "guarantee violated"
     assert "1 of 20,000" in run.answer.doubt
     assert tables.promises(run).loc["token-skip", "seen anyway"] == "own write missed"
 
 
-def test_costs_are_unknown_where_others_disturbed_them_and_anomalies_are_not(consistency_run: MakeRun) -> None:
+def test_shared_cpu_hides_throughput_costs_but_keeps_anomaly_rates(consistency_run: MakeRun) -> None:
     used = a_host_cpu(others=1.0, generator=0.0, idle=0.0)
     found = consistency_run([a_policy(seen=OWN, host_cpu=used), a_policy("token-wait")]).answer
     assert found.tag == "shared CPU"
@@ -126,7 +126,7 @@ def test_costs_are_unknown_where_others_disturbed_them_and_anomalies_are_not(con
     assert "reads/s" not in found.next[0].answer
 
 
-def test_every_rate_names_its_level_of_commits(consistency_run: MakeRun) -> None:
+def test_every_anomaly_rate_names_its_synchronous_commit_level(consistency_run: MakeRun) -> None:
     applied = a_policy("remote-apply", seen=FORK, levels=["remote_apply"])
     run = consistency_run([a_policy(seen=OWN, levels=["local"]), applied])
     found, drawn = run.answer, picture(run)
@@ -162,7 +162,7 @@ def test_no_policy_is_called_safe_that_missed_a_write_or_had_too_few_reads(
     assert ", none of" not in found.says or any(policy in found.says for policy in safe)
 
 
-def test_expectations_are_held_against_what_was_seen(consistency_run: MakeRun) -> None:
+def test_predicted_anomalies_are_compared_with_observed_ones(consistency_run: MakeRun) -> None:
     blocks = [a_policy("primary-only"), a_policy("round-robin", seen=OWN), a_policy("token-wait", seen=FORK)]
     run = consistency_run(blocks, expect_long_fork="round-robin", expect_stale_own_write="token-wait, round-robin")
     compared = tables.expectations(run)
@@ -172,7 +172,7 @@ def test_expectations_are_held_against_what_was_seen(consistency_run: MakeRun) -
     assert list(tables.expectations(consistency_run(blocks, expect_long_fork="")).index) == ["no guess"]
 
 
-def test_commits_that_stood_still_are_a_gap_with_its_cause(consistency_run: MakeRun) -> None:
+def test_commit_stall_is_reported_with_its_duration_and_policy(consistency_run: MakeRun) -> None:
     applied = a_policy(
         "remote-apply", scenario="replay-held", disturbances=held(3, 7), served=served((0, 3.1), (6.9, 11))
     )
@@ -180,11 +180,11 @@ def test_commits_that_stood_still_are_a_gap_with_its_cause(consistency_run: Make
     assert "Commits stopped for 3.8 s with remote-apply" in run.answer.next[-1].answer
     (row,) = tables.standstills(run).to_dict("records")
     assert (row["no commit for, s"], row["no session read for, s"]) == ("3.80", "none")
-    assert "something was disturbed" in figures.standstills(findings.blocks(run)).alt
+    assert "during a fault" in figures.standstills(findings.blocks(run)).alt
     assert "Nothing was disturbed" in figures.standstills([a_policy()]).alt
 
 
-def test_sessions_that_waited_for_their_commits_read_nothing(consistency_run: MakeRun) -> None:
+def test_read_gap_of_sessions_blocked_on_commit_is_reported(consistency_run: MakeRun) -> None:
     stood = served((0, 3.1), (6.9, 11)) + served(reads_s=(0, 3.2)) + served(reads_s=(7, 11))
     few = [AnomalySummary(anomaly=anomaly, chances=700, count=0) for anomaly in ANOMALIES]
     facts = {"scenario": "replay-held", "disturbances": held(3, 7)}
@@ -194,7 +194,7 @@ def test_sessions_that_waited_for_their_commits_read_nothing(consistency_run: Ma
     assert re.search("too few.*token-any", run.answer.next[-1].answer)
 
 
-def test_each_witness_is_told_by_a_diagram_and_a_table(consistency_run: MakeRun) -> None:
+def test_each_witness_is_rendered_as_a_diagram_and_a_table(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy(seen=dict.fromkeys(WITNESSES, 1))])
     for anomaly in WITNESSES:
         sheet = figures.witness(findings.witness(run, anomaly))
@@ -213,7 +213,7 @@ def test_each_witness_is_told_by_a_diagram_and_a_table(consistency_run: MakeRun)
     FigureCanvasAgg(figures.anomalies_against_cost(findings.costs(run), findings.anomalies(run))).draw()
 
 
-def test_the_worst_example_is_told_of_the_steady_scenario_if_there_is_one(consistency_run: MakeRun) -> None:
+def test_worst_witness_is_taken_from_the_steady_scenario_if_possible(consistency_run: MakeRun) -> None:
     def missed(worst_ms: float, **facts: Any) -> ConsistencyBlock:
         story = WITNESSES["stale-own-write"]
         return a_policy(
@@ -229,7 +229,7 @@ def test_the_worst_example_is_told_of_the_steady_scenario_if_there_is_one(consis
         assert found.policy == policy
 
 
-def test_a_node_is_called_what_it_was_at_the_time(consistency_run: MakeRun) -> None:
+def test_witness_labels_nodes_with_their_role_at_the_time(consistency_run: MakeRun) -> None:
     own, alone = WITNESSES["stale-own-write"], [moment("session 3", "read", "pg3", {2: 8}, at, at + 1) for at in (0, 9)]
     for story, promoted_ms, roles in (
         (own, 20, {"pg1": "primary", "pg3": "replica"}),
@@ -244,7 +244,7 @@ def test_a_node_is_called_what_it_was_at_the_time(consistency_run: MakeRun) -> N
         FigureCanvasAgg(figures.witness(found)).draw()
 
 
-def test_no_policy_promises_what_its_replication_cannot_hold() -> None:
+def test_policy_guarantees_depend_on_replication_mode_and_scenario() -> None:
     for policy in POLICIES:
         lost = a_policy(policy, scenario="failover")  # some writers commit with `off`
         assert not ruled_out_anomalies(lost), policy
@@ -256,7 +256,7 @@ def test_no_policy_promises_what_its_replication_cannot_hold() -> None:
     assert alike == {"primary-only", "sticky-replica"}, "all others read from the primary and from replicas"
 
 
-def test_each_level_has_its_figure_beside_the_pause_before_the_read(consistency_run: MakeRun) -> None:
+def test_missed_writes_are_reported_per_commit_level_with_the_think_time(consistency_run: MakeRun) -> None:
     first = [
         ReadsAfterWrite(level=level, reads=100, missed=n, pause_p50_ms=21) for level, n in (("on", 0), ("off", 60))
     ]
@@ -274,12 +274,12 @@ def test_each_level_has_its_figure_beside_the_pause_before_the_read(consistency_
     [
         (["on", "off"], "FIRST 2", (5, 6, 7), "remote-apply cannot be compared"),
         (["on"], "FIRST 2", (5, 6, 7), "were rarer"),
-        (["on"], "FIRST 2", (0, 60, 70), "not shown to be rarer"),
+        (["on"], "FIRST 2", (0, 60, 70), "not significantly rarer"),
         (["on"], "ANY 2", (5, 6, 7), "; on → remote_apply)"),
         (["on"], "ANY 1", (5, 6, 7), "two things differ"),
     ],
 )
-def test_remote_apply_gets_no_credit_for_what_else_differs(
+def test_remote_apply_is_credited_only_for_an_unconfounded_significant_effect(
     consistency_run: MakeRun, levels: list[str], mode: str, forks: tuple[int, ...], said: str
 ) -> None:
     blocks = [a_policy(seen=FORK, levels=levels, mode=mode, round=n) for n in range(3)]

@@ -1,4 +1,4 @@
-"""The course: lessons in one order, with links that lead somewhere wherever a notebook is read."""
+"""The course: ordered lessons whose links work in every notebook viewer."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ def cells(notebook: str) -> list[nbformat.NotebookNode]:
     return [cell for cell in nbformat.read(paths.notebooks() / notebook, as_version=4).cells if "source" in cell]
 
 
-def test_every_exercise_belongs_to_a_lesson_and_tells_no_answer() -> None:
+def test_every_exercise_belongs_to_a_lesson_and_does_not_reveal_its_solution() -> None:
     assert {each.lesson for each in EXERCISES.values()} <= set(outline.LESSONS)
     for name, each in EXERCISES.items():
         assert each.name == name
         assert "pg_" not in each.task
 
 
-def test_the_first_lesson_draws_a_recorded_run_that_had_other_parameters_than_its_cell(tmp_path: Path) -> None:
+def test_first_lesson_renders_a_recorded_run_with_different_parameters(tmp_path: Path) -> None:
     sample = min((paths.sample_runs() / "failover").iterdir())
     drawn = headless.execute(outline.notebooks()[0], {"run_id": str(sample)}, output=tmp_path / "drawn.ipynb")
     assert drawn.run is not None
     assert drawn.run.parameters["writers"] == 10
 
 
-def test_a_notebook_is_found_by_the_name_that_it_had_before_lessons_had_numbers() -> None:
-    """As `papermill notebooks/read_scaling.ipynb`. Who compares runs gives them as before, too."""
+def test_unnumbered_notebook_names_still_resolve_to_their_lessons() -> None:
+    """`papermill notebooks/read_scaling.ipynb` still works, and compare_runs.ipynb takes runs as before."""
     for path in paths.notebooks().glob("[!0-9]*.ipynb"):
         (lesson,) = [name for name in outline.LESSONS if name.endswith(f"_{path.name}")]
         assert path.name == "compare_runs.ipynb" or path.resolve().name == lesson
 
 
-def test_terms_lead_to_the_glossary_by_the_name_that_jupyterlab_and_others_give_a_heading() -> None:
-    """JupyterLab keeps the capitals of a heading in its name, others do not: where they differ, the page has both."""
+def test_glossary_links_resolve_in_jupyterlab_and_other_renderers() -> None:
+    """JupyterLab keeps capitals in heading anchors and other renderers do not, so the page has both forms."""
     page = (paths.docs() / "glossary.md").read_text(encoding="utf-8")
     headings = {heading.replace(" ", "-") for heading in re.findall(r"(?m)^## (.+)$", page)}
     named = headings | set(re.findall(r'<a id="(.+?)"></a>', page))
@@ -54,8 +54,8 @@ def test_terms_lead_to_the_glossary_by_the_name_that_jupyterlab_and_others_give_
     assert list(sections.read_glossary()) == sorted(sections.read_glossary())
 
 
-def test_in_a_report_a_term_is_explained_on_the_page_itself(tmp_path: Path) -> None:
-    """A report is one file that is sent by mail: no link in it leads to another."""
+def test_report_embeds_its_glossary_and_has_no_external_links(tmp_path: Path) -> None:
+    """A report is mailed as a single file, so it must not link to other files."""
     page = catalogue.render_report_to(open_run("422c93"), tmp_path / "page.html").read_text(encoding="utf-8")
     targets = set(re.findall(r'<a href="(?!data:)([^"]*)"', page))
     assert {"#term-lsn", "#term-slot"} <= targets

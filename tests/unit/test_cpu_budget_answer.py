@@ -1,4 +1,4 @@
-"""The answer of cpu-budget claims a gain or a loss only where the range shows one."""
+"""The cpu-budget summary claims a gain or a loss only if the confidence interval supports it."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ def sample() -> Run:
     return sample_of("cpu-budget")
 
 
-def test_the_answer_has_the_figures_of_the_table(sample: Run) -> None:
+def test_summary_matches_the_speedup_table(sample: Run) -> None:
     table = findings.speedup(sample).query("arm != 'primary-only'")
     said = sample.answer
     assert [1 + (row.change or 0) for row in said.rows] == pytest.approx(table["ratio"].tolist())
     assert [1 + (row.low or 0) for row in said.rows] == pytest.approx(table["low"].tolist())
-    assert f"CPU each, 3 nodes answered {table['ratio'].iloc[-1]:.2f} times" in said.says
+    assert f"CPU each, 3 nodes served {table['ratio'].iloc[-1]:.2f} times" in said.says
     assert "shared CPU" in said.adds
 
 
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(limited=RATIOS, shared=RATIOS)
-def test_each_budget_claims_only_what_its_range_shows(sample: Run, limited: list[float], shared: list[float]) -> None:
+def test_each_budget_claims_only_changes_supported_by_its_interval(
+    sample: Run, limited: list[float], shared: list[float]
+) -> None:
     labels = findings.speedup(sample)["workload"].unique()
     rows = [
         paired_changes.paired_row(label, "requests/s", "more", np.ones(len(ratios)), ratios)
@@ -45,24 +47,26 @@ def test_each_budget_claims_only_what_its_range_shows(sample: Run, limited: list
     for sentence, row in zip((said.adds, said.says), rows, strict=True):
         assert ("times as many" in sentence) == (row.shows == "better")
         assert ("fewer" in sentence) == (row.shows == "worse")
-        assert "no gain" not in sentence or (row.high is not None and row.high < paired_changes.INCONCLUSIVE_GAIN)
+        assert "no significant gain" not in sentence or (
+            row.high is not None and row.high < paired_changes.INCONCLUSIVE_GAIN
+        )
 
 
-def test_two_rounds_give_no_multiple(make_run: MakeRun) -> None:
+def test_two_rounds_give_no_speedup_estimate(make_run: MakeRun) -> None:
     rates = {("get-user", "replicas-round-robin"): 2000.0}
     run = as_if_asked(make_run(rounds=2, workloads=("get-user",), rates=rates), "cpu-budget")
-    assert run.answer.heading.startswith("Cannot tell. 2 rounds")
+    assert run.answer.heading.startswith("Inconclusive. 2 rounds")
     assert [row.change for row in run.answer.rows] == [None]
     drawn = picture(run)
     assert drawn is not None
-    assert drawn.html().count("×</b>") == 1, "only the primary alone has a multiple"
+    assert drawn.html().count("×</b>") == 1, "only the primary alone has a speedup factor"
     assert findings.table(run)["× primary alone"].tolist() == ["1", "–"]
     heights = [bar.get_height() for bar in figures.figure(run).axes[0].patches]
     assert heights[0] == 1.0
     assert np.isnan(heights[1])
 
 
-def test_of_several_workloads_the_heading_names_its_own(make_run: MakeRun) -> None:
+def test_heading_names_its_workload_when_there_are_several(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(rounds=4, rates={("get-user", "replicas-round-robin"): 2000.0}), "cpu-budget")
     assert "get-user" in run.answer.says
     assert [row.label.partition(",")[0] for row in run.answer.rows] == ["get-user", "search-users"]
@@ -75,7 +79,7 @@ def test_attached_servers_are_not_compared_with_the_original_report(make_run: Ma
     assert "2023" not in str(catalogue.verdicts(run))
 
 
-def test_without_the_primary_alone_nothing_is_compared(make_run: MakeRun) -> None:
+def test_nothing_is_compared_without_the_primary_only_arm(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(rounds=4, workloads=("get-user",)), "cpu-budget")
     run.update(blocks=[block for block in run.blocks if block.arm != "primary-only"])
     assert run.answer.says == "Nothing was compared."

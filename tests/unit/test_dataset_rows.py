@@ -1,4 +1,4 @@
-"""The rows: the same spec always gives the same rows; and what the load generator needs to know of them."""
+"""Dataset rows are deterministic, and the load generator's IDs and names match them."""
 
 import functools
 import hashlib
@@ -18,12 +18,12 @@ from labkit.loadgen.dataset import rows
 from labkit.loadgen.dataset.rows import BLOCK_ROWS, LOCALES
 
 SPEC = dataset.DatasetSpec(users=5000, locale="ru_RU", seed=7)
-# With the versions of Faker and numpy in constraints.txt. If it has to change although they have not, so does _FORMAT.
+# With the versions of Faker and numpy in constraints.txt. If it changes for another reason, change _FORMAT too.
 RECORDED = "2495c06806e3c5449f13f1ce5c4f963b3687db967fc1cf12a3430546bad24db6"
 
 
 @functools.cache
-def all_of_them() -> bytes:
+def full_copy_text() -> bytes:
     return b"".join(dataset.generate_copy_text(SPEC))
 
 
@@ -35,11 +35,11 @@ def checksum(spec: dataset.DatasetSpec) -> str:
     return hashlib.sha256(b"".join(dataset.generate_copy_text(spec))).hexdigest()
 
 
-def test_the_same_spec_gives_the_same_bytes_in_another_process_and_another_year():
+def test_same_spec_gives_the_recorded_checksum_in_any_process():
     specs = [SPEC, dataset.DatasetSpec(users=20, locale="it_IT")]  # Faker draws Italian cities from a set
     script = (
         "import hashlib; from labkit.loadgen import dataset; from labkit.loadgen.dataset import DatasetSpec;"
-        f"print(*(hashlib.sha256(b''.join(dataset.copy_text(spec))).hexdigest() for spec in {specs!r}))"
+        f"print(*(hashlib.sha256(b''.join(dataset.generate_copy_text(spec))).hexdigest() for spec in {specs!r}))"
     )
     elsewhere = subprocess.run(
         [sys.executable, "-c", script],
@@ -62,13 +62,13 @@ def test_another_seed_or_locale_gives_other_rows(other):
 @given(st.integers(1, 5000))
 @example(BLOCK_ROWS)
 @example(BLOCK_ROWS + 1)
-def test_a_user_is_the_same_person_in_a_dataset_of_any_size(users):
+def test_smaller_dataset_is_a_prefix_of_a_larger_one(users):
     text = b"".join(dataset.generate_copy_text(dataset.DatasetSpec(users, SPEC.locale, SPEC.seed)))
     assert text.count(b"\n") == users
-    assert all_of_them().startswith(text)
+    assert full_copy_text().startswith(text)
 
 
-def test_ids_and_names_are_those_of_the_rows():
+def test_generated_ids_and_names_match_the_rows():
     ids, names = dataset.generate_ids(SPEC), dataset.generate_names(SPEC)
     assert len(ids) == 16 * SPEC.users
     for number, row in enumerate(fields(SPEC)):
@@ -80,7 +80,7 @@ def test_ids_and_names_are_those_of_the_rows():
 
 
 @pytest.mark.parametrize("locale", LOCALES)
-def test_an_absent_prefix_begins_no_name_but_almost_does(locale):
+def test_absent_prefixes_miss_real_names_by_their_last_letter(locale):
     names = dataset.generate_names(dataset.DatasetSpec(10, locale))
     for pool, absent in ((names.first_pool, names.absent_first), (names.second_pool, names.absent_second)):
         prefixes = {name[:length] for name in pool for length in range(1, len(name) + 1)}
@@ -89,7 +89,7 @@ def test_an_absent_prefix_begins_no_name_but_almost_does(locale):
         assert all(prefix[:-1] in prefixes and prefix.isalpha() for prefix in absent)
 
 
-def test_a_russian_surname_agrees_with_the_first_name():
+def test_russian_surname_matches_the_gender_of_the_first_name():
     people = fields(SPEC)
     pools = dataset.generate_names(SPEC)
     half = len(pools.first_pool) // 2
@@ -123,7 +123,7 @@ def test_text_survives_the_copy_format(text):
     assert re.sub(r"\\.", lambda pair: meaning[pair.group()], escaped) == text
 
 
-def test_a_spec_that_cannot_be_names_all_its_problems():
+def test_invalid_dataset_spec_reports_all_problems():
     with pytest.raises(BadInput) as raised:
         dataset.DatasetSpec(users=0, locale="tlh", seed=-1)
     assert len(raised.value.problems) == 3

@@ -1,4 +1,4 @@
-"""What the engine's statistics mean, on cgroup v1 and v2; limits."""
+"""Docker without a daemon: statistics on cgroup v1 and v2, resource limits, and version checks."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ V2 = reading(
 
 
 @pytest.mark.parametrize(("given_by", "throttled_s"), [(V1, 1.5), (V2, 0.0)], ids=["cgroup v1", "cgroup v2"])
-def test_both_cgroup_versions_say_the_same(given_by: dict[str, Any], throttled_s: float) -> None:
+def test_cgroup_v1_and_v2_statistics_parse_to_the_same_usage(given_by: dict[str, Any], throttled_s: float) -> None:
     usage = stats.parse_usage(given_by, cpu_limit=0.25)
     assert usage.cpu_s == 2.5
     assert (usage.memory_bytes, usage.cached_bytes) == (37, 6)
@@ -66,18 +66,18 @@ def test_both_cgroup_versions_say_the_same(given_by: dict[str, Any], throttled_s
 
 
 @pytest.mark.parametrize("blkio", [None, []])
-def test_block_io_that_is_not_counted_is_unknown_not_zero(blkio: Any) -> None:
+def test_missing_block_io_counters_are_unknown_not_zero(blkio: Any) -> None:
     assert stats.parse_usage(reading({}, blkio)).written_bytes is None
     assert stats.parse_usage(reading({}, blkio)).memory_bytes is None
 
 
-def test_a_container_that_does_not_run_has_no_statistics() -> None:
+def test_stopped_container_has_no_statistics() -> None:
     ended = {"cpu_stats": {"cpu_usage": {"total_usage": 0}}}
     with pytest.raises(ClusterError, match="does not run"):
         stats.StatsStream(lambda: ended, lambda: (each for each in [])).newest()
 
 
-def test_all_limits_that_cannot_be_given_are_told_at_once() -> None:
+def test_all_invalid_resource_limits_are_reported_together() -> None:
     wrong = {limits.CPUS_VARIABLE: "3", limits.MEMORY_VARIABLE: "64m"}
     with pytest.raises(BadInput) as refused:
         limits.check(wrong, Capacity(cpus=2, memory_bytes=8 * GIB))
@@ -100,12 +100,12 @@ def test_all_limits_that_cannot_be_given_are_told_at_once() -> None:
         {limits.CPUS_VARIABLE: "0.25", limits.MEMORY_VARIABLE: "1g"},
     ],
 )
-def test_limits_that_can_be_given_pass(fine: dict[str, str]) -> None:
+def test_valid_resource_limits_are_accepted(fine: dict[str, str]) -> None:
     limits.check(fine, Capacity(cpus=2, memory_bytes=8 * GIB))
 
 
 @given(st.integers(0, 2**40))
-def test_memory_in_every_unit(amount: int) -> None:
+def test_memory_limit_is_parsed_with_unit_suffixes(amount: int) -> None:
     assert limits.parse_memory(str(amount)) == limits.parse_memory(f"{amount}b") == amount
     assert limits.parse_memory(f"{amount}k") * 1024 == limits.parse_memory(f"{amount}m")
 
@@ -120,7 +120,7 @@ class _OldEngine(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress the request log."""
 
 
 def test_an_engine_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,7 +133,7 @@ def test_an_engine_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -
     server.server_close()
 
 
-def test_without_compose_the_next_step_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_or_old_compose_error_explains_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ProviderUnavailable, match="docker-compose-plugin"):
         compose_cli.find_command()

@@ -1,4 +1,4 @@
-"""Programs written for labkit 0.1 go on working, and are told what to write today."""
+"""Programs written for labkit 0.1 keep working, with warnings that give the current names."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from labkit._internal import paths
 from labkit.results.store import Run, RunStore
 
 
-def test_an_earlier_name_works_and_is_told_where_it_is_used() -> None:
+def test_deprecated_name_works_and_warns_at_the_call_site() -> None:
     with pytest.warns(DeprecationWarning, match=r"labkit\.findings\.conclusions\.verdicts .* labkit\.verdicts") as told:
         from labkit.findings.conclusions import verdicts  # type: ignore[import-not-found]
     assert verdicts is labkit.verdicts
     assert {Path(warning.filename) for warning in told} == {Path(__file__)}
 
 
-def test_todays_names_of_a_module_that_was_there_before_are_no_earlier_ones() -> None:
+def test_current_names_in_old_module_paths_do_not_warn() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         import labkit.frames as frames  # type: ignore[import-not-found]
@@ -38,14 +38,14 @@ def test_todays_names_of_a_module_that_was_there_before_are_no_earlier_ones() ->
     assert THROUGHPUT is labkit.plots.THROUGHPUT
 
 
-def test_who_uses_todays_names_loads_none_of_it() -> None:
+def test_current_names_do_not_load_the_compatibility_aliases() -> None:
     program = "import labkit, sys; labkit.verdicts, labkit.Run; assert 'labkit._compat.aliases' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
     assert not {"earlier", "findings", "store"} & {*dir(labkit)}
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_every_earlier_name_leads_somewhere() -> None:
+def test_every_deprecated_name_resolves() -> None:
     for module in MODULES:
         assert importlib.import_module(f"labkit.{module}").__name__.startswith("labkit.")
     for name in NAMES:
@@ -54,7 +54,7 @@ def test_every_earlier_name_leads_somewhere() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_clusters_and_parameters_have_what_they_had() -> None:
+def test_clusters_and_parameters_keep_their_deprecated_attributes() -> None:
     cluster: Any = labkit.Cluster("mine", "embedded", [], binaries="", version="")
     assert cluster.when_stopped == "stopped; `labkit up --name mine` starts it"
     assert cluster.astray() == {}
@@ -66,7 +66,7 @@ def _newest(experiment: str) -> Run:
     return RunStore(paths.sample_runs()).latest(experiment)
 
 
-def test_blocks_are_the_dictionaries_that_run_json_has() -> None:
+def test_blocks_still_behave_as_run_json_dictionaries() -> None:
     trial = _newest("failover").blocks[0]
     assert trial["counts"]["lost"] == trial.counts.lost
     assert trial.get("no such key", "none") == "none"
@@ -76,7 +76,7 @@ def test_blocks_are_the_dictionaries_that_run_json_has() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_a_program_that_records_a_run_of_its_own(tmp_path: Path) -> None:
+def test_deprecated_api_still_records_and_reads_a_custom_run(tmp_path: Path) -> None:
     run: Any = labkit.RunStore(tmp_path).create("read-scaling", {"vus": 1})
     run.event("note", text="mine")
     run.update(remark="also mine")
@@ -92,7 +92,7 @@ def test_a_program_that_records_a_run_of_its_own(tmp_path: Path) -> None:
     assert [*again.table("ops", prefix="block-00001")["node"]] == ["pg1"]
 
 
-def test_two_runs_are_compared_without_lists(make_run: Callable[..., Run]) -> None:
+def test_compare_accepts_single_runs_in_place_of_lists(make_run: Callable[..., Run]) -> None:
     a, b = make_run(rounds=1), make_run(rounds=1, seed=2)
     found: Any = labkit.compare.runs(a, b)  # type: ignore[arg-type]
     pd.testing.assert_frame_equal(found, labkit.compare.runs([a], [b]))
@@ -101,7 +101,7 @@ def test_two_runs_are_compared_without_lists(make_run: Callable[..., Run]) -> No
     assert {*distributions["run"]} == {"A", "B"}
 
 
-def test_a_run_is_handed_to_another_process_and_its_blocks_to_other_programs(make_run: Callable[..., Run]) -> None:
+def test_runs_can_be_pickled_and_blocks_serialized_as_json(make_run: Callable[..., Run]) -> None:
     run = labkit.open_run(make_run(rounds=1).path)
     figures = labkit.headline(run)
     pd.testing.assert_frame_equal(labkit.headline(pickle.loads(pickle.dumps(run))), figures)

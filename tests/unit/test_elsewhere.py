@@ -1,4 +1,4 @@
-"""Runs are read and analysed where nothing can be driven: on Windows, which is imitated, and with the slim packages."""
+"""Runs can be analysed where experiments cannot run: on simulated Windows, and with the slim distribution."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ command("report", "bda1f1", "-o", "report.html")
 command("audit", "422c93")
 command("export", "bda1f1", "--format", "hlog", "-o", "latencies.hlog")
 assert labkit.open_run("bda1f1").requests().size and labkit.compare("bda1f1", "777bd0").size
-assert "confirmed rows" in labkit.open_run("latest").report().read_text(encoding="utf-8")
+assert "acknowledged rows" in labkit.open_run("latest").report().read_text(encoding="utf-8")
 assert labkit.from_requests(labkit.open_run("bda1f1").requests()[:300]).report().is_file()
 assert not {"psycopg", "docker", "faker", "IPython", "nbformat", "papermill"} & sys.modules.keys()
 labkit.run("failover")
 """
 
 
-def test_windows_reads_and_analyses_and_says_that_it_drives_nothing(tmp_path: Path) -> None:
+def test_windows_can_analyse_runs_but_refuses_to_run_experiments(tmp_path: Path) -> None:
     shutil.copytree(paths.sample_runs() / "failover", tmp_path / "runs" / "failover")
     (tmp_path / "program.py").write_text(PROGRAM, encoding="utf-8")
     words = [sys.executable, "-X", "warn_default_encoding", as_on_windows.__file__, "program.py"]
@@ -45,7 +45,7 @@ def test_windows_reads_and_analyses_and_says_that_it_drives_nothing(tmp_path: Pa
     assert "\N{MINUS SIGN}" in done.stdout
 
 
-def test_the_slim_distribution_is_the_whole_with_fewer_packages() -> None:
+def test_slim_distribution_has_the_same_files_with_fewer_dependencies() -> None:
     whole, slim = _project(paths.home()), _project(paths.home() / "slim")
     assert (whole["name"], slim["name"]) == (distribution.FULL_NAME, distribution.SLIM_NAME)
     assert {*slim["dependencies"], *slim["optional-dependencies"]["cluster"]} < set(whole["dependencies"])
@@ -55,7 +55,7 @@ def test_the_slim_distribution_is_the_whole_with_fewer_packages() -> None:
 
 
 def _project(folder: Path) -> dict[str, Any]:
-    """What is said of a distribution, and the `files` of its wheel."""
+    """Return the project metadata of a distribution, with the `files` of its wheel."""
     read = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))
     wheel = read["tool"]["hatch"]["build"]["targets"]["wheel"]
     return read["project"] | {"files": [*wheel.get("packages", ()), *wheel["force-include"]]}

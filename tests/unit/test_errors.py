@@ -1,4 +1,4 @@
-"""Errors hold fields; Python, a notebook and a shell each put them into words of their own."""
+"""Errors carry structured fields, which are formatted differently for Python, notebooks and the shell."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from labkit import errors
 from labkit._internal import error_text
 from labkit._internal.remedies import VERBS, Remedy, advice, set_variable
 from labkit._internal.replication import Replication
-from labkit.cli import error_text as in_cli
+from labkit.cli import error_text as cli_error_text
 from labkit.cli import main
 from labkit.errors import BadInput, ClusterError, LabkitError, WaitTimeout
 from labkit.ha.failover import Refused
 
 REJOIN = Remedy("rejoin", "makes it a replica", node="pg1", name="own", provider="embedded")
 VALUES = {"provider": "docker", "manager": "patroni", "experiment": "read-scaling", "name": "it's own"}
-"""For arguments that are known only when an error is raised; any other is 2."""
+"""Stand-ins for arguments that are known only when an error is raised. Unlisted arguments get 2."""
 
 
 def offered() -> Iterator[Remedy]:
-    """Every remedy that labkit's code makes."""
+    """Yield every remedy that labkit's source constructs."""
     for file in Path(labkit.__file__).parent.rglob("*.py"):
         for call in ast.walk(ast.parse(text)) if "emedy(" in (text := file.read_text(encoding="utf-8")) else ():
             match call:
@@ -44,13 +44,13 @@ def offered() -> Iterator[Remedy]:
                         yield Remedy(verb, **given)
 
 
-def test_every_remedy_is_a_command_and_a_call_that_labkit_takes_and_survives_as_plain_values() -> None:
+def test_every_remedy_is_a_valid_command_and_python_call_and_serializes() -> None:
     def bound(function: Callable[..., object]) -> Callable[..., object]:
         return inspect.signature(function).bind
 
     checked = SimpleNamespace(**{name: bound(getattr(labkit, name)) for name in ("up", "down", "report", "open_run")})
-    checked.command = lambda line: takes(main, shlex.split(line))
-    # What raises an error that says "again".
+    checked.command = lambda line: assert_parses(main, shlex.split(line))
+    # The options of every caller whose errors have the remedy "again".
     asked = {*inspect.signature(labkit.FailoverSteps).parameters, *inspect.signature(labkit.Policy).parameters}
     asked |= {option.name for option in main.get_command(click.Context(main), "service").params}
     every = list(offered())
@@ -69,24 +69,24 @@ def test_every_remedy_is_a_command_and_a_call_that_labkit_takes_and_survives_as_
                 checked.command(line.removeprefix("labkit "))
 
 
-def test_python_runs_a_command_and_hears_when_it_fails(capfd: pytest.CaptureFixture[str]) -> None:
+def test_labkit_command_runs_the_cli_and_raises_on_failure(capfd: pytest.CaptureFixture[str]) -> None:
     labkit.command("rejoin --help")
     assert "Usage: labkit rejoin" in capfd.readouterr().out
     with pytest.raises(LabkitError, match=r"`labkit nothing`.*code 2"):
         labkit.command("nothing")
 
 
-def takes(command: click.Command, arguments: list[str]) -> None:
-    """Fails if the command line would not take these words."""
+def assert_parses(command: click.Command, arguments: list[str]) -> None:
+    """Fail if the command line would reject these arguments."""
     context = command.make_context(command.name, list(arguments))
     if isinstance(command, click.Group):
         name, chosen, rest = command.resolve_command(context, [*context._protected_args, *context.args])
         assert name, arguments
         assert chosen is not None
-        takes(chosen, rest)
+        assert_parses(chosen, rest)
 
 
-def test_the_shell_s_words() -> None:
+def test_remedies_are_formatted_as_shell_commands() -> None:
     for remedy, line in (
         (REJOIN, "`labkit rejoin pg1 --name own`"),
         (
@@ -106,7 +106,7 @@ def test_the_shell_s_words() -> None:
         assert error_text.format_for_shell(remedy) == line
 
 
-def test_packages_have_the_names_of_this_machine_s_package_manager(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_remedy_uses_the_local_package_manager(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd, repmgr = Remedy("install", system="etcd-server"), Remedy("install", system="postgresql-15-repmgr")
     for there, line in (("apt", "apt install etcd-server"), ("brew", "brew install etcd")):
         monkeypatch.setattr(
@@ -116,7 +116,7 @@ def test_packages_have_the_names_of_this_machine_s_package_manager(monkeypatch: 
     assert error_text.format_for_shell(repmgr) == "`apt install postgresql-15-repmgr`"  # Homebrew has none
 
 
-def test_python_s_words() -> None:
+def test_remedies_are_formatted_as_python_calls() -> None:
     for remedy, said in (
         (REJOIN, '`labkit.command("rejoin pg1 --name own")`'),
         (Remedy("up", name="own", provider="docker"), '`labkit.up("own", provider="docker")`'),
@@ -129,7 +129,7 @@ def test_python_s_words() -> None:
         assert error_text.format_for_python(remedy) == said
 
 
-def test_several_remedies_are_one_list() -> None:
+def test_several_remedies_are_joined_as_alternatives() -> None:
     one, two, three = (advice(words) for words in ("wait", "try again", "give up"))
     assert error_text.format_remedies([one]) == "wait"
     assert error_text.format_remedies([one, two]) == "wait, or try again"
@@ -137,12 +137,12 @@ def test_several_remedies_are_one_list() -> None:
     assert error_text.format_remedies([]) == ""
 
 
-def test_an_error_is_one_sentence_with_what_helps_and_the_log() -> None:
+def test_error_text_has_reason_remedies_and_log_tail() -> None:
     error = ClusterError("it hangs", node="pg1", remedy=[REJOIN, advice("wait")], log_tail="one\ntwo\n")
     error.add_note("What was measured is kept.")
     for text, command, notes in (
         (str(error), 'labkit.command("rejoin pg1 --name own")', []),
-        (in_cli.format_error(error), "labkit rejoin pg1 --name own", error.__notes__),
+        (cli_error_text.format_error(error), "labkit rejoin pg1 --name own", error.__notes__),
     ):
         sentence, log_heading, *rest = text.splitlines()
         assert sentence.startswith(f"pg1: it hangs; `{command}`")
@@ -162,7 +162,7 @@ def test_an_error_is_one_sentence_with_what_helps_and_the_log() -> None:
         *(getattr(errors, name)("x", remedy=REJOIN) for name in ("LoadError", "RunNotFound", "ProviderUnavailable")),
     ],
 )
-def test_an_error_reaches_another_process_whole(error: LabkitError) -> None:
+def test_errors_survive_pickle_and_dict_round_trips(error: LabkitError) -> None:
     error.add_note("on its way")
     there = pickle.loads(pickle.dumps(error))
     assert type(there) is type(error)
@@ -172,7 +172,7 @@ def test_an_error_reaches_another_process_whole(error: LabkitError) -> None:
     assert (str(again), again.notes) == (str(error), error.notes)
 
 
-def test_a_notebook_shows_where_it_called_labkit_and_not_the_way_through_it() -> None:
+def test_notebook_traceback_shows_the_call_site_and_hides_labkit_frames() -> None:
     with pytest.raises(BadInput) as caught:
         Replication.parse("SOME 1")
     shown = caught.value._render_traceback_()

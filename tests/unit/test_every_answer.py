@@ -1,4 +1,4 @@
-"""What holds for the answer of every experiment, however much of a run was measured, and whoever shared the machine."""
+"""Properties of every experiment's summary, for complete, interrupted and disturbed runs."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from labkit.results.store import Run, RunStore, read_run
 
 EVERY_EXPERIMENT = pytest.mark.parametrize("experiment", catalogue.EXPERIMENTS)
 ALSO_SHOWN_IN = {"failover": ["00_start_here.ipynb"], "read-scaling": ["15_your_own_queries.ipynb"]}
-SLIPS = re.compile(
+FORMATTING_ERRORS = re.compile(
     r"\b(?:nan|inf|None)\b(?! of)|0\.0000|\b0 of 0\b|\b0 rounds|\d\.\d+ rows"
     r"|(?<![\d.,])\b1 (?:row|user|trial|round|cell|transaction|commit|connection|run|core|block|failover)s\b"
 )
 
 
 def checked(run: Run) -> Answer:
-    """Its answer, which is short, has no slips, and claims no change that a range does not show."""
+    """Return the run's summary after checking its length, its formatting, and that CIs support its claims."""
     answer, picture = run.answer, catalogue.answer_chart(run)
-    assert not SLIPS.findall(
+    assert not FORMATTING_ERRORS.findall(
         f"{catalogue.verdicts(run)} {plain_text.render_summary(answer)} {picture.html() if picture else ''}"
     )
     assert len(answer.short) <= MAX_SHORT_LENGTH
@@ -53,7 +53,7 @@ def counted(answer: Answer) -> list[tuple[str, int]]:
 
 @shares_samples
 @pytest.mark.parametrize("path", sorted(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.name[-6:])
-def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> None:
+def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path) -> None:
     run = shared_run(path)
     kind, answer = catalogue.get_experiment(run.experiment), checked(run)
     assert answer.problems == ()
@@ -78,7 +78,7 @@ def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> N
 
 
 @EVERY_EXPERIMENT
-def test_a_run_that_was_cut_off_says_so_first_and_tells_what_it_can(tmp_path: Path, experiment: str) -> None:
+def test_interrupted_run_is_marked_invalid_and_still_summarized(tmp_path: Path, experiment: str) -> None:
     whole = sample_of(experiment)
     run = read_run(shutil.copytree(whole.path, tmp_path / whole.id, ignore=shutil.ignore_patterns("derived")))
     run.mark("failed", "interrupted by SIGTERM")
@@ -86,7 +86,7 @@ def test_a_run_that_was_cut_off_says_so_first_and_tells_what_it_can(tmp_path: Pa
         run.update(blocks=whole.blocks[:kept])
         cut = read_run(run.path)
         assert "not finish" in checked(cut).problems[0]
-        assert not SLIPS.findall(catalogue.get_experiment(experiment).findings.table(cut).to_string())
+        assert not FORMATTING_ERRORS.findall(catalogue.get_experiment(experiment).findings.table(cut).to_string())
         assert "Not valid" in cut._repr_mimebundle_()["text/html"]
     assert catalogue.build_summary(cut).valid is False
     with pytest.raises(RunUnreadable, match="no finished block"):
@@ -95,8 +95,8 @@ def test_a_run_that_was_cut_off_says_so_first_and_tells_what_it_can(tmp_path: Pa
 
 @shares_samples
 @EVERY_EXPERIMENT
-def test_other_programs_are_a_doubt_and_change_no_count(experiment: str) -> None:
-    """Only whether a promotion crashes does not depend on them."""
+def test_cpu_use_by_other_programs_adds_a_warning_and_changes_no_count(experiment: str) -> None:
+    """Only promotion-crash has no such warning, because its result does not depend on CPU load."""
 
     def beside(others: float) -> Answer:
         run, used = sample_of(experiment), a_host_cpu(others=others, idle=0.0)

@@ -1,4 +1,4 @@
-"""What can be asked of a run can be asked of every run: of each experiment and release, and of one that crashed."""
+"""The Run API works for every experiment, for runs of earlier releases, and for crashed runs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def own_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunStore:
 
 @shares_samples
 @pytest.mark.parametrize("path", EVERY, ids=lambda path: f"{path.parent.name}/{path.name}")
-def test_every_run_answers_and_its_requests_give_the_figures_of_its_report(path: Path) -> None:
+def test_every_run_has_a_summary_and_its_requests_reproduce_the_reported_figures(path: Path) -> None:
     run = shared_run(path)
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always", UserWarning)
@@ -54,7 +54,7 @@ def test_every_run_answers_and_its_requests_give_the_figures_of_its_report(path:
     if run.experiment in WITHOUT_REQUESTS or run.id.endswith(LEDGER_REMOVED):
         assert requests.empty
         assert seconds.empty
-        assert "no single requests" in str(told[-1].message)
+        assert "no per-request data" in str(told[-1].message)
         assert "run.table()" in str(told[-1].message)
         assert told[-1].filename == __file__
         return
@@ -70,13 +70,13 @@ def test_every_run_answers_and_its_requests_give_the_figures_of_its_report(path:
 
 
 @shares_samples
-def test_a_sweep_has_a_row_for_each_step_and_a_matrix_says_which_arms_passed() -> None:
+def test_table_has_a_row_per_sweep_step_and_a_pass_flag_per_matrix_cell() -> None:
     assert labkit.open_run("969ed9").table()["vus"].tolist() == [1, 2, 4, 16] * 2
     cells = labkit.open_run(labkit.open_run("9ba61c")).table()
     assert cells["passed"].tolist() == (cells["losing"] == 0).tolist()
 
 
-def test_a_report_goes_where_it_can_be_written(
+def test_report_falls_back_to_the_reports_folder_when_the_run_is_read_only(
     own_runs: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = own_runs.root / "promotion-crash" / "20300101T000000Z-000000"
@@ -84,20 +84,20 @@ def test_a_report_goes_where_it_can_be_written(
     assert run.report(tmp_path / "mine.html").read_text(encoding="utf-8").count(run.id)
     with pytest.raises(BadInput, match="is a directory"):
         run.report(tmp_path)
-    may = os.access  # no mode keeps root from writing
+    may = os.access  # patched, because root can write whatever the file mode
     monkeypatch.setattr(os, "access", lambda where, *how, **more: where != run.path and may(where, *how, **more))
     assert run.report() == tmp_path / "reports" / f"{run.id}.html"
     assert not (path / "derived").exists()
 
 
-def test_failed_requests_are_rows_and_the_run_does_not_pass(make_run: Callable[..., Run]) -> None:
+def test_failed_requests_are_listed_and_fail_the_run(make_run: Callable[..., Run]) -> None:
     run = make_run(workloads=("get-user",), failures={("get-user", "primary-only"): 200})
     assert (run.requests()["outcome"] != "ok").sum() == run.table()["errors"].sum() > 0
     assert not run.passed
     assert run.problem == "; ".join(run.answer.problems)
 
 
-def test_the_seconds_of_a_failover_hold_every_acknowledged_transaction_also_after_the_fault() -> None:
+def test_failover_time_series_includes_transactions_acknowledged_after_the_fault() -> None:
     run = labkit.open_run(KEPT_ALL)
     (trial,) = run.blocks_of(TrialBlock)
     requests, seconds = run.requests(), run.per_second()
@@ -108,7 +108,7 @@ def test_the_seconds_of_a_failover_hold_every_acknowledged_transaction_also_afte
     )
 
 
-def test_lost_rows_fail_every_assertion_and_the_verdict_is_still_its_word() -> None:
+def test_verdict_is_falsy_for_lost_rows_and_still_compares_as_a_string() -> None:
     kept, lost = labkit.open_run(KEPT_ALL), labkit.open_run(LOST_ROWS)
     assert kept.passed
     assert not lost.passed
@@ -126,7 +126,7 @@ def test_lost_rows_fail_every_assertion_and_the_verdict_is_still_its_word() -> N
 
 
 @pytest.mark.parametrize("experiment", ["read-scaling", "failover"])
-def test_a_run_that_crashed_at_once_says_so(own_runs: RunStore, experiment: str) -> None:
+def test_run_that_crashed_at_startup_reports_the_cause_and_empty_tables(own_runs: RunStore, experiment: str) -> None:
     run = own_runs.create(experiment, {})
     run.mark("failed", "disk full")
     assert (run.passed, run.problem, run.answer.says) == (False, "disk full", "Nothing was measured.")
@@ -151,7 +151,7 @@ def test_a_damaged_run_does_not_pass_and_gives_no_figures(own_runs: RunStore) ->
 
 
 @pytest.mark.parametrize("name", ["requests", "writes"])
-def test_a_table_that_is_not_there_names_those_that_are(recorded_run: Run, name: str) -> None:
+def test_missing_table_error_lists_the_available_tables(recorded_run: Run, name: str) -> None:
     with pytest.raises(RunUnreadable, match=rf"no {name}: .*ops, samples; .*run\.requests\(\)"):
         recorded_run.table(name)  # type: ignore[arg-type]
 
@@ -172,7 +172,7 @@ def test_latest_is_the_newest_run_with_results(own_runs: RunStore, caplog: pytes
 
 
 @pytest.mark.parametrize("warm_until_ns", [SECOND, None], ids=["noted", "of an earlier release"])
-def test_commits_of_the_warm_up_are_no_requests(own_runs: RunStore, warm_until_ns: int | None) -> None:
+def test_warmup_commits_are_excluded_from_requests(own_runs: RunStore, warm_until_ns: int | None) -> None:
     run = own_runs.create("quorum-commit", {"warmup_s": 1.0})
     sent = np.array([1, 3, 5]) * SECOND // 2
     with run.writer("writes", 0) as writes:

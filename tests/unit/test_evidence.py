@@ -1,4 +1,4 @@
-"""Evidence that rots, is torn or is missing: it is named, and never gives a confident verdict."""
+"""Corrupt, truncated or missing run files are reported, and never give a confident verdict."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def two_hundred_bytes(good: bytes, rng: random.Random) -> bytes:
     return good[:place] + rng.randbytes(200) + good[place + 200 :]
 
 
-def spoilt(part: Path, damage: Damage, tries: int = TRIES) -> Iterator[None]:
-    """The part damaged in many ways, one after the other; whole again at the end."""
+def corruptions(part: Path, damage: Damage, tries: int = TRIES) -> Iterator[None]:
+    """Corrupt the file in a different way before each yield, and restore it at the end."""
     good = part.read_bytes()
     for seed in range(tries):
         part.write_bytes(damage(good, random.Random(seed)))
@@ -53,7 +53,7 @@ def spoilt(part: Path, damage: Damage, tries: int = TRIES) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("damage", [one_bit, two_hundred_bytes])
-def test_a_damaged_part_is_named_and_gives_no_verdict(tmp_path: Path, damage: Damage) -> None:
+def test_damaged_parquet_file_is_named_and_gives_no_verdict(tmp_path: Path, damage: Damage) -> None:
     run = a_failover(tmp_path)
     assert f"all {ROWS:,} " in audit.audit_run(run, 0).reason
     for table, judge in {
@@ -62,7 +62,7 @@ def test_a_damaged_part_is_named_and_gives_no_verdict(tmp_path: Path, damage: Da
         "ghosts": findings.ghosts,
     }.items():
         (part,) = (run.path / table).iterdir()
-        for _ in spoilt(part, damage):
+        for _ in corruptions(part, damage):
             with pytest.raises(RunDamaged, match="unknown") as error:
                 judge(read_run(run.path))
             assert str(part) in str(error.value)
@@ -73,20 +73,20 @@ def test_a_damaged_part_is_named_and_gives_no_verdict(tmp_path: Path, damage: Da
 def test_damaged_requests_give_no_figures(tmp_path: Path, damage: Damage) -> None:
     run = build(tmp_path, Recipe(rounds=1, rate=200))
     part = run.path / "ops" / "load.parquet"
-    for _ in spoilt(part, damage):
+    for _ in corruptions(part, damage):
         with pytest.raises(RunDamaged):
             frames.headline(read_run(run.path))
 
 
 @pytest.mark.parametrize("damage", [one_bit, two_hundred_bytes])
-def test_the_pages_of_a_part_without_a_digest_are_checked_too(tmp_path: Path, damage: Damage) -> None:
-    """As those of a run of before: a part that cannot be trusted gives no other verdict."""
+def test_page_checksums_detect_damage_in_files_without_a_digest(tmp_path: Path, damage: Damage) -> None:
+    """Older runs have no digests. Damage must still never turn one definite verdict into another."""
     run = a_failover(tmp_path)
     whole, tries = audit.audit_run(run, 0), 2 * TRIES // 3
     for table in ("writes", "survivors"):
         (part,) = (run.path / table).iterdir()
         refused = 0
-        for _ in spoilt(part, damage, tries):
+        for _ in corruptions(part, damage, tries):
             again = read_run(run.path)
             again.record.digests = None
             try:
@@ -98,7 +98,7 @@ def test_the_pages_of_a_part_without_a_digest_are_checked_too(tmp_path: Path, da
         assert refused > tries / 5, table
 
 
-def test_digests_are_noted_when_a_block_ends_and_of_a_crashed_run_as_far_as_it_came(tmp_path: Path) -> None:
+def test_digests_are_recorded_when_a_block_ends_or_the_run_fails(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("failover", {})
     keys = np.arange(3, dtype=np.int64)
     readback.record_rows(run, 0, "promoted", "pg2", keys, keys)
@@ -107,13 +107,13 @@ def test_digests_are_noted_when_a_block_ends_and_of_a_crashed_run_as_far_as_it_c
     noted = json.loads((run.path / "run.json").read_text(encoding="utf-8"))["digests"]
     content = (run.path / "survivors" / "block-00000-promoted.parquet").read_bytes()
     assert noted == {"survivors/block-00000-promoted.parquet": f"sha256:{hashlib.sha256(content).hexdigest()}"}
-    assert len(run.table("survivors")) == 6, "who drives the run reads what it has written"
-    assert len(read_run(run.path).table("survivors")) == 3, "anybody else only what is noted"
+    assert len(run.table("survivors")) == 6, "the recording process reads all that it has written"
+    assert len(read_run(run.path).table("survivors")) == 3, "other readers see only files with a digest"
     run.mark("failed", "interrupted")
     assert len(read_run(run.path).record.digests or {}) == 2
 
 
-def test_what_a_resumed_run_does_again_gets_new_digests(tmp_path: Path) -> None:
+def test_resumed_run_records_new_digests_for_repeated_blocks(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("durability-matrix", {})
     keys = np.arange(3, dtype=np.int64)
     for table_of in (0, 1):
@@ -126,9 +126,7 @@ def test_what_a_resumed_run_does_again_gets_new_digests(tmp_path: Path) -> None:
     assert audit.present_keys(run, "promoted", 0).tolist() == [1, 2, 3]  # type: ignore[union-attr]
 
 
-def test_a_digest_is_compared_once_for_all_that_is_read_of_a_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_file_is_hashed_once_per_opened_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = read_run(a_failover(tmp_path).path)
     read: list[str] = []
 
@@ -145,7 +143,7 @@ def test_a_digest_is_compared_once_for_all_that_is_read_of_a_run(
 
 
 def acknowledged_twice(root: Path, where: str) -> Run:
-    """A failover whose ledger holds one key of 3 twice, as two transactions or as two endings of one."""
+    """Record a failover whose ledger has one of 3 keys twice: as two transactions, or as two outcomes of one."""
     run = RunStore(root).create("failover", {"mode": "ANY 1", "level": "on"})
     file = run.path / "ledger" / "block-00000.ledger"
     book = ledger.Ledger(file, ["pg1", "pg2"], epoch_ns=0)
@@ -166,9 +164,7 @@ def acknowledged_twice(root: Path, where: str) -> Run:
 
 
 @pytest.mark.parametrize("where", ["transaction", "ending"])
-def test_a_key_that_is_acknowledged_twice_is_a_defect_of_the_ledger_and_counts_once_everywhere(
-    where: str, tmp_path: Path
-) -> None:
+def test_key_acknowledged_twice_is_a_ledger_defect_and_counts_once(where: str, tmp_path: Path) -> None:
     run = acknowledged_twice(tmp_path, where)
     judged = audit.audit_run(run, 0)
     assert (judged.verdict, judged.acknowledged) == ("unknown", 3)
@@ -189,7 +185,7 @@ def test_a_key_that_is_acknowledged_twice_is_a_defect_of_the_ledger_and_counts_o
 
 
 @pytest.mark.parametrize("what", ["damaged", "missing"])
-def test_audit_says_unknown_names_the_file_and_what_to_do(tmp_path: Path, what: str) -> None:
+def test_audit_of_a_damaged_or_missing_file_names_it_and_gives_no_verdict(tmp_path: Path, what: str) -> None:
     run = a_failover(tmp_path)
     (part,) = (run.path / "writes").iterdir()
     if what == "damaged":
@@ -209,7 +205,7 @@ def test_audit_says_unknown_names_the_file_and_what_to_do(tmp_path: Path, what: 
         assert set(judged["counts"].values()) == {None}
 
 
-def test_a_table_that_is_not_kept_is_no_damage(tmp_path: Path) -> None:
+def test_removing_an_entire_table_does_not_count_as_damage(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     (part,) = (run.path / "ghosts").iterdir()
     part.unlink()
@@ -218,7 +214,7 @@ def test_a_table_that_is_not_kept_is_no_damage(tmp_path: Path) -> None:
     assert completeness.find_problems(run) == []
 
 
-def test_audit_of_a_run_without_checksums_says_so_and_judges(tmp_path: Path) -> None:
+def test_audit_without_checksums_warns_and_still_gives_a_verdict(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     edit(run, without=("digests", "events", "seal"))
     done = invoke("audit", str(run.path))
@@ -228,7 +224,7 @@ def test_audit_of_a_run_without_checksums_says_so_and_judges(tmp_path: Path) -> 
     assert "trial 0: audit passed" in done.stdout
 
 
-def test_a_last_event_that_was_cut_off_is_left_out_and_said(tmp_path: Path) -> None:
+def test_truncated_last_event_is_skipped_and_reported(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     run.mark("measured")  # as a run that was killed at its end
     cut_off = completeness.find_problems(run)
@@ -238,7 +234,7 @@ def test_a_last_event_that_was_cut_off_is_left_out_and_said(tmp_path: Path) -> N
     whole = file.read_bytes()
     second = whole.index(b"\n") + 1
     file.write_bytes(whole[:-1])
-    assert [stall.from_ns for stall in run.events_of(Stall)] == [1, 2], "of the last one only the newline is missing"
+    assert [stall.from_ns for stall in run.events_of(Stall)] == [1, 2], "the last event lacks only its newline"
     assert completeness.find_problems(run) == cut_off
     for end in range(second + 1, len(whole) - 1):
         file.write_bytes(whole[:end])
@@ -249,13 +245,13 @@ def test_a_last_event_that_was_cut_off_is_left_out_and_said(tmp_path: Path) -> N
         file.write_bytes(left)
         with run.driven():
             run.note(Stall(node="pg1", from_ns=3, to_ns=4))
-        assert [stall.from_ns for stall in run.events_of(Stall)] == kept, "what goes on begins a new line"
+        assert [stall.from_ns for stall in run.events_of(Stall)] == kept, "a resumed run starts a new line"
     file.write_bytes(whole[: second - 5] + b"\n" + whole[second:])
     with pytest.raises(RunUnreadable, match="line 1"):
         run.events()
 
 
-def test_a_run_is_running_as_long_as_a_process_drives_it_and_else_cut_off(
+def test_unfinished_run_is_running_only_while_a_process_holds_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
@@ -264,14 +260,14 @@ def test_a_run_is_running_as_long_as_a_process_drives_it_and_else_cut_off(
         assert read_run(run.path).state == "running"
         assert re.search("no finished block.*running", invoke("report", run.id).stderr)
         with pytest.raises(RunError, match="another process"), read_run(run.path).driven():
-            pytest.fail("two drive one run")
+            pytest.fail("two processes hold one run")
         (problem,) = completeness.find_problems(run)
-        assert re.search("under way.* 0 finished", problem)
+        assert re.search("in progress.* 0 finished", problem)
     row = json.loads(invoke("runs", "-n", "1", "--json").stdout)[-1]
     assert (row["status"], row["state"]) == ("started", "cut off")
 
 
-def test_what_is_missing_is_counted_by_cell(tmp_path: Path) -> None:
+def test_missing_blocks_are_counted_per_cell(tmp_path: Path) -> None:
     run = build(tmp_path, Recipe(rounds=2, workloads=("get-user",), status="failed"))
     planned = {f"get-user, {arm}": 3 for arm in ("primary-only", "replicas-round-robin")}
     run.update(planned=planned | {"search-users, primary-only": 1})
@@ -292,20 +288,20 @@ def test_what_is_missing_is_counted_by_cell(tmp_path: Path) -> None:
     assert re.search(r"4 of 7.*get-user, primary-only \(2 of 3\)", missing)
 
 
-def drawn_without_a_kernel(run: Run, folder: Path) -> report.ExecutedNotebook:
+def render_without_kernel(run: Run, folder: Path) -> report.ExecutedNotebook:
     document = new_notebook(cells=[new_markdown_cell("# What do replicas buy?"), new_markdown_cell("text")])
     nbformat.write(document, folder / "executed.ipynb")
     return report.ExecutedNotebook(document, folder / "executed.ipynb", run)
 
 
 @pytest.mark.parametrize("how", ["failed", "cut off", "running"])
-def test_the_report_of_a_run_that_did_not_end_begins_with_what_is_missing_and_exits_with_1(
+def test_report_of_an_unfinished_run_lists_missing_blocks_first_and_exits_with_1(
     how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status = "failed" if how == "failed" else "started"
     run = build(tmp_path / "runs", Recipe(rounds=2, workloads=("get-user",), rate=200, status=status))
     run.update(planned={"get-user, primary-only": 9})
-    monkeypatch.setattr(report, "execute", lambda *_: drawn_without_a_kernel(run, tmp_path))
+    monkeypatch.setattr(report, "execute", lambda *_: render_without_kernel(run, tmp_path))
     if how == "running":
         with run.driven():
             done = invoke("report", str(run.path))
@@ -313,11 +309,11 @@ def test_the_report_of_a_run_that_did_not_end_begins_with_what_is_missing_and_ex
         done = invoke("report", str(run.path))
     assert done.exit_code == 1
     page = run.page.read_text(encoding="utf-8")
-    said = {"failed": "the load was interrupted", "cut off": "was killed", "running": "is still under way"}[how]
+    said = {"failed": "the load was interrupted", "cut off": "was killed", "running": "is still in progress"}[how]
     head = page[page.index("<h1") : page.index("<p>text")]
     assert said in head
     assert re.search("7 of 9.*missing", head)
-    assert head.index(said) < head.index("Cannot tell")
+    assert head.index(said) < head.index("Inconclusive")
     assert head.count("did not finish") == (how != "running")
     summary = run.summary()
     assert summary is not None

@@ -1,4 +1,4 @@
-"""A walk: drawn at random, taken again by its steps' names, and shortened."""
+"""Generate a random walk, replay one from its step names, and shrink one that breaks a rule."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ MOST_NODES = 4
 
 @dataclass(frozen=True)
 class Walk:
-    """`steps` are those that were taken; `said` is what labkit answered on the way.
+    """The result of a walk. `steps` names the executed steps; `said` is the log, with labkit's output.
 
-    `late`: the rule was broken only when the cluster was made whole again.
+    `late`: the rule was broken only during the final repair of the cluster.
     """
 
     nodes: int
@@ -39,7 +39,7 @@ class Walk:
 
 
 def draw(worlds: Worlds, seed: str) -> Walk:
-    """Take a walk where the seed leads. What may come next depends on what the servers do."""
+    """Run a random walk from the seed. The state of the servers determines which steps are possible."""
     chance = random.Random(seed)
     nodes = chance.randint(2, MOST_NODES)
     known = list(steps(nodes).values())
@@ -58,14 +58,14 @@ def draw(worlds: Worlds, seed: str) -> Walk:
 
 
 def again(worlds: Worlds, walk: Walk, *, whole: bool = True) -> Walk:
-    """Take the steps of a walk that may still be taken."""
+    """Replay a walk, skipping steps that are no longer possible. With `whole`, repair the cluster afterwards."""
     known = steps(walk.nodes)
     with worlds.new(walk.nodes) as world:
         return _take(world, (known[name] for name in walk.steps if known[name].may(world)), whole=whole)
 
 
 def shorten(worlds: Worlds, walk: Walk) -> Walk:
-    """The shortest that still breaks the same rule when steps are left out of it: first many at once, then each."""
+    """Shrink a walk while it still breaks the same rule: remove long runs of steps first, then single steps."""
     size = len(walk.steps) // 2
     while size:
         at, before = 0, walk
@@ -91,16 +91,16 @@ def _take(world: World, chosen: Iterable[Step], *, whole: bool = True) -> Walk:
         world.last = None
         try:
             step.do(world)
-        except LabkitError as error:  # a server that cannot do it in its state
+        except LabkitError as error:  # the server's state does not allow this step
             world.say(f"not possible: {error.reason}")
         world.settle()
         if broken := judge.after_step():
             break
     if broken is None and whole:
-        world.say("--- made whole")
+        world.say("--- repair")
         late = True
         try:
             broken = make_whole(world, judge)
         except LabkitError as error:
-            broken = Broken("it can be made whole", str(error))
+            broken = Broken("the cluster can be repaired", str(error))
     return Walk(len(world.cluster.nodes), tuple(taken), broken, late, "\n".join(world.said))

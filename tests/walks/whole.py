@@ -1,4 +1,4 @@
-"""How somebody brings a cluster back after a walk: what was done to it is undone, then labkit's own advice followed."""
+"""Repair a cluster after a walk as an operator would: undo the faults, then follow labkit's advice."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PATIENCE_S = 3.0
 
 
 def make_whole(world: World, judge: Judge) -> Broken | None:
-    """Until every other node streams from the one primary; what is broken on the way, or keeps it from that."""
+    """Repair until all other nodes stream from one primary. Return the first broken rule, or a failure to repair."""
     world.disperse()
     world.writers.write()
     for node in world.cluster.nodes:
@@ -26,7 +26,7 @@ def make_whole(world: World, judge: Judge) -> Broken | None:
         if broken := judge.after_step():
             return broken
         world.try_to(lambda: _undo(world))
-        if _is_whole(world):
+        if _is_healthy(world):
             return judge.when_whole()
         for words in _advice(world):
             ended = world.labkit(*words)
@@ -34,23 +34,23 @@ def make_whole(world: World, judge: Judge) -> Broken | None:
                 return broken
             if ended.code == 0:
                 break
-    roles = ", ".join(f"{name} {role or 'does not answer'}" for name, role in world.roles.items())
-    return Broken("it can be made whole", f"not within {ROUNDS} rounds: {roles}")
+    roles = ", ".join(f"{name} {role or 'does not respond'}" for name, role in world.roles.items())
+    return Broken("the cluster can be repaired", f"not within {ROUNDS} rounds: {roles}")
 
 
 def _advice(world: World) -> list[tuple[str, ...]]:
-    """What to ask of labkit next: one after the other, until one of them is not refused."""
+    """Return the labkit commands to try next, in order, until one succeeds."""
     if world.unfinished():
         return [("failover",), ("failover", "--accept-data-loss"), ("up",)]
     if world.primary() is None:
         return [("up",), ("failover",), ("failover", "--accept-data-loss", "--old", world.leader.name)]
-    if detached := _cut_off(world) or world.cluster.detached_replicas():
+    if detached := _unfinished_rejoins(world) or world.cluster.detached_replicas():
         return [("rejoin", name) for name in detached]
     return [("up",), *(("replicas", "rebuild", name) for name in world.left_behind(_others(world), PATIENCE_S))]
 
 
 def _undo(world: World) -> None:
-    """Replicas replay at once, and go on replaying; so do those that are copied from the primary."""
+    """Resume replay and reset recovery_min_apply_delay, also on the primary, whose base backups would inherit it."""
     world.enlarge_others()
     for node in (*world.replicas(), *world.primaries()):
         with contextlib.suppress(ClusterError), node.session() as connection:
@@ -58,14 +58,14 @@ def _undo(world: World) -> None:
             connection.execute("SELECT pg_wal_replay_resume() WHERE pg_is_in_recovery()")
 
 
-def _is_whole(world: World) -> bool:
-    if world.primary() is None or None in world.roles.values() or _cut_off(world):
+def _is_healthy(world: World) -> bool:
+    if world.primary() is None or None in world.roles.values() or _unfinished_rejoins(world):
         return False
     return not world.left_behind(_others(world), PATIENCE_S)
 
 
-def _cut_off(world: World) -> list[str]:
-    """Nodes whose rejoin has not ended, as `labkit status` says."""
+def _unfinished_rejoins(world: World) -> list[str]:
+    """Return the nodes with an unfinished rejoin, as `labkit status` reports them."""
     return [name for name in _others(world) if journal.read_rejoin(world.cluster, name).begun]
 
 

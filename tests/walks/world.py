@@ -1,4 +1,4 @@
-"""One cluster that a walk goes over: its servers, the clients beside them, and what has been asked of labkit."""
+"""The cluster under test in a walk: its servers, its clients, and the labkit commands run so far."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _LOG = re.compile(r"(?:^ {4}\S.*(?:\n|\Z))+", re.MULTILINE)
 
 
 class World:
-    """`asked` is what commits were last told to wait for, `said` the story of the walk."""
+    """The state of a walk. `asked` is the last requested synchronous replication setting; `said` is the log."""
 
     def __init__(self, name: str, cluster: Cluster, commands: Commands, writers: Writers) -> None:
         self.name, self.cluster, self.writers = name, cluster, writers
@@ -55,7 +55,7 @@ class World:
         self.roles: dict[str, Role | None] = {}
         self.following: set[str] = set()
         self.last: Ended | None = None
-        """What labkit said in this step; None if it was not asked."""
+        """The result of this step's labkit command; None if the step ran none."""
         self.said: list[str] = []
         self._enlarged = False
         self._crowd: list[sql.Connection] = []
@@ -65,7 +65,7 @@ class World:
     # --- looking --------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Ask every server for its role; one that hangs is not waited for."""
+        """Query the role of every server, without waiting for suspended ones."""
         self.roles = {node.name: self._role(node) for node in self.cluster.nodes}
         if len(primaries := self.primaries()) == 1:
             self.leader = primaries[0]
@@ -85,7 +85,7 @@ class World:
         return [node for node in self.cluster.nodes if self.roles[node.name] == "replica"]
 
     def primary(self) -> Node | None:
-        """The only one there is."""
+        """Return the primary if there is exactly one."""
         return self.primaries()[0] if len(self.primaries()) == 1 else None
 
     def runs(self, node: Node) -> bool:
@@ -102,13 +102,13 @@ class World:
         return bool(self._crowd)
 
     def streaming(self, since: int = 0) -> set[str]:
-        """Who streams from the primary, and has been sent what it had at `since`; nobody if it does not answer."""
+        """Return the streaming replicas that were sent WAL up to LSN `since`; none if the primary is unresponsive."""
         with contextlib.suppress(ClusterError), self.leader.session() as connection:
             return sql.streaming_replicas(connection, since)
         return set()
 
     def left_behind(self, nodes: Collection[str], deadline_s: float = SOON_S) -> set[str]:
-        """Which of these nodes are not sent what the primary writes from now on."""
+        """Return the nodes that are not sent the primary's current WAL before the deadline."""
         left = set(nodes)
         with contextlib.suppress(ClusterError, WaitTimeout):
             with self.leader.session() as connection:
@@ -122,12 +122,12 @@ class World:
         return left
 
     def will_come_back(self) -> bool:
-        """Whether a node that no commit can wait for now would follow the primary again without being rejoined."""
+        """Return whether a node that cannot acknowledge commits now would stream again without a rejoin."""
         others = {node.name for node in self.cluster.nodes} - {self.leader.name}
         return bool(others - self._counted() - self.cluster.detached_replicas().keys())
 
     def _counted(self) -> set[str]:
-        """Replicas that stream, and apply what they receive at once."""
+        """Return the streaming replicas whose replay is neither delayed nor paused."""
         found = set()
         for node in self.replicas():
             with contextlib.suppress(ClusterError), node.session() as connection:
@@ -137,19 +137,19 @@ class World:
         return found
 
     def unfinished(self) -> bool:
-        """Whether a failover was cut off."""
+        """Return whether a failover was interrupted."""
         return journal.read_failover(self.cluster) is not None
 
     # --- doing ----------------------------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Give the writers time to find out what has changed."""
+        """Give the writers time to notice the last change."""
         before = len(self.writers.acknowledged)
         with contextlib.suppress(WaitTimeout):
             wait_until(lambda: len(self.writers.acknowledged) > before + 5, 0.15, "commits")
 
     def labkit(self, *words: str, surprise: Surprise | None = None) -> Ended:
-        """Run a command on this cluster; `up` is told what it was told before."""
+        """Run a command on this cluster; `up` gets the original replica count and settings."""
         more = [
             f"--replicas={len(self.cluster.nodes) - 1}",
             *(f"--set={name}={value}" for name, value in SETTINGS.items()),
@@ -161,11 +161,11 @@ class World:
         return self.last
 
     def say(self, words: str) -> None:
-        """Note it for whoever reads how the walk went."""
+        """Append a timestamped line to the log of the walk."""
         self.said.append(f"{time.monotonic() - self._began:6.2f} s  {words}")
 
     def try_to(self, does: Callable[[], object]) -> None:
-        """Something of labkit's library, which may refuse."""
+        """Call a labkit function, and log a refusal instead of raising it."""
         try:
             does()
         except LabkitError as error:
@@ -179,7 +179,7 @@ class World:
         self.try_to(apply)
 
     def deafen(self, node: Node) -> None:
-        """A replica receives nothing more from the middle of a transaction on: all that it lacks is the commit."""
+        """Stop a replica's WAL receiver in mid-transaction, so that it lacks only the commit record."""
         source = self.leader
         with node.session() as replica, source.session() as other, self.writers.transaction(source):
             there = sql.flush_wal(other)
@@ -187,19 +187,19 @@ class World:
             faults.stop_receiving(node)
 
     def hear(self, node: Node) -> None:
-        """It receives again, from whoever is the primary now."""
+        """Make the replica stream again, from the current primary."""
         with self.leader.session() as source, node.session() as connection:
             node.follow(self.leader, connection, source)
 
     def commit_alone(self) -> None:
-        """An operator clears synchronous_standby_names while the writers commit, and then restores it."""
+        """Clear synchronous_standby_names while the writers commit, then restore it, as an operator might."""
         before = self.leader.settings(["synchronous_standby_names"])
         self.leader.configure({"synchronous_standby_names": ""})
         self.settle()
         self.leader.configure(before)
 
     def block_replay(self, node: Node) -> None:
-        """A transaction on a replica holds a lock that its replay needs, until the server ends it after 3 s."""
+        """Block a replica's replay with a reader's lock, until the server ends the idle transaction after 3 s."""
         with self.leader.session() as primary:
             primary.execute("SET synchronous_commit = local")
             primary.execute("CREATE TABLE IF NOT EXISTS locked ()")
@@ -210,7 +210,7 @@ class World:
             primary.execute("TRUNCATE locked")
 
     def recycle(self) -> None:
-        """The primary writes so much WAL that it keeps none of what is older."""
+        """Write enough WAL on the primary that it recycles all older segments."""
         with self.leader.session() as connection:
             connection.execute("SET synchronous_commit = local")
             for _ in range(6):
@@ -218,13 +218,13 @@ class World:
             connection.execute("CHECKPOINT")
 
     def enlarge(self) -> None:
-        """Restart the primary with a setting that its replicas must have too, or their replay stands still."""
+        """Restart the primary with a higher max_connections, which pauses replay on replicas with a lower one."""
         self.leader.configure(MORE)
         self._enlarged = True
         restart(self.leader)
 
     def enlarge_others(self) -> None:
-        """Give every node what the primary has got, as its replicas need it."""
+        """Raise max_connections on every node to the primary's value, so that replay can continue."""
         if self._enlarged:
             self._enlarged = False
             for node in self.cluster.nodes:
@@ -256,7 +256,7 @@ def _few_lines(log: re.Match[str]) -> str:
 
 
 class Worlds:
-    """Makes worlds: copies of one cluster, one after another. To be made before this process has threads."""
+    """Creates one `World` at a time from a template cluster. It forks, so create it before starting any thread."""
 
     def __init__(self, name: str) -> None:
         self.name, self._commands = name, Commands()
@@ -276,4 +276,4 @@ class Worlds:
                 yield world
             finally:
                 world.disperse()
-                provider.down(self.name, purge=True)  # before the writers end: they may wait for an answer
+                provider.down(self.name, purge=True)  # before the writers end: they may wait for a response

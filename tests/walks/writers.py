@@ -1,4 +1,4 @@
-"""Clients that go on committing on whichever node takes it, and the ledger of what was acknowledged to them."""
+"""Clients that keep committing on any node that accepts writes, and the ledger of their acknowledged commits."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TABLE = "CREATE TABLE commits (key bigint PRIMARY KEY)"
 
 @dataclass(frozen=True)
 class Commit:
-    """One that a node acknowledged, with when it was sent and when it was answered, on the monotonic clock."""
+    """An acknowledged commit, with the times of its request and response on the monotonic clock."""
 
     key: int
     node: str
@@ -34,7 +34,7 @@ class Commit:
 
 
 class Writers:
-    """One for each node, like clients that know nothing of a failover: an old primary that comes back has one at once.
+    """One writer per node, unaware of failovers, so an old primary that returns receives writes at once.
 
     A context manager.
     """
@@ -68,7 +68,7 @@ class Writers:
         self._busy.set()
 
     def commit(self, node: Node, patience_s: float = PATIENCE_S) -> str:
-        """One more row over a new connection; why it was not acknowledged, empty if it was."""
+        """Insert a row over a new connection. Return why it was not acknowledged, or "" if it was."""
         try:
             with contextlib.closing(node.connect("app", connect_timeout=2)) as connection:
                 return "" if self._insert(node, connection, "", patience_s) else "its wait for replicas was cancelled"
@@ -77,7 +77,7 @@ class Writers:
 
     @contextlib.contextmanager
     def transaction(self, node: Node) -> Iterator[None]:
-        """A row is written at the beginning, and committed at the end."""
+        """Insert a row on entry and commit it on exit."""
         with contextlib.closing(node.connect("app")) as connection:
             key, sent = next(self._keys), time.monotonic()
             connection.execute("BEGIN")
@@ -90,10 +90,10 @@ class Writers:
                     self.acknowledged.append(Commit(key, node.name, sent, time.monotonic()))
 
     def work(self, node: Node) -> None:
-        """A statement that keeps a backend busy for two seconds, and then commits."""
+        """Start a statement that keeps a backend busy for two seconds and then commits."""
 
         def run() -> None:
-            # It counts and looks at the clock: a backend that waits would notice that its postmaster is gone.
+            # Use a busy loop: a sleeping backend would notice that its postmaster is gone.
             counting = "FROM (SELECT generate_series(1, 1000000000)) AS counted"
             until = "WHERE clock_timestamp() > statement_timestamp() + interval '2 s' LIMIT 1"
             with (
@@ -115,7 +115,7 @@ class Writers:
             self._over.wait(LOOK_AGAIN_S)
 
     def _write(self, node: Node, connection: sql.Connection) -> None:
-        """For as long as the connection lives; a replica is asked now and then whether it is the primary."""
+        """Insert rows until the connection fails. On a replica, poll pg_is_in_recovery() until it is promoted."""
         while not self._over.is_set():
             self._busy.wait()
             if sql.query_with_timeout(connection, b"SELECT pg_is_in_recovery()", PATIENCE_S) == "f":
@@ -124,7 +124,7 @@ class Writers:
             self._over.wait(LOOK_AGAIN_S)
 
     def _insert(self, node: Node, connection: sql.Connection, source: str = "", patience_s: float = PATIENCE_S) -> bool:
-        """Whether it was acknowledged. A wait for replicas that is cancelled ends with a warning: nothing is proved."""
+        """Insert a row and return whether it was acknowledged. A cancelled wait for replicas warns, and is not."""
         warnings: list[object] = []
         connection.add_notice_handler(warnings.append)
         key, sent = next(self._keys), time.monotonic()
