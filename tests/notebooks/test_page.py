@@ -16,7 +16,7 @@ from labkit.results.store import Run
 
 pytestmark = needs("chromium")
 AREA = "#over-time + div .area"
-HEADLINE = "#did-the-replicas-answer-more table:not(.words)"
+HEADLINE = "#did-the-replicas-serve-more-requests table:not(.words)"
 UNFOLD = "document.querySelectorAll('details').forEach((each) => { each.open = true; })"
 BEYOND = """[...document.querySelectorAll("main *")].filter((each) => !each.closest(".scrolls, figure.drawn, svg"))
   .filter((each) => each.getBoundingClientRect().right > innerWidth + 1).map((each) => each.outerHTML.slice(0, 80))"""
