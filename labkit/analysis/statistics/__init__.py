@@ -5,4 +5,4 @@ Methods that several experiments can use belong here. docs/statistics.md describ
 
 import lazy_loader
 
-__getattr__, __dir__, __all__ = lazy_loader.attach(__name__, submodules=["compare", "intervals", "usl"])
+__getattr__, __dir__, __all__ = lazy_loader.attach(__name__, submodules=["compare", "intervals", "scalability_law"])
