@@ -16,7 +16,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.remedies import advice
-from labkit.clusters import connection_reuse, libpq_environment, promotion, replay_blockers, sql
+from labkit.clusters import connection_reuse, promotion, replay_blockers, sql
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, Repairable
 from labkit.clusters.operation_events import announce_operation
 from labkit.clusters.sql import Connection, Role, WalPosition
@@ -191,7 +191,7 @@ class Node:
         It requires SCRAM, so that a process which has taken a dead server's port gets no password. It also overrides
         this process's PG* variables, except that the `app` user, which runs the load, honours PGOPTIONS.
         """
-        own, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), libpq_environment.builtin_defaults()
+        own, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.builtin_defaults()
         if user == "app":
             defaults.pop("options", None)
         return make_conninfo("", **defaults | conninfo_to_dict(own))
@@ -222,7 +222,7 @@ class Node:
 
     def _open(self, conninfo: str, **kwargs: Any) -> Connection:
         timeout_s = kwargs.get("connect_timeout", _CONNECT_TIMEOUT_S)
-        hide_service = libpq_environment.SERVICE_VARIABLE in os.environ and not self._honours_pgservice
+        hide_service = sql.SERVICE_VARIABLE in os.environ and not self._honours_pgservice
         if kwargs.keys() <= {"connect_timeout", "dbname"} and timeout_s > 0 and (timeout_s < 2 or hide_service):
             conninfo = make_conninfo(conninfo, dbname=kwargs.get("dbname"))
             return sql.connect_with_timeout(conninfo, timeout_s, hide_service=hide_service)

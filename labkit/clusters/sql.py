@@ -1,16 +1,20 @@
 """The SQL statements that labkit runs on a server, and low-level helpers for connections with timeouts.
 
 Each query function takes an open connection and does one thing. LSNs are integers.
+
+labkit's own connections are isolated from the PG* environment variables. libpq takes every keyword that a connection
+string omits from these variables, which are meant for the user's own programs.
 """
 
 from __future__ import annotations
 
 import contextlib
 import csv
+import os
 import re
 import select
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, LiteralString
 
@@ -22,11 +26,41 @@ from psycopg.sql import Literal as Quoted
 
 from labkit._internal.lsn import lsn_text, parse_lsn
 from labkit._internal.remedies import Remedy
-from labkit.clusters import connection_reuse, libpq_environment
+from labkit.clusters import connection_reuse
 from labkit.errors import ClusterError
 
 Role = Literal["primary", "replica"]
 Connection = psycopg.Connection[Any]
+
+SERVICE_VARIABLE = "PGSERVICE"
+_UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "max_protocol_version": "3.0"}
+"""Defaults of the keywords for which libpq reports no default and rejects an empty value."""
+
+
+def builtin_defaults() -> dict[str, str]:
+    """Return libpq's built-in default for each keyword that is set by a PG* variable or by the PGSERVICE entry."""
+    if not any(name.startswith("PG") for name in list(os.environ)):
+        return {}
+    changed = {
+        option.keyword.decode(): (option.compiled or b"").decode()
+        for option in pq.Conninfo.get_defaults()
+        if option.val != option.compiled and option.keyword != b"service"
+    }
+    return {name: value or _UNREPORTED_DEFAULTS.get(name, "") for name, value in changed.items()}
+
+
+@contextlib.contextmanager
+def hide_pgservice() -> Iterator[None]:
+    """Hide PGSERVICE from libpq: no keyword overrides it, and an undefined service makes every connection fail.
+
+    The variable is hidden from other threads too, so use this only around a call that does not block.
+    """
+    os.unsetenv(SERVICE_VARIABLE)
+    try:
+        yield
+    finally:
+        if (service := os.environ.get(SERVICE_VARIABLE)) is not None:
+            os.putenv(SERVICE_VARIABLE, service)
 
 
 @dataclass(frozen=True)
@@ -392,7 +426,7 @@ def connect_with_timeout(conninfo: str, timeout_s: float, *, hide_service: bool 
 
     psycopg.connect's own timeout is in whole seconds, and at least two.
     """
-    with libpq_environment.hide_pgservice() if hide_service else contextlib.nullcontext():
+    with hide_pgservice() if hide_service else contextlib.nullcontext():
         pgconn, deadline = pq.PGconn.connect_start(conninfo.encode()), time.monotonic() + timeout_s
     state: int = pq.PollingStatus.WRITING
     with contextlib.ExitStack() as on_failure:

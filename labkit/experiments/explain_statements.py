@@ -22,8 +22,7 @@ from labkit.loadgen.workloads.script import parameter_types, validation
 from labkit.loadgen.workloads.script.steps import Statement
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.schema import LoadBlock
-from labkit.results.schema.events import ExplainSkipped, ServersCompared
-from labkit.results.schema.explain_stats import ServerLoadStats
+from labkit.results.schema.events import ExplainSkipped, ServerLoadStats, ServersCompared
 from labkit.results.store import Run
 
 if TYPE_CHECKING:

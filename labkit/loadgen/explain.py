@@ -22,8 +22,7 @@ from psycopg import pq
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
-from labkit.results.schema.events import StatementExplained
-from labkit.results.schema.explain_stats import CONTROL_ROWS, MIN_TURNS, StatementTimings
+from labkit.results.schema.events import CONTROL_ROWS, MIN_TURNS, StatementExplained, StatementTimings
 
 MAX_TURNS = 60
 _CONTROL_QUERY = (

@@ -1,15 +1,19 @@
 """The sampler: a thread that reads every probe on a schedule and stores the readings in the run.
 
 The thread runs an event loop, so an unresponsive server blocks only its own probe.
+
+The schedule has ticks at a fixed interval, and at the boundaries of each measured block.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import threading
 import time
 from array import array
+from collections import deque
 from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Self
@@ -30,10 +34,8 @@ from labkit.metrics.host_probes import (
     find_docker_proxies,
     is_local_host,
 )
-from labkit.metrics.node_probes import DiskProbe, UsageProbe, unmeasurable_metrics
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
-from labkit.metrics.schedule import TickSchedule
-from labkit.metrics.server_probe import ServerProbe
+from labkit.metrics.server_probe import DiskProbe, ServerProbe, UsageProbe, unmeasurable_metrics
 from labkit.results.checkers.host_cpu import COUNTERS, CpuCounters
 from labkit.results.schema import Event, SamplerOverhead
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFailed
@@ -46,6 +48,49 @@ _PROBE_ERRORS = (ClusterError, psycopg.Error, psutil.Error, OSError)
 
 _ProbeResult = tuple[int, "list[Reading] | Exception"]
 """The time of a read on the run's clock, and its readings or its error."""
+
+_BEFORE_END_S = 0.1
+"""A block's last sample is taken up to this much early, while the load's connections are still open."""
+
+
+class TickSchedule:
+    """The due times of ticks, in seconds on the monotonic clock. `missed` counts the ticks that were skipped."""
+
+    def __init__(self, interval_s: float, start: float) -> None:
+        self.missed = 0
+        self._interval_s = interval_s
+        self._regular = start + interval_s
+        self._in_block: deque[float] = deque()
+        self._block_start = math.inf
+
+    @property
+    def next_due(self) -> float:
+        return self._in_block[0] if self._in_block else self._regular
+
+    @property
+    def is_at_block_start(self) -> bool:
+        return self.next_due == self._block_start
+
+    def align(self, start: float, end: float) -> None:
+        """Put ticks at both boundaries of a block, and space them evenly in between, close to the usual interval."""
+        spans = max(1, round((end - start) / self._interval_s))
+        warmup_ticks = math.floor((start - self.next_due) / self._interval_s + 0.5)  # none right before the start
+        warmup = (self.next_due + tick * self._interval_s for tick in range(warmup_ticks))
+        inner = (start + (end - start) * span / spans for span in range(spans))
+        self._in_block = deque([*warmup, *inner, end - min(_BEFORE_END_S, (end - start) / spans / 5)])
+        self._block_start, self._regular = start, end + self._interval_s
+
+    def advance(self, began: float, ended: float) -> None:
+        """Move past a tick. A regular tick that became due meanwhile is skipped, but a block's tick is taken late."""
+        was_due, passed = self.next_due <= began, 0
+        while self._in_block and self._in_block[0] <= began:
+            self._in_block.popleft()
+            passed += 1
+        if self._regular <= ended:
+            skipped = math.floor((ended - self._regular) / self._interval_s) + 1
+            self._regular += skipped * self._interval_s
+            passed += skipped
+        self.missed += passed - was_due
 
 
 class Sampler:

@@ -21,8 +21,7 @@ from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, html_output
 from labkit.analysis.statistics import intervals
-from labkit.results.schema.events import StatementExplained
-from labkit.results.schema.explain_stats import CONTROL_ROWS, MIN_TURNS, StatementTimings
+from labkit.results.schema.events import CONTROL_ROWS, MIN_TURNS, StatementExplained, StatementTimings
 
 Cause = Literal[
     "no difference", "another plan", "colder cache", "visibility check", "replay conflicts", "less CPU", "cannot tell"

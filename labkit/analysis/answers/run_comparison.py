@@ -17,7 +17,7 @@ from labkit.analysis.frames.host_cpu import summarize_disturbance
 from labkit.analysis.frames.measured_blocks import groups
 from labkit.analysis.frames.request_stats import figures
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.statistics import compare, server_differences
+from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.compare import FEWEST, Side
 from labkit.analysis.thresholds.estimates import MIN_RUN_NOISE
 from labkit.analysis.thresholds.results import ThresholdReport
@@ -254,7 +254,7 @@ def _confounder_warnings(a: Side, b: Side) -> list[Caveat]:
         phrase = f"Runs within A or B differ in {_list_names(mixed)}: they are not repetitions"
         warnings.append(Caveat(phrase=phrase, tag="mixed side"))
     if len(differing := _differing_parameters(a, b)) > 1:
-        things = "things" if server_differences.differences(a, b) else "parameters"
+        things = "things" if compare.differences(a, b) else "parameters"
         phrase = f"{len(differing)} {things} differ: any of them may be the cause of a difference"
         warnings.append(Caveat(phrase=phrase, tag=f"{len(differing)} things differ"))
     return warnings
@@ -285,7 +285,7 @@ def _parameters_follow_up(a: Side, b: Side) -> FollowUp:
         same = "Imported runs do not record that." + (
             "" if is_noted else " Give them a label or a note to remember it."
         )
-    elif server_differences.have_server_details([*a, *b]):
+    elif compare.have_server_details([*a, *b]):
         same = "No parameter differs, nor any setting or index that labkit records. The data or the machine may."
     differing = _differing_parameters(a, b)
     return FollowUp(question="What was changed?", answer=f"{_list_names(differing)}." if differing else same)

@@ -1,7 +1,7 @@
 """Replays of recorded failovers, which show at each moment the rows that promoting each replica would lose.
 
-`run_reader` turns a run into a FailoverRecord. `primary_history` and `loss_bounds` work out which node was the primary
-and which rows each replica was missing. `server_views`, `narration` and `clip_builder` turn that into animation frames.
+`run_reader` turns a run into a FailoverRecord. `loss_bounds` works out which node was the primary and which rows each
+replica was missing. `server_views`, `narration` and `run_replay` turn that into animation frames.
 """
 
 from labkit.analysis.replay.run_replay import Replay, replay

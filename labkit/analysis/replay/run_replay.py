@@ -1,22 +1,140 @@
-"""`labkit.replay`: the choice of failover trials to replay, and their display in notebooks and reports."""
+"""`labkit.replay`: chooses failover trials, builds their animation frames, and shows them in notebooks and reports.
+
+A failover has one frame for every sample near an event, and few in between.
+"""
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from html import escape
 
-from labkit.analysis.animation import Clip, replay_html, replay_output, to_plain_text
+import numpy as np
+
+from labkit.analysis.animation import Clip, Frame, ServerView, WriterStats, replay_html, replay_output, to_plain_text
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
-from labkit.analysis.replay import run_reader
-from labkit.analysis.replay.clip_builder import build_clip
+from labkit.analysis.replay import narration, run_reader
+from labkit.analysis.replay.failover_record import MS, SECOND, FailoverRecord
+from labkit.analysis.replay.loss_bounds import LossEstimator
+from labkit.analysis.replay.server_views import ServerViewBuilder
 from labkit.errors import BadInput
 from labkit.results.schema import AuditedBlock, Block, ManagedBlock, TrialBlock
 from labkit.results.store import Run, open_run
 
 _MAX_LISTED = 12
 _MAX_CLIPS = 6
+
+_EVENLY_SPACED_FRAMES = 70
+_STEP_NS = 50 * MS
+_DENSE_WINDOW_NS = 200 * MS
+_MARGIN_NS = 5 * SECOND
+_MIN_ROWS_PER_RATE = 40
+
+
+def build_clip(record: FailoverRecord, label: str, about: str = "") -> Clip:
+    """Build the clip of a failover.
+
+    It opens on a split brain if there was one, else just before the promotion, else when most rows were at risk.
+    """
+    views = ServerViewBuilder(LossEstimator(record))
+    times = choose_frame_times(views)
+    marks = tuple(
+        mark for mark in narration.event_marks(views, times[0]) if mark.time_s <= (times[-1] - times[0]) / 1e9
+    )
+    frames = []
+    for before_ns, at_ns in zip([times[0], *times], times, strict=False):
+        servers = views.servers(at_ns)
+        headline, hint = narration.narrate(views, servers, at_ns)
+        frames.append(
+            Frame(
+                (at_ns - times[0]) / 1e9,
+                headline,
+                hint,
+                servers,
+                _writer_stats(views, servers, before_ns, at_ns),
+                at_risk=_rows_at_risk(servers, record.new),
+                marks=marks,
+                noun="row",
+            )
+        )
+    opening = max(frames[bisect.bisect_left(times, record.fault_ns) :], key=lambda frame: frame.at_risk or 0)
+    for successor in views.losses.tenures[1:2]:
+        opening = frames[max(0, bisect.bisect_left(times, successor.from_ns) - 1)]
+    split_brain = [
+        frame for frame in frames if any(server.alone for server in frame.servers if server.name != record.new)
+    ]
+    return Clip(
+        label, frames, (split_brain or [opening])[-1].time_s, f"{about} {narration.precision_note(views)}".strip()
+    )
+
+
+def choose_frame_times(views: ServerViewBuilder) -> list[int]:
+    """Choose the times of the frames: events and sampling times, because less is known between samples."""
+    record, later = views.record, views.losses.tenures[1:]
+    key_times = [record.fault_ns, *record.held_ns.values(), *(tenure.from_ns for tenure in later)]
+    key_times += [int(tenure.confirmed.done_ns[0]) for tenure in later if len(tenure.confirmed.done_ns)]
+    key_times += [
+        int(rows.done_ns[-1]) for node, rows in record.confirmed.items() if node != record.new and len(rows.done_ns)
+    ]
+    # Ignore events long after the writers stopped: they would squeeze the failover into a corner of the time slider.
+    latest_ns = record.to_ns + (record.to_ns - record.from_ns) // 2
+    ends = [at_ns for at_ns in (record.healed_ns, views.recovered_ns, record.back_ns) if at_ns < latest_ns]
+    sampled = sorted({sample.asked_ns for samples in record.samples.values() for sample in samples})
+    first_ns = max(
+        record.from_ns,
+        min(key_times) - _MARGIN_NS,
+        *(min(samples[0].asked_ns, record.from_ns + SECOND) for samples in record.samples.values()),
+    )
+    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)  # late enough to compute a write rate
+    last_ns = max(key_times + ends) + _MARGIN_NS if later or ends else record.to_ns
+    last_ns = max(min(last_ns, max(record.to_ns, *ends, first_ns)), *key_times)
+    sampled = [at_ns for at_ns in sampled or range(first_ns, last_ns + 1, _STEP_NS) if first_ns <= at_ns <= last_ns]
+    evenly = np.searchsorted(sampled, np.linspace(first_ns, last_ns, _EVENLY_SPACED_FRAMES))
+    chosen = {sampled[min(place, len(sampled) - 1)] for place in evenly.tolist() if sampled}
+    for key_ns in key_times:
+        chosen.update(
+            sampled[
+                bisect.bisect(sampled, key_ns - _DENSE_WINDOW_NS) : bisect.bisect(sampled, key_ns + _DENSE_WINDOW_NS)
+            ]
+        )
+    events = {*key_times, *ends, *(at_ns for at_ns, _ in record.steps), *(tenure.from_ns - MS for tenure in later)}
+    events |= {record.follow_ns, record.to_ns, last_ns} if not record.samples else set()
+    # Frame times are stored in milliseconds. Of two frames in the same millisecond, keep the later.
+    candidates = sorted(at_ns for at_ns in chosen | events if first_ns <= at_ns <= last_ns)
+    kept = [candidates[-1]]
+    for at_ns in reversed(candidates):
+        if kept[-1] - at_ns >= MS:
+            kept.append(at_ns)
+    return kept[::-1]
+
+
+def _writer_stats(views: ServerViewBuilder, servers: Sequence[ServerView], before_ns: int, at_ns: int) -> WriterStats:
+    """Compute the write rate since the previous frame, or over a longer window if writes are too few for that."""
+    record, per_s, to = views.record, 0.0, []
+    for server in servers:
+        rows = record.confirmed.get(server.name)
+        if rows is None or server.role != "primary" or server.state != "up" or server.cut_off or at_ns > record.to_ns:
+            continue
+        if not (done := rows.count_until(at_ns)):
+            continue
+        enough_ns = max(int(rows.done_ns[max(0, done - _MIN_ROWS_PER_RATE)]), at_ns - SECOND)
+        since_ns = min(before_ns, at_ns - _STEP_NS, enough_ns)
+        since_ns = min(max(since_ns, int(rows.done_ns[0])), at_ns - _STEP_NS)
+        usual_ns = (int(rows.done_ns[done - 1]) - since_ns) / max(1, done - rows.count_until(since_ns))
+        if at_ns - rows.done_ns[done - 1] <= max(2 * _STEP_NS, 20 * usual_ns):
+            per_s += (done - rows.count_until(since_ns)) / (at_ns - since_ns) * SECOND
+            to.append(server.name)
+    to = to or [views.losses.tenure_at(at_ns).node] * (at_ns <= record.to_ns)
+    return WriterStats(views.losses.acknowledged_count(at_ns), round(per_s), tuple(to))
+
+
+def _rows_at_risk(servers: Sequence[ServerView], final_primary: str | None) -> int:
+    """Return the rows that the best replica certainly lacks; in a split brain, those only on the losing primary."""
+    alone = [server.alone for server in servers if server.alone and server.name != final_primary]
+    missing = [server.lacks for server in servers if server.role == "replica" and server.lacks is not None]
+    return min(alone or missing, default=0)
 
 
 @dataclass(frozen=True, repr=False)

@@ -4,23 +4,33 @@
 
 relay_control.py writes the routes file and the rules file in that folder, and starts the process. SIGHUP reloads the
 rules. One process serves all addresses of a cluster. It identifies each client through the operating system
-(connection_owner.py), so any protocol can be partitioned between two nodes without its cooperation. blackhole.py
-describes how a partition appears to TCP.
+(connection_owner.py), so any protocol can be partitioned between two nodes without its cooperation.
 
 Measured on loopback: 1 ms of CPU per MB in 8 kB messages, at least 5 µs per message, and 40 µs more per round trip. A
 change of the rules takes effect within 3 ms.
+
+A partition blackholes TCP sockets: incoming packets are dropped without an ACK, as if the cable were cut. The peer sees
+a real partition: it retransmits with backoff, and gives up when its own timeouts expire (tcp(7): keepalives,
+TCP_USER_TIMEOUT). This uses a socket filter that accepts no packet (socket(7)). It works only on Linux, and recent
+kernels require CAP_NET_ADMIN, which root has, for a filter on a TCP socket.
+
+Without the filter the kernel keeps sending ACKs, so only application-level timeouts expire. The difference can decide
+which node is primary: a pg_auto_failover agent that is partitioned from its monitor steps down after half a minute if
+its keepalives fail, and never otherwise.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import json
 import random
 import resource
 import signal
 import socket
 import struct
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -31,7 +41,7 @@ from typing import Literal
 import uvloop
 
 from labkit._internal import files
-from labkit.clusters.relays import blackhole, connection_owner, port_owner
+from labkit.clusters.relays import connection_owner, port_owner
 
 ROUTES_FILE, RULES_FILE, APPLIED_RULES_FILE = "links.doors.json", "links.rules.json", "links.obeyed"
 """The files that hold the routes, the traffic rules, and the sequence number of the rules in effect."""
@@ -44,6 +54,42 @@ _MAX_READS_PER_CALLBACK = 8
 _MAX_BUFFERED_BYTES = 8 * 2**20
 _LINGER_RESET = struct.pack("ii", 1, 0)  # SO_LINGER with timeout 0: close() sends RST instead of FIN
 _DROP_INTERVAL_S = 1.0
+
+# asm-generic/socket.h; Python has no names for them.
+_ATTACH_FILTER, _DETACH_FILTER = 26, 27
+_BPF_RETURN = 0x06  # BPF_RET | BPF_K: accept k bytes of the packet
+_DROP_ALL_PROGRAM = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, 0))
+_FILTER = struct.pack("HL", 1, ctypes.addressof(_DROP_ALL_PROGRAM))
+_FAST_KEEPALIVE = ((socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 5))
+
+
+def is_supported() -> bool:
+    """Return whether this process may blackhole sockets."""
+    with socket.socket() as probe:
+        return enable(probe)
+
+
+def enable(connection: socket.socket) -> bool:
+    """Drop all incoming packets of a socket. Return False if the system does not allow it."""
+    if sys.platform != "linux":
+        return False
+    try:
+        connection.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _FILTER)
+    except PermissionError:
+        return False
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)  # the replies to keepalives would be dropped too
+    return True
+
+
+def disable(connection: socket.socket) -> None:
+    """Receive packets again after `enable`. Keepalives detect within seconds whether the peer gave up meanwhile."""
+    if sys.platform == "linux":
+        with contextlib.suppress(FileNotFoundError):
+            connection.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+        for option, value in _FAST_KEEPALIVE:
+            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
 @dataclass(frozen=True)
@@ -235,9 +281,9 @@ class RelayedConnection:
             self._blackholed = enabled
             for sock in (self.client, self.server) if self._connected else (self.client,):
                 if enabled:
-                    blackhole.enable(sock)
+                    enable(sock)
                 else:
-                    blackhole.disable(sock)
+                    disable(sock)
 
     async def _connect(self) -> None:
         # Check the port's owner before and after connecting: another user may start listening in between, or accept
@@ -252,7 +298,7 @@ class RelayedConnection:
             return
         self._connected = True
         if self._blackholed:  # the node was partitioned while connecting
-            blackhole.enable(self.server)
+            enable(self.server)
         self.apply_rules(self._rules)
 
     def _on_end(self, broken: bool) -> None:

@@ -13,11 +13,11 @@ from labkit.clusters import pending_sync_config, sql, sync_replication, timeline
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, role_or_none
 from labkit.errors import ClusterError
-from labkit.ha.failover import candidates, divergence, journal, offline_state, rules, sync_history
+from labkit.ha.failover import candidates, divergence, journal, offline_state, rules
 from labkit.ha.failover.candidates import Decision, PrimaryEvidence, SurveyedReplica
 from labkit.ha.failover.liveness import is_responding
+from labkit.ha.failover.offline_state import SyncHistory
 from labkit.ha.failover.rules import Rule
-from labkit.ha.failover.sync_history import SyncHistory
 
 _LOG_LINES = (2000, 100_000)
 """The numbers of log lines to search for the server's start. The short read comes first, as it adds to the outage."""
@@ -244,9 +244,9 @@ def _read_sync_history(cluster: Cluster, primary: Node, settings: Sequence[Repli
         return SyncHistory()
     for lines in _LOG_LINES:
         log = primary.control.log_tail(lines)
-        if sync_history.STARTUP_MESSAGE in log:
+        if offline_state.STARTUP_MESSAGE in log:
             break
-    return sync_history.parse(log, [node.name for node in cluster.nodes], needed)
+    return offline_state.parse(log, [node.name for node in cluster.nodes], needed)
 
 
 def _replayed_until(survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]) -> float | None:

@@ -5,7 +5,7 @@
    of another node, or one that has diverged. A timeline is identified by its history, not by its ID.
 2. Proof of no data loss. Either the primary's WAL was read to its end and the candidate has every commit in it, or so
    many replicas respond that every commit is on one of them, under the weakest synchronous replication setting that any
-   server may have had. That quorum covers only commits made while the setting was in force (sync_history.py). An
+   server may have had. That quorum covers only commits made while the setting was in force (offline_state.py). An
    unknown value never counts as proof.
 3. Fencing. Before the promotion, kill every process of the old primary, and of each unresponsive node that could be a
    primary. A server that responds, even with an error, is alive.

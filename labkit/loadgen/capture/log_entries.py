@@ -10,15 +10,16 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from labkit.loadgen.capture.json_logs import MAX_LINE_CHARS, Record
 from labkit.loadgen.capture.log_wrappers import (
     CSVLOG,
     DAMAGED,
     FIELDS,
+    MAX_LINE_CHARS,
     NOT_POSTGRESQL_FORMAT,
     SEVERITIES,
     LogItem,
     Origin,
+    Record,
     peek,
     unwrap,
 )

@@ -17,9 +17,8 @@ from typing import Final, TextIO, cast
 from labkit._internal import text_files
 from labkit._internal.units import count
 from labkit.errors import BadInput
-from labkit.loadgen.capture.json_logs import MAX_LINE_CHARS
 from labkit.loadgen.capture.log_entries import LogEntry, parse_entries
-from labkit.loadgen.capture.log_wrappers import FIELDS, strip_markup
+from labkit.loadgen.capture.log_wrappers import FIELDS, MAX_LINE_CHARS, strip_markup
 from labkit.loadgen.capture.normalization import INVALID_UTF8, StatementCounts
 
 # The kinds of log entries. These strings are JSON keys in the output of `labkit capture --json`.

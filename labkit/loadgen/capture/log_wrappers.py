@@ -1,20 +1,21 @@
 """Removes the wrappers that log collectors add to PostgreSQL's log: JSON, syslog headers and container prefixes.
 
 Messages that a collector has split into lines and interleaved with other output are reassembled.
+
+JSON records may be one per line, indented, or in an array of any size.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import re
+import sqlite3
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
-
-from labkit.loadgen.capture import json_logs
-from labkit.loadgen.capture.json_logs import Record
+from typing import Any, Final, NamedTuple
 
 SEVERITIES: Final = "LOG|ERROR|FATAL|PANIC|WARNING|NOTICE|INFO|DEBUG"
 FIELDS: Final = "DETAIL|HINT|QUERY|CONTEXT|LOCATION|STATEMENT"
@@ -59,6 +60,71 @@ _CONTAINER: Final = re.compile(
 )
 """The prefixes of Kubernetes' CRI files, `docker compose logs`, `kubectl logs --prefix` and `--timestamps`."""
 
+Record = dict[str, Any]
+
+MAX_LINE_CHARS: Final = 2**24
+_BUFFER_CHARS: Final = 2**16
+_SEPARATORS: Final = re.compile(r"[\s,\[\]]*")
+_NEXT_RECORD: Final = re.compile(r"[\n,][ \t]*(?=\{)")
+_LINE_NUMBER: Final = re.compile(r"\[\d+\]: \[(\d{1,18})-1\]")
+_DECODER: Final = json.JSONDecoder()
+
+
+def parse_line(line: str) -> Record | None:
+    """Return the record on a line, or None if the line is damaged."""
+    try:
+        record = json.loads(line)
+    except (ValueError, RecursionError):
+        return None
+    return record if isinstance(record, dict) else None
+
+
+def parse_document(lines: Iterator[str]) -> Iterator[Record | None]:
+    """Yield the records of an array or of a series of indented objects, and None for each damaged record."""
+    text, at = "", 0
+    while True:
+        at = between.end() if (between := _SEPARATORS.match(text, at)) else at
+        try:
+            record, at = _DECODER.raw_decode(text, at)
+        except (ValueError, RecursionError) as error:
+            # No JSON token spans lines, so only an error on the last line can be due to the end of the buffer.
+            may_continue = text.find("\n", getattr(error, "pos", at)) < 0 and len(text) - at < MAX_LINE_CHARS
+            if may_continue and (more := _read_at_least(lines, max(_BUFFER_CHARS, len(text) - at))):
+                text, at = text[at:] + more, 0
+                continue
+            if at == len(text):
+                return
+            record, at = None, following.end() if (following := _NEXT_RECORD.search(text, at)) else len(text)
+        yield record if isinstance(record, dict) else None
+
+
+def _read_at_least(lines: Iterator[str], characters: int) -> str:
+    taken = []
+    for line in lines:
+        taken.append(line)
+        if (characters := characters - len(line)) <= 0:
+            break
+    return "".join(taken)
+
+
+def sort_oldest_first(records: Iterable[Record | None]) -> Iterator[Record | None]:
+    """Sort Cloud Logging's records in a temporary file: `gcloud logging read` prints the newest first."""
+    with contextlib.closing(sqlite3.connect("")) as spool:
+        spool.execute("CREATE TABLE records (time, record)")
+        first = last = None
+        for record in records:
+            if record is None:
+                yield None
+                continue
+            seconds, _, fraction = ascii(record.get("timestamp")).strip("'Z").partition(".")
+            number = _LINE_NUMBER.search(str(record.get("textPayload")), 0, 100)
+            last = f"{seconds}.{fraction:0<9}", int(number[1]) if number else 0
+            first = first or last
+            spool.execute("INSERT INTO records VALUES (?, ?)", (last[0], json.dumps(record)))
+        ties = "DESC" if first and last and first > last else "ASC"
+        for (text,) in spool.execute(f"SELECT record FROM records ORDER BY time, rowid {ties}"):
+            yield parse_line(text)
+
 
 class Origin(NamedTuple):
     """Marks the start of a message, with the host or container that wrote it and the process id, if known."""
@@ -92,7 +158,7 @@ def peek(items: Iterator[LogItem]) -> tuple[list[str], Iterator[LogItem]]:
     head, characters = list[LogItem](), 0
     for item in itertools.islice(items, _PEEK_ITEMS):
         head.append(item)
-        if (characters := characters + len(item)) > json_logs.MAX_LINE_CHARS:
+        if (characters := characters + len(item)) > MAX_LINE_CHARS:
             break
     return [item for item in head if isinstance(item, str)], itertools.chain(head, items)
 
@@ -120,7 +186,7 @@ def _unwrap_once(
     head: list[str], items: Iterator[LogItem], skipped: Counter[str]
 ) -> Iterator[Fragment | Record] | None:
     if _JSON_DOCUMENT.match("".join(line[:100] for line in head)):
-        records = json_logs.parse_document(item for item in items if isinstance(item, str))
+        records = parse_document(item for item in items if isinstance(item, str))
         return _unwrap_json(records, head, skipped)
     for line in head:
         if CSVLOG.match(line):
@@ -143,7 +209,7 @@ def _parse_json_lines(items: Iterable[LogItem]) -> Iterator[Record | None]:
         elif isinstance(item, dict):
             yield item
         elif item.startswith("{"):
-            yield json_logs.parse_line(item)
+            yield parse_line(item)
         else:
             yield {"log": item, "stream": source}
 
@@ -152,7 +218,7 @@ def _unwrap_json(
     records: Iterable[Record | None], head: list[str], skipped: Counter[str]
 ) -> Iterator[Fragment | Record]:
     if any('"textPayload"' in line or '"jsonPayload"' in line for line in head):
-        records = json_logs.sort_oldest_first(records)
+        records = sort_oldest_first(records)
     # Docker ends each complete line with a newline. Collectors that forward its records may strip all of them.
     keeps_newlines = any('\\n"' in line for line in head)
     return _join_partial_lines(_extract_payloads(records, skipped, keeps_newlines=keeps_newlines))

@@ -1,6 +1,6 @@
 """Detection of read anomalies that a single server would never show, and measurement of the cost of reads.
 
-The anomalies are defined in `session_guarantees` and `long_fork`.
+Long forks are defined here, and the other anomalies in `session_guarantees`.
 
     stale-own-write         a session does not see what it wrote itself (read your writes)
     older-than-before       a session sees something older than before (monotonic reads)
@@ -10,11 +10,22 @@ The anomalies are defined in `session_guarantees` and `long_fork`.
 
 No anomaly is reported if a legal order of the operations explains it: overlapping operations may have happened in
 any order, and a write with an unknown outcome never counts as acknowledged.
+
+Long forks are detected from snapshots of all registers. Two snapshots contradict each other if each has a version that
+the other lacks: no order of the commits explains both. That is a long fork: Y. Sovran, M. K. Power, M. K. Aguilera, J.
+Li, "Transactional Storage for Geo-replicated Systems", SOSP 2011. Snapshot isolation rules it out, as all snapshots are
+then prefixes of one order of commits (A. Adya, "Weak Consistency", MIT 1999, PL-SI); Jepsen looks for it with
+jepsen/tests/long_fork.clj. Here versions only grow, so the order of the writes of a register is known, and the
+comparison is exact.
+
+One server's snapshots form a chain: each contains everything in the previous one. A snapshot is compared with a
+chain by two binary searches per register, so the whole check takes O(n log n).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, Literal
 
 import numpy as np
@@ -23,7 +34,7 @@ import pandas as pd
 from labkit._internal import names
 from labkit._internal.percentiles import percentiles
 from labkit._internal.replication import Level
-from labkit.results.checkers import long_fork, session_guarantees
+from labkit.results.checkers import session_guarantees
 from labkit.results.checkers.session_guarantees import Numbers, Operations, StaleReads
 from labkit.results.schema import (
     AnomalySummary,
@@ -41,6 +52,47 @@ _BUCKET_BOUNDS_MS = [
     round(step * 10.0**power, 9) for power in range(-2, 6) for step in (1, 1.25, 1.6, 2, 2.5, 3.15, 4, 5, 6.3, 8)
 ]
 """Upper bounds of the histogram buckets, ten per decade: the Renard series R10 (ISO 3)."""
+
+Versions = np.ndarray[Any, np.dtype[np.int32]]
+
+
+@dataclass(frozen=True)
+class SnapshotConflicts:
+    """The indices of the snapshots that conflict with another, and for each the first one that it conflicts with."""
+
+    snapshots: Numbers
+    by: Numbers
+
+
+def find_conflicts(versions: Versions, node: Numbers) -> SnapshotConflicts:
+    """Find conflicting snapshots. `versions` is (snapshots, registers); `node` is each snapshot's node number."""
+    by = np.full(len(versions), -1, np.int64)
+    for chain in split_into_chains(versions, node):
+        columns = np.ascontiguousarray(versions[chain].T)
+        has_all, has_none = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
+        for column, seen in zip(columns, versions.T, strict=True):
+            # Before has_all, the chain is no newer than the snapshot; from has_none on, it is no older.
+            has_all = np.minimum(has_all, np.searchsorted(column, seen, side="right"))
+            has_none = np.maximum(has_none, np.searchsorted(column, seen, side="left"))
+        found = np.flatnonzero((has_none > has_all) & (by < 0))
+        by[found] = chain[has_all[found]]
+    snapshots = np.flatnonzero(by >= 0)
+    return SnapshotConflicts(snapshots, by[snapshots])
+
+
+def split_into_chains(versions: Versions, node: Numbers) -> Iterator[Numbers]:
+    """Yield the snapshots' indices as chains, in which each snapshot contains everything in the earlier ones.
+
+    There is one chain per node, unless a node contradicts itself, as after a failover that lost commits.
+    """
+    for one in np.unique(node):
+        left = np.flatnonzero(node == one)
+        left = left[np.argsort(versions[left].sum(axis=1, dtype=np.int64), kind="stable")]
+        while len(left):
+            rows = versions[left]
+            follows = (rows == np.maximum.accumulate(rows, axis=0)).all(axis=1)
+            yield left[follows]
+            left = left[~follows]
 
 
 def recheck_block(run: Run, block: ConsistencyBlock) -> ConsistencyResult:
@@ -231,7 +283,7 @@ def _summarize_long_forks(snapshots: pd.DataFrame | None, ops: Operations, node:
         return AnomalySummary(anomaly="long-fork", chances=0, count=0)
     versions = np.stack(snapshots["versions"].to_list()).astype(np.int32, copy=False)
     where = snapshots["node"].astype("category")
-    forked = long_fork.find_conflicts(versions, np.asarray(where.cat.codes, np.int64))
+    forked = find_conflicts(versions, np.asarray(where.cat.codes, np.int64))
     summary = AnomalySummary(anomaly="long-fork", chances=len(snapshots), count=len(forked.snapshots))
     if not summary.count:
         return summary

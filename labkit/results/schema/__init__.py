@@ -10,7 +10,6 @@ from labkit.results.schema.base import *
 from labkit.results.schema.blocks import *
 from labkit.results.schema.consistency import *
 from labkit.results.schema.events import Event as Event
-from labkit.results.schema.host_cpu import *
 from labkit.results.schema.imported import *
 from labkit.results.schema.interleaved import *
 from labkit.results.schema.managed_failover import *

@@ -1,10 +1,15 @@
-"""A cluster under pg_auto_failover, queried and controlled through SQL functions on its monitor."""
+"""A cluster under pg_auto_failover, queried and controlled through SQL functions on its monitor.
+
+Failover phases are parsed from the monitor's log. The monitor logs its decisions for all nodes with milliseconds; a
+node's own log has only whole seconds and no date.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from labkit._internal import names
@@ -20,10 +25,10 @@ from labkit.ha.managers.managed_cluster import (
     FailoverLogEntry,
     ManagedCluster,
     Member,
+    parse_server_messages,
     read_log_lines,
     streaming_replicas,
 )
-from labkit.ha.managers.pg_auto_failover import log
 from labkit.ha.managers.pg_auto_failover.monitor import Monitor
 from labkit.ha.managers.pg_auto_failover.server import KeeperServer
 
@@ -33,6 +38,33 @@ KEEPER_TIMINGS = ("network_partition_timeout",)
 _STABLE_PRIMARY_STATES = ("single", "primary")
 _WRITABLE_STATES = (*_STABLE_PRIMARY_STATES, "wait_primary", "apply_settings", "join_primary")
 _MAX_REPORT_AGE_S = 3.0  # a node reports every second
+
+_NODE = r'node \d+ "([^"]+)" \([^)]*\)'
+_DETECTED = re.compile(rf"Setting goal state of {_NODE} ?(?:at LSN \S+ )?to draining ")
+_ELECTED = re.compile(rf"(?:Setting goal state of|and) {_NODE} to (?:prepare_promotion|fast_forward)\b")
+_PROMOTED = re.compile(rf'New state is reported by {_NODE}: "(?:wait_primary|single)"')
+
+
+def parse_monitor_log(lines: Iterable[str]) -> list[FailoverLogEntry]:
+    """Return the entries about failovers and switchovers in the monitor's log, in log order.
+
+    `detected` names the old primary; `elected` and `promoted` name the new one. A node that first fetches WAL from
+    another node gets only one `elected` entry. `promoted` is the report of `wait_primary`: before that, the node is out
+    of recovery but read-only.
+    """
+    entries: list[FailoverLogEntry] = []
+    chosen = ""
+    for at_s, text in parse_server_messages(lines):
+        if detected := _DETECTED.search(text):
+            entries.append(FailoverLogEntry(at_s, detected[1], "detected", text))
+            chosen = ""
+        if (elected := _ELECTED.search(text)) and elected[1] != chosen:
+            entries.append(FailoverLogEntry(at_s, elected[1], "elected", text))
+            chosen = elected[1]
+        if (promoted := _PROMOTED.search(text)) and promoted[1] == chosen:
+            entries.append(FailoverLogEntry(at_s, promoted[1], "promoted", text))
+            chosen = ""
+    return entries
 
 
 class PgAutoFailoverCluster(ManagedCluster):
@@ -65,7 +97,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         ]
 
     def _parse_logs(self) -> list[FailoverLogEntry]:
-        return log.parse_monitor_log(read_log_lines(self.monitor.agent.log))
+        return parse_monitor_log(read_log_lines(self.monitor.agent.log))
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
         """Have the monitor switch over to `to`, or to a node of its choice. Return the new primary's name.

@@ -88,7 +88,7 @@ class Monitor:
                 "unix_socket_directories": "",
                 "shared_preload_libraries": EXTENSION,
                 "cluster_name": self.state.name,
-                # log.py parses the monitor's decisions from its log, so do not log the statement after each one.
+                # cluster.py parses the monitor's decisions from its log, so do not log the statement after each one.
                 "log_line_prefix": "%m [%p] %a %e ",
                 "log_timezone": "UTC",
                 "log_min_error_statement": "panic",

@@ -1,4 +1,9 @@
-"""A cluster under repmgr: status, switchover and rejoin through the `repmgr` command."""
+"""A cluster under repmgr: status, switchover and rejoin through the `repmgr` command.
+
+Failover phases are parsed from the logs of repmgrd and PostgreSQL. repmgrd logs whole seconds and PostgreSQL
+milliseconds, so repmgrd's log is used only for the one event that no server logs: the moment when repmgrd declared the
+primary dead.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +12,9 @@ import os
 import re
 import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import get_args
 
 from labkit._internal import names
 from labkit.clusters import sql, timeline_history
@@ -20,15 +26,49 @@ from labkit.ha.managers.managed_cluster import (
     FailoverLogEntry,
     ManagedCluster,
     Member,
+    parse_server_messages,
+    parse_timestamped_lines,
     read_log_lines,
     streaming_replicas,
 )
-from labkit.ha.managers.repmgr import log
 from labkit.ha.managers.repmgr.node_programs import DATABASE, EXIT_NODE_STATUS, RepmgrPrograms
 
 _REPMGRD_STATUS_SQL = "SELECT repmgr.get_repmgrd_pid(), repmgr.get_upstream_node_id(), repmgr.get_upstream_last_seen()"
 _MAX_LOG_BYTES = 1 << 20
 _REGISTERED_NODES_SQL = "SELECT node_name, type, active, upstream_node_id FROM repmgr.nodes"
+
+_GAVE_UP = re.compile(r'unable to reconnect to node "([^"]+)" \(ID: \d+\) after \d+ attempts')
+_PHASE_BY_MESSAGE: Mapping[str, names.FailoverPhase] = {
+    "received promote request": "elected",
+    "archive recovery complete": "promoted",
+}
+_PHASE_ORDER = get_args(names.FailoverPhase)
+
+
+def parse_logs(
+    repmgrd_logs: Iterable[Iterable[str]], server_logs: Mapping[str, Iterable[str]]
+) -> list[FailoverLogEntry]:
+    """Return the log entries about failovers and switchovers, in time order.
+
+    `server_logs` maps each node to its PostgreSQL log. A `detected` entry names the old primary, once for each repmgrd
+    that gave up on it; `elected` and `promoted` name the new primary. `detected` is dated at the end of its logged
+    second, or at a promote request within that second, because detection precedes the request.
+    """
+    entries = [
+        FailoverLogEntry(at_s, node, phase, text.strip())
+        for node, lines in server_logs.items()
+        for at_s, text in parse_server_messages(lines)
+        if (phase := _PHASE_BY_MESSAGE.get(text.strip()))
+    ]
+    elected = sorted(entry.at_s for entry in entries if entry.phase == "elected")
+    for lines in repmgrd_logs:
+        for second_s, text in parse_timestamped_lines(lines):
+            if lost := _GAVE_UP.search(text):
+                requests = (at_s for at_s in elected if second_s <= at_s < second_s + 1)
+                entries.append(
+                    FailoverLogEntry(next(requests, second_s + 1), lost[1], "detected", text.partition("] ")[2])
+                )
+    return sorted(entries, key=lambda entry: (entry.at_s, _PHASE_ORDER.index(entry.phase)))
 
 
 class RepmgrCluster(ManagedCluster):
@@ -55,10 +95,10 @@ class RepmgrCluster(ManagedCluster):
         )
 
     def _parse_logs(self) -> list[FailoverLogEntry]:
-        """Parse the logs of repmgrd and of the servers; see log.py."""
+        """Parse the logs of repmgrd and of the servers."""
         repmgrd_logs = [read_log_lines(programs.agent.log) for programs in self.programs.values()]
         server_logs = {name: read_log_lines(programs.server.state.log) for name, programs in self.programs.items()}
-        return log.parse_logs(repmgrd_logs, server_logs)
+        return parse_logs(repmgrd_logs, server_logs)
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
         """Run `repmgr standby switchover` on `to`, or else on the replica with the most WAL: repmgr does not choose."""
