@@ -12,7 +12,7 @@ def register(end: Callable[[str], object]) -> None:
     _stop_callbacks.append(end)
 
 
-def stop_all(why: str = "Stopped, so that it does not disturb the measurement.") -> None:
+def stop_all(why: str = "Stopped, to avoid disturbing the measurement.") -> None:
     """Stop all registered tasks, and return when they have ended."""
     while _stop_callbacks:
         _stop_callbacks.pop()(why)

@@ -84,12 +84,12 @@ def hold_lock(file: Path, refusal: Callable[[str], LabkitError], deadline_s: flo
     then lock different files of the same name.
     """
     if not HAS_LOCKS:
-        raise LabkitError("this needs Linux or macOS; on this system labkit reads and analyses runs")
+        raise LabkitError("this operation needs Linux or macOS; on this system labkit only reads and analyses runs")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     except OSError as error:
-        remedy = set_variable("LABKIT_DATA", "a folder that can be written to")
+        remedy = set_variable("LABKIT_DATA", "a writable folder")
         raise LabkitError(f"the folder {file.parent} cannot be used ({error.strerror})", remedy=remedy) from error
     try:
         deadline = time.monotonic() + deadline_s

@@ -65,7 +65,7 @@ class _StrictLoader(yaml.SafeLoader):
 
     def construct_document(self, node: yaml.Node) -> Any:
         if _expanded_size(node, {}) > MIB:
-            raise BadInput("with its aliases expanded it is larger than 1 MiB, the limit for such a file")
+            raise BadInput("with its aliases expanded the YAML is larger than 1 MiB, the limit for such a file")
         return super().construct_document(node)
 
 
@@ -100,9 +100,9 @@ def parse_yaml(text: str) -> Any:
         line = text.count("\n", 0, error.position) + 1
         raise BadInput(f"not valid YAML: {error.reason} (#x{error.character:04x}) in line {line}") from error
     except RecursionError:
-        raise BadInput("it is nested too deeply, or an alias refers to itself") from None
+        raise BadInput("the YAML is nested too deeply, or an alias refers to itself") from None
     except (ValueError, LookupError, AttributeError) as error:  # PyYAML's, for `!!int x`, `!!bool x`, `!!timestamp x`
-        raise BadInput("not valid YAML: a value is not of the type that its `!!` names") from error
+        raise BadInput("not valid YAML: a value does not match its `!!` type tag") from error
 
 
 def read_yaml(file: Path) -> Any:

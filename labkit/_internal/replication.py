@@ -124,10 +124,10 @@ class Replication(str):
             available = count(replicas, "replica that runs", "replicas that run") if down else existing
             alternative = f"start {', '.join(down)}" if down else "add replicas"
             if cut:
-                available = f"{count(replicas, 'replica')} that the primary reaches"
-                alternative = f"heal the partition between it and {', '.join(cut)}"
+                available = f"{count(replicas, 'replica')} reachable from the primary"
+                alternative = f"heal the partition between the primary and {', '.join(cut)}"
             excess = f"{self.mode} {self.k} asks for more than the {available}"
-            problems.append(f"k: {excess}; no commit would end. Lower k, or {alternative}")
+            problems.append(f"k: {excess}; no commit would complete. Lower k, or {alternative}")
         if problems:
             raise BadInput(problems, subject="synchronous replication")
 

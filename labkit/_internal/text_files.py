@@ -55,13 +55,13 @@ def open_text(file: Path, encoding: str = "") -> Iterator[TextFile]:
             stream = next((unpack(raw) for start, unpack in _DECOMPRESSORS.items() if magic.startswith(start)), raw)
             head = stream.peek(200)[:200]
             if kind := _UNSUPPORTED.get(head[:4]):
-                raise BadInput(f"{file} is {kind}; give the file itself, plain or compressed with gzip, bzip2 or xz")
+                raise BadInput(f"{file} is {kind}; pass a text file, plain or compressed with gzip, bzip2 or xz")
             if encoding := _wide_encoding(head) or encoding or _declared_encoding(head):
                 yield TextFile(io.TextIOWrapper(stream, "utf-8-sig" if head.startswith(codecs.BOM_UTF8) else encoding))
             else:
                 yield _Transcoder(stream).file
     except UnicodeError as error:
-        raise BadInput(f"{file} is not written in {encoding}; name its encoding with --encoding") from error
+        raise BadInput(f"{file} is not written in {encoding}; specify its encoding with --encoding") from error
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
         raise BadInput(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
 

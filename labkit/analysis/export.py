@@ -256,7 +256,7 @@ def export_run(run: Run, name: str, path: Path | None = None) -> Path:
     suffix, write = FORMATS[name]
     if name == "trials" and run.experiment not in _TRIAL_TABLES:
         raise BadInput(
-            f"format: {run.id} is a run of {run.experiment}; only these have trials: {', '.join(_TRIAL_TABLES)}"
+            f"format: {run.id} is a run of {run.experiment}; experiments with trials: {', '.join(_TRIAL_TABLES)}"
         )
     if name not in table_formats(run) and not _has_only_load_blocks(run):
         raise BadInput(f"format: {run.id} is a run of {run.experiment}, which has no arms with latencies to export")

@@ -80,8 +80,8 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
             open_ended = audit.count_in_flight(run)
         if open_ended:
             click.echo(
-                f"{counted(open_ended, 'transaction has', 'transactions have')} no outcome: the lab was killed "
-                "meanwhile. If the whole machine crashed, the last second of the ledger may be missing too"
+                f"{counted(open_ended, 'transaction has', 'transactions have')} no outcome: labkit was killed "
+                "mid-transaction. If the whole machine crashed, the last second of the ledger may be missing too"
             )
     for error in damaged:
         click.echo(f"damaged: {error_text.format_error(error)}", err=True)

@@ -25,13 +25,13 @@ _SHOWN_KEYS = ("host", "port", "dbname", "user", "application_name")  # Pgpool-I
 @click.argument("which", type=click.Choice(list(BALANCERS)))
 @cluster_options
 @click.option(
-    "--mode", default="", help="How it balances or pools, such as leastconn. An unknown mode prints the choices."
+    "--mode", default="", help="Balancing or pooling mode, such as leastconn. An unknown mode prints the choices."
 )
-@click.option("--port", default=0, type=click.IntRange(0, 65534), help="Its first port; 0 picks free ports.")
+@click.option("--port", default=0, type=click.IntRange(0, 65534), help="First listening port; 0 picks free ports.")
 @click.option(
     "--connections", default=100, show_default=True, type=click.IntRange(1), help="Maximum number of clients."
 )
-@click.option("--max-lag-bytes", type=click.IntRange(1), help="Send no reads to a replica that is further behind.")
+@click.option("--max-lag-bytes", type=click.IntRange(1), help="Send no reads to a replica that lags more than this.")
 def balancer_command(
     which: str,
     name: str,
@@ -53,7 +53,7 @@ def balancer_command(
     try:
         with started as running:
             click.echo(
-                f"{running.name} {running.version} serves cluster {name}; Ctrl-C ends it. Its log is {running.log}"
+                f"{running.name} {running.version} serves cluster {name}; Ctrl-C stops it. Its log is {running.log}"
             )
             for purpose, get_conninfo in (("reads ", running.read), ("writes", running.write)):
                 click.echo(f"  {purpose}  {_psql_command(get_conninfo, running.folder, owns_servers)}")

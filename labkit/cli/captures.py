@@ -22,15 +22,15 @@ _MAX_SCRIPTS_SHOWN, _LINE_WIDTH = 10, 120
 @click.command("capture")
 @click.argument("logs", nargs=-1, type=click.Path(path_type=Path, readable=False), metavar="[LOG]...")
 @click.option(
-    "-o", "--output", type=click.Path(path_type=Path), default="captured", show_default=True, help="The new folder."
+    "-o", "--output", type=click.Path(path_type=Path), default="captured", show_default=True, help="Folder to create."
 )
 @click.option(
-    "--seconds", type=float, default=0.0, help="Watch for this long, and count only the calls made meanwhile."
+    "--seconds", type=float, default=0.0, help="Count only the calls made during this many seconds."
 )
 @click.option("--database", default="", help="Database to take from a log.  [default: the server's or busiest]")
 @click.option("--encoding", default="", help="Encoding of a non-UTF-8 log.  [default: the server's, or guessed]")
 @click.option(
-    "--most", type=int, default=128, show_default=True, help="How many statements to keep, the commonest first."
+    "--most", type=int, default=128, show_default=True, help="How many statements to keep, most frequent first."
 )
 @click.option("--values", type=int, default=100, show_default=True, help="How many values to keep for a parameter.")
 @click.option("--dry-run", is_flag=True, help="Show what would be sent to the servers; send and write nothing.")
@@ -68,7 +68,7 @@ def capture_command(
         return
     workload = workload_builder.capture_workload(request, servers)
     if dry_run:
-        ending = ["Nothing was written. No server is named, so none would be queried."]
+        ending = ["Nothing was written. No server was specified, so none would be queried."]
     else:
         workload_builder.write_workload(workload, output)
         ending = [*_next_steps(workload, output, workload_builder.LEFT_OUT_FILE, WEIGHTS_FILE)]
@@ -93,7 +93,7 @@ def _summary_lines(workload: CapturedWorkload) -> Iterator[str]:
     yield f"From {workload.source}: {count(workload.calls, 'call')}."
     scripts = count(len(workload.scripts), "script")
     captured = f"{count(kept, 'call')} ({_format_share(kept, workload.calls)})"
-    yield f"Kept {captured} in {scripts}; {_format_share(reads, kept)} of them only read."
+    yield f"Kept {captured} in {scripts}; {_format_share(reads, kept)} of them are read-only."
     yield from [summarize_entry_counts(workload.log_entries)] if workload.log_entries else ()
     yield f"\n{'calls':>8} {'time':>8}"
     width = max(len(script.name) for script in workload.scripts[:_MAX_SCRIPTS_SHOWN])
@@ -122,4 +122,4 @@ def _next_steps(workload: CapturedWorkload, folder: Path, left_out: str, weights
     encoding = "" if all(script.text.isascii() for script in workload.scripts) else "PGCLIENTENCODING=UTF8 "
     yield f"pgbench  cd {name} && {encoding}pgbench -n -T 10 $(cat {weights}) DATABASE"
     if any(script.writes for script in workload.scripts):
-        yield "Some scripts write: run them on a copy of the database. labkit asks for -p setup=none first."
+        yield "Some scripts write: run them on a copy of the database. Writing requires -p setup=none."

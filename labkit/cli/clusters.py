@@ -40,7 +40,7 @@ provider_option = click.option(
     type=click.Choice(sorted(PROVIDERS)),
     default=DEFAULT_PROVIDER,
     show_default=True,
-    help="Where the servers come from.",
+    help="The provider that supplies the servers.",
 )
 
 
@@ -72,7 +72,7 @@ def exclusive_cluster(name: str, provider_name: str) -> Iterator[Cluster]:
 
 @click.command()
 @cluster_name_option
-@click.option("--replicas", type=int, help="Number of replicas.  [default: as many as it has, at least 2]")
+@click.option("--replicas", type=int, help="Number of replicas.  [default: the current number, at least 2]")
 @click.option("--base-port", default=0, show_default=True, help="Port of the first node; 0 picks free ports.")
 @click.option("--set", "pairs", multiple=True, metavar="NAME=VALUE", help="A PostgreSQL setting on every node.")
 @click.option(
@@ -82,7 +82,7 @@ def exclusive_cluster(name: str, provider_name: str) -> Iterator[Cluster]:
 )
 @click.option("--preset", help="The manager's timings: default, fastest, or another of its presets.")
 @click.option("--timing", "timings", multiple=True, metavar="NAME=VALUE", help="Override one timing; repeatable.")
-@click.option("--stores", type=int, help="Size of the manager's DCS, such as 3 etcd members.")
+@click.option("--stores", type=int, help="Number of DCS members, such as 3 for etcd.")
 @provider_option
 @as_json_option
 def up(
@@ -146,7 +146,7 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
     for listed_name in names if name is None else [name]:
         cluster = up_down.find(listed_name, provider=provider_name)
         described.append(describe_cluster(cluster) if cluster else _describe_incomplete(listed_name, provider_name))
-    hint = error_text.format_remedies([Remedy("up", "finds or makes one", provider=provider_name)])
+    hint = error_text.format_remedies([Remedy("up", "finds or creates one", provider=provider_name)])
     print_result(as_json, described, *(_status_lines(described) if described else [f"there is no cluster; {hint}"]))
 
 
@@ -176,7 +176,7 @@ def down(
     if several and name is not None:
         raise BadInput(f"give --name or {'--all' if every else '--of-runs'}, not both")
     if age is not None and not several:
-        raise BadInput("--older-than chooses among several clusters; add --of-runs or --all")
+        raise BadInput("--older-than filters several clusters; add --of-runs or --all")
     source = get_provider(provider_name)
     existing = [
         cluster_id for cluster_id in source.names() if _matches_filters(cluster_id, source.declared, of_runs, age)
@@ -326,7 +326,7 @@ def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
 
 def _describe_incomplete(name: str, provider_name: str) -> dict[str, Any]:
     remedies = [Remedy(verb, effect, name=name, provider=provider_name) for verb, effect in _INCOMPLETE_REMEDIES]
-    problem = _format_problems([ClusterError("it is being created, or its creation was interrupted", remedy=remedies)])
+    problem = _format_problems([ClusterError("creation is in progress or was interrupted", remedy=remedies)])
     unknown = dict.fromkeys(("version", "binaries", "manager"))
     empty: dict[str, list[Any]] = {"nodes": [], "inactive_slots": [], "conflicting_primaries": []}
     return {"name": name, "provider": provider_name, **unknown, "problem": problem, **empty}

@@ -15,8 +15,8 @@ def dataset_group() -> None:
 
 
 @dataset_group.command()
-@click.option("--users", default=100_000, show_default=True, help="Rows of the table.")
-@click.option("--locale", default="en_US", show_default=True, help="Language of the names.")
+@click.option("--users", default=100_000, show_default=True, help="Number of rows in the table.")
+@click.option("--locale", default="en_US", show_default=True, help="Locale of the generated names.")
 @cluster_options
 @as_json_option
 def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) -> None:
@@ -30,7 +30,7 @@ def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) 
     spec = dataset.DatasetSpec(users, locale)
     with exclusive_cluster(name, provider_name) as cluster:
         seeding = dataset.seed(cluster, spec)
-    message = f"{count(users, 'user')} {'were there already' if seeding.already_there else 'seeded'}"
+    message = f"{count(users, 'user')} {'already existed' if seeding.already_there else 'seeded'}"
     print_result(as_json, seeding.model_dump(mode="json"), message)
 
 

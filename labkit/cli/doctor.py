@@ -128,7 +128,7 @@ def _check_packages() -> CheckResult:
     if missing:
         remedy = Remedy("install", packages=" ".join(name.replace(" ", "") for name in missing))
         return CheckResult("packages", "fail", f"missing: {', '.join(missing)}", [remedy])
-    return CheckResult("packages", "ok", "all those that labkit needs are installed")
+    return CheckResult("packages", "ok", "all required packages are installed")
 
 
 def _check_psycopg() -> CheckResult:
@@ -136,7 +136,7 @@ def _check_psycopg() -> CheckResult:
     if psycopg.pq.__impl__ in ("c", "binary"):
         return CheckResult("psycopg", "ok", found)
     return CheckResult(
-        "psycopg", "warn", f"{found}: the load generator would be its own bottleneck", [INSTALL_BINARY_PSYCOPG]
+        "psycopg", "warn", f"{found}: the load generator would be the bottleneck", [INSTALL_BINARY_PSYCOPG]
     )
 
 
@@ -162,7 +162,7 @@ def _check_binaries() -> CheckResult:
     if not found.missing_programs:
         return CheckResult("binaries", "ok", description)
     consequences = "; ".join(dict.fromkeys(binaries.OPTIONAL_PROGRAMS[name] for name in found.missing_programs))
-    remedy = set_variable("LABKIT_PG_BIN", "a folder that holds them too")
+    remedy = set_variable("LABKIT_PG_BIN", "a folder that also contains these programs")
     return CheckResult(
         "binaries", "warn", f"{description}. It lacks {', '.join(found.missing_programs)}: {consequences}", [remedy]
     )
@@ -173,8 +173,8 @@ def _check_account() -> CheckResult:
     if not user.switch:
         with user.user_name_environment() as wrapper_environment:
             remark = "; nss_wrapper provides a user name for initdb" if wrapper_environment else ""
-        return CheckResult("account", "ok", f"servers run as {user.name}, as the lab does{remark}")
-    found = f"the lab is root, servers run as {user.name}"
+        return CheckResult("account", "ok", f"servers run as {user.name}, the same user as labkit{remark}")
+    found = f"labkit runs as root, servers run as {user.name}"
     nearest = paths.clusters()
     while not nearest.exists():
         nearest = nearest.parent
@@ -196,7 +196,7 @@ def _check_disk() -> CheckResult:
     found = f"{gib(free)} free for {paths.data()}"
     if not os.access(folder, os.W_OK):
         return CheckResult(
-            "disk", "fail", f"{folder} is not writable", [set_variable("LABKIT_DATA", "a folder that is")]
+            "disk", "fail", f"{folder} is not writable", [set_variable("LABKIT_DATA", "a writable folder")]
         )
     if free < 3 * checks.NODE_BYTES:
         return CheckResult("disk", "fail", found, checks.DISK_FULL_REMEDIES)
@@ -211,8 +211,8 @@ def _check_memory() -> CheckResult:
     free = min(free, resource_limits.current_limits().memory_bytes or free)
     found = f"{gib(free)} available"
     if free < MIN_MEMORY_BYTES:
-        found += f"; with {MIN_MEMORY_BYTES // GIB} GiB three servers cache their data"
-        return CheckResult("memory", "warn", found, [advice("end other programs")])
+        found += f"; with {MIN_MEMORY_BYTES // GIB} GiB, three servers can keep their data in memory"
+        return CheckResult("memory", "warn", found, [advice("close other programs")])
     return CheckResult("memory", "ok", found)
 
 
@@ -235,6 +235,6 @@ def _check_cores() -> CheckResult:
     if count < 2:
         found = "1, shared by the load generator and the servers"
         return CheckResult(
-            "cores", "warn", found, [advice("use a machine with 2 or more: its figures are more meaningful")]
+            "cores", "warn", found, [advice("use a machine with 2 or more cores for more meaningful results")]
         )
     return CheckResult("cores", "ok", f"{count}, shared by the load generator and the servers")

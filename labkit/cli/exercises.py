@@ -41,7 +41,7 @@ _cluster_option = click.option(
 @click.argument("chosen", metavar="[EXERCISE]", required=False)
 @_cluster_option
 @click.option("--discard", is_flag=True, help="Delete the servers of an earlier exercise even if it is not solved.")
-@click.option("--hint", is_flag=True, help="Only say where to begin; no server is touched.")
+@click.option("--hint", is_flag=True, help="Only print a hint; do not change any server.")
 def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
     """Begin EXERCISE, or list all exercises and your progress.
 
@@ -50,7 +50,7 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
     """
     if chosen is None:
         if hint:
-            raise BadInput("--hint is for one exercise: name it")
+            raise BadInput("--hint needs the name of an exercise")
         solved = submissions.solved_exercises()
         click.echo("\n".join(registry.format_listing(registry.all_exercises().values(), solved)))
         click.echo(f"\n{registry.format_progress(solved)} solved.")
@@ -82,11 +82,11 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
 def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
     existing = up_down.find(name)
     if existing is not None and not current_exercise(existing):
-        remedies = [Remedy("down", "deletes it", name=name, purge=True), advice("take another name")]
+        remedies = [Remedy("down", "deletes it", name=name, purge=True), advice("choose another name")]
         raise BadInput(f"there is a cluster {name!r} already, which is not an exercise", remedy=remedies)
     # Raise instead of prompting: a prompt cannot be answered in a notebook cell.
     if existing is not None and not discard and (unsolved := unsolved_exercise(existing)):
-        remedies = [start_remedy(task.name, name, discard=True), advice("take another name with --name")]
+        remedies = [start_remedy(task.name, name, discard=True), advice("choose another name with --name")]
         raise BadInput(f"cluster {name} is the exercise {unsolved}, which is not solved yet", remedy=remedies)
     up_down.down(name, purge=True)
     cluster = up_down.up(name, REPLICAS)
@@ -100,7 +100,7 @@ def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
 @click.argument("answer", nargs=-1, metavar="[ANSWER]...")
 @_cluster_option
 @click.option(
-    "--run", "run_name", help="The run to check, if the exercise needs one.  [default: your newest that fits]"
+    "--run", "run_name", help="The run to check, if the exercise needs one.  [default: your newest matching run]"
 )
 @click.option("--again", is_flag=True, help="Repeat the last check: the same answer, cluster and run.")
 @as_json_option
@@ -119,7 +119,7 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
     if solved and not as_json:
         lines += _solution_lines(task)
     if solved and isinstance(task, Exercise):
-        lines.append(f"Its servers are still running; `labkit down --name {submission.cluster} --purge` ends them.")
+        lines.append(f"The servers are still running; `labkit down --name {submission.cluster} --purge` removes them.")
     rows = [{"what": each.what, "right": each.right, "hint": None if each.right else each.hint} for each in points]
     print_result(as_json, {"exercise": task.name, "asked": subject, "solved": solved, "points": rows}, *lines)
     if not solved:
@@ -155,7 +155,7 @@ def _check_submission(task: registry.Task, submission: Submission) -> tuple[str,
         cluster = up_down.find(name)
         if cluster is None:
             remedy = start_remedy(task.name, name)
-            raise BadInput(f"there is no cluster {name!r}: the exercise was not begun", remedy=remedy)
+            raise BadInput(f"there is no cluster {name!r}: the exercise has not been started", remedy=remedy)
         task.require_prepared(cluster)
         with reserve_cluster(cluster.provider, name):
             points = task.check(cluster, answer)
@@ -173,7 +173,7 @@ def _check_submission(task: registry.Task, submission: Submission) -> tuple[str,
         else:
             run, points = task.grade_own_runs(RunStore(paths.runs()), answer)
     except RunNotFound as error:
-        error.add_note("After `labkit lab DIR` runs are in DIR/data: set LABKIT_DATA to that in other terminals.")
+        error.add_note("After `labkit lab DIR` runs are in DIR/data: set LABKIT_DATA=DIR/data in other terminals.")
         error.add_note("If you cannot make a run, --run latest checks the sample that comes with labkit.")
         raise
     _save_submission(task, replace(submission, run=str(run.path)), points)
@@ -196,7 +196,7 @@ def _last_submission(task: registry.Task, current: Submission) -> Submission:
     Raises BadInput.
     """
     if current.answer or current.run:
-        raise BadInput("--again repeats the last check: give no answer and no --run")
+        raise BadInput("--again repeats the last check: do not pass an answer or --run")
     if attempt := submissions.last_submission(task.name):
         return attempt
     if not task.answer:

@@ -32,7 +32,7 @@ from labkit.results.event_types import build_event
     default=Policy.max_lag_bytes,
     show_default=True,
     type=click.IntRange(min=0),
-    help="Do not promote a replica that is further behind.",
+    help="Do not promote a replica that lags by more than this many bytes.",
 )
 @click.option("--accept-data-loss", is_flag=True, help="Promote even if committed rows may be lost.")
 @as_json_option
@@ -173,14 +173,14 @@ def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json:
         old = cluster.node(node)
         roles = cluster.roles()
         if roles[node] == "primary" and list(roles.values()).count("primary") == 1:
-            raise BadInput(f"{node} is the primary", remedy=advice("name the one that was primary before"))
+            raise BadInput(f"{node} is the primary", remedy=advice("specify the former primary"))
         with journal.failover_lock(cluster):
             _rejoin_unmanaged(cluster, old, rejoining.find_source_primary(cluster, old), keep, as_json)
 
 
 def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> None:
     if cluster.node(node).name == cluster.leader():
-        raise BadInput(f"{cluster.title} calls {node} primary", remedy=advice("name the one that was primary before"))
+        raise BadInput(f"{cluster.title} reports {node} as primary", remedy=advice("specify the former primary"))
     if agent := cluster.agents.get(node):
         agent.resume()
         if not agent.running():
@@ -188,7 +188,7 @@ def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> Non
     cluster.rejoin(node)
     cluster.wait_healthy()
     primary = cluster.leader()
-    message = f"{node} is a replica of {primary}, by {cluster.title}"
+    message = f"{node} is a replica of {primary}, managed by {cluster.title}"
     print_result(as_json, {"node": node, "primary": primary, "manager": cluster.manager}, message, indent=None)
 
 
@@ -205,7 +205,7 @@ def confirm_discarding_commits(old: Node, new: Node, commits: int | None, keep: 
     kept = f"; a copy of its data stays in {keep}" if keep else ""
     click.echo(f"{old.name}: this {effect} that {new.name} never had{kept}", err=True)
     if keep is None and sys.stdin.isatty():
-        click.confirm(f"Go on? `labkit rejoin {old.name} --keep DIR` keeps a copy of its data", abort=True, err=True)
+        click.confirm(f"Continue? `labkit rejoin {old.name} --keep DIR` keeps a copy of its data", abort=True, err=True)
 
 
 def _rejoin_unmanaged(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: bool) -> None:

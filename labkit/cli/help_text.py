@@ -11,12 +11,12 @@ import click
 GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Get started": {
         "playground": ("playgrounds", "Break three real servers in the browser."),
-        "doctor": ("clusters", "Check that this machine can run the lab."),
+        "doctor": ("clusters", "Check that this machine can run labkit."),
         "lab": ("jupyter_lab", "Open the lessons in JupyterLab."),
     },
     "Measure, and read the results": {
         "run": ("run_command", "Run an experiment and write its report."),
-        "capture": ("captures", "Make a workload of what a server really runs."),
+        "capture": ("captures", "Build a workload from a server's real queries."),
         "import": ("import_results", "Analyse results of pgbench, k6 or JMeter."),
         "runs": ("list_runs", "List recorded runs with their results."),
         "report": ("report_commands", "Show the summary of a run and write its report again."),

@@ -33,14 +33,14 @@ _SUMMARY_OPTIONS = ("workload", "run_names")
 @click.argument("tool", type=click.Choice(list(log_import.READERS)))
 @click.argument("files", metavar="[SIDE=]FILES...", nargs=-1, required=True)
 @click.option("--by", default="", metavar="COLUMN", help="Group the requests by a column: script, name, label, …")
-@click.option("--warmup-s", type=float, default=0.0, metavar="SECONDS", help="Leave out the beginning of each round.")
+@click.option("--warmup-s", type=float, default=0.0, metavar="SECONDS", help="Seconds to skip at each round's start.")
 @click.option("--encoding", default="", metavar="NAME", help="Log encoding, such as cp1251.  [default: detected]")
 @click.option(
     "--workload",
     type=click.Choice(list(SERVICE_ENDPOINTS)),
     default=GET_USER,
     show_default=True,
-    help="For a summary: the load that k6 ran.",
+    help="For a k6 summary: the load that k6 ran.",
 )
 @click.option(
     "--run",
@@ -84,11 +84,11 @@ def import_command(
     """
     if tool == "k6" and not any(map(_is_k6_log, files)):
         _reject_options(
-            lambda name: name not in (*_SUMMARY_OPTIONS, "as_json"), "is for logs of requests, not for a summary"
+            lambda name: name not in (*_SUMMARY_OPTIONS, "as_json"), "applies to request logs, not to a summary"
         )
         _show_summaries(files, workload, run_names, as_json=as_json)
         return
-    _reject_options(lambda name: name in _SUMMARY_OPTIONS, "is for a summary of k6, not for logs of requests")
+    _reject_options(lambda name: name in _SUMMARY_OPTIONS, "applies to a k6 summary, not to request logs")
     if problems := [*expectations.problems, *labels.find_problems(label, note)]:
         raise BadInput(problems, subject="command")
     with labels.label_new_runs(label, note):
@@ -143,5 +143,5 @@ def _show_summaries(files: Sequence[str], workload: str, run_names: Sequence[str
         else k6_comparison.format_table(figures).to_string()
     )
     for name in (name for name, test in tests.items() if isinstance(test, k6_summary.IterationSummary)):
-        remark = "its figures count iterations. It has no latency, because an iteration includes the script's sleep"
+        remark = "its figures count iterations. Latency is omitted, because an iteration includes the script's sleep"
         click.echo(f"{name} has no HTTP requests: {remark}.", err=True)

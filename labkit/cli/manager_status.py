@@ -60,7 +60,7 @@ def describe_manager(
     primaries = [node for node, role in roles.items() if role == "primary"]
     if primaries != ([leader] if leader else []):
         reported = " and ".join(primaries) or "no node"
-        reason = f"{cluster.title} calls {leader or 'no node'} primary, but the servers name {reported}"
+        reason = f"{cluster.title} reports {leader or 'no node'} as primary, but the servers report {reported}"
         problems.append(ClusterError(reason))
     return status, problems
 

@@ -41,7 +41,7 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
     """
     rebuilder = _rebuilding_provider(provider_name)
     with exclusive_cluster(name, provider_name) as cluster:
-        _check_unmanaged(cluster, cluster.remedy("rejoin", "has it take a node back", node=node or "NODE"))
+        _check_unmanaged(cluster, cluster.remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE"))
         refuse_during_exercise(cluster)
         primary = cluster.source_for(node) if node else cluster.primary()
         for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
@@ -62,7 +62,7 @@ def stop(name: str, provider_name: str) -> None:
     The primary keeps the WAL they will need. `labkit up` starts them again.
     """
     with exclusive_cluster(name, provider_name) as cluster:
-        _check_unmanaged(cluster, cluster.remedy("down", "stops all of them"))
+        _check_unmanaged(cluster, cluster.remedy("down", "stops all nodes"))
         primary = cluster.primary()
         for node in cluster.nodes:
             if node is not primary and node.control.running():
@@ -80,13 +80,13 @@ def clean(purge: bool, name: str, provider_name: str) -> None:
     """
     rebuilder = _rebuilding_provider(provider_name)
     with exclusive_cluster(name, provider_name) as cluster:
-        _check_unmanaged(cluster, cluster.remedy("down", "removes all of them", purge=True))
+        _check_unmanaged(cluster, cluster.remedy("down", "removes all nodes", purge=True))
         refuse_during_exercise(cluster)
         primary = cluster.primary()
         others = ", ".join(node.name for node in cluster.nodes if node is not primary) or "no node"
         if not purge:
             raise BadInput(
-                f"this deletes the data of {others}; say so with --purge",
+                f"this deletes the data of {others}; confirm with --purge",
                 remedy=cluster.remedy("stop_replicas", "keeps it"),
             )
         removed = rebuilder.remove_replicas(name)
@@ -101,7 +101,7 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
     """Show the end of NODE's log, even if NODE is stopped."""
     text = require_cluster(name, provider_name).node(node).control.log_tail(lines)
     if not text:
-        raise ClusterError("there is no log to show: nothing is written yet, or the server is attached", node=node)
+        raise ClusterError("there is no log to show: nothing has been logged yet, or the server is attached", node=node)
     click.echo(escape_controls(text))  # untrusted text: a failed login logs the user name that the client sent
 
 
@@ -138,5 +138,5 @@ def _check_unmanaged(cluster: Cluster, remedy: Remedy) -> None:
 def _rebuilding_provider(provider_name: str) -> SupportsReplicaRebuild:
     source = get_provider(provider_name)
     if not isinstance(source, SupportsReplicaRebuild):
-        raise BadInput(f"provider {provider_name} does not own its servers: replicas cannot be made or removed there")
+        raise BadInput(f"provider {provider_name} does not own its servers: replicas cannot be added or removed")
     return source

@@ -18,7 +18,7 @@ _AGE_UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 def label_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add `--label` and `--note` to a command that creates a run."""
-    label = click.option("--label", default="", help="A name for the run. Give its repetitions the same name.")
+    label = click.option("--label", default="", help="A name for the run. Use the same name for repeated runs.")
     return label(click.option("--note", default="", help="A note to store with the run.")(command))
 
 

@@ -27,7 +27,7 @@ def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 @click.command()
-@click.option("--port", type=int, help="Port of the page, on 127.0.0.1.  [default: a free one]")
+@click.option("--port", type=int, help="Port of the web UI, on 127.0.0.1.  [default: a free one]")
 @click.option("--no-browser", is_flag=True, help="Only print the address.")
 @click.option(
     "--manager", metavar=f"[{'|'.join(MANAGERS)}]", help="An HA manager that fails over when its lease expires."

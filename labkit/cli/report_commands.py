@@ -32,7 +32,7 @@ def _import_renderer() -> Any:
 @click.command("report")
 @click.argument("run_name", metavar="RUN")
 @output_option("Write a copy of the report to this file.")
-@click.option("--pdf", "as_pdf", is_flag=True, help="Write it as PDF; needs Chromium or Chrome.")
+@click.option("--pdf", "as_pdf", is_flag=True, help="Write the report as PDF; needs Chromium or Chrome.")
 @threshold_options.add_threshold_options
 @no_report_option
 @full_option
@@ -54,7 +54,7 @@ def report_command(
     then begins with what is wrong. A run without a finished block has no report. A broken threshold gives 1 too.
     """
     if no_report and (output or as_pdf):
-        raise BadInput("--no-report writes no file; leave out -o and --pdf")
+        raise BadInput("--no-report writes no file; omit -o and --pdf")
     recorded = expectations.open_run(run_name)
     expectations.validate([recorded])
     verdicts = expectations.evaluate([recorded])

@@ -96,7 +96,7 @@ def run(
         verdicts = _evaluate_thresholds(recorded, expectations)
         page = None if no_report else catalogue.report(recorded, verdicts)
     except KeyboardInterrupt as error:
-        kept = "what was measured until then, if anything, is kept: `labkit runs` lists it"
+        kept = "any measurements so far are kept: `labkit runs` lists the run"
         click.echo(f"{interrupts.describe(error)}; {kept}", err=True)
         click.get_current_context().exit(interrupts.exit_code(error))
     summary_output.print_run_result(recorded, page, as_json=as_json, full=full, judged=verdicts)

@@ -71,7 +71,7 @@ def json_row(path: Path) -> dict[str, Any]:
     except LabkitError as error:
         row |= {"problem": error_text.format_error(error), "valid": False}
     if not row["valid"] and not row["problems"]:
-        row["problems"] = [row["problem"] or "it is still running"]
+        row["problems"] = [row["problem"] or "the run is still running"]
     return row
 
 

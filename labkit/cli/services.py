@@ -29,7 +29,7 @@ _SEED_USERS = 10_000  # rows to seed if the table is missing; takes about a seco
     "--arm", default=REPLICAS.name, show_default=True, type=click.Choice(list(_ARMS)), help="The nodes to read from."
 )
 @click.option(
-    "--connections", default=32, show_default=True, type=click.IntRange(1), help="Total, divided among the nodes."
+    "--connections", default=32, show_default=True, type=click.IntRange(1), help="Total connections over all nodes."
 )
 @click.option(
     "--policy",
@@ -41,7 +41,7 @@ _SEED_USERS = 10_000  # rows to seed if the table is missing; takes about a seco
 @click.option(
     "--max-lag-bytes",
     type=click.IntRange(1),
-    help="Send no reads to a node that is further behind.  [default: no limit]",
+    help="Send no reads to a node that lags more than this.  [default: no limit]",
 )
 def service(
     name: str,
@@ -73,8 +73,8 @@ def service(
         allowed = int(node.settings(["max_connections"])["max_connections"])
         if share + SPARE_CONNECTIONS > allowed:
             raise BadInput(
-                f"connections: {connections} are {share} to {node.name}, which allows {allowed}; "
-                f"{SPARE_CONNECTIONS} are left to others",
+                f"connections: {connections} means {share} to {node.name}, which allows {allowed}; "
+                f"{SPARE_CONNECTIONS} are reserved for other clients",
                 remedy=Remedy("again", connections=(allowed - SPARE_CONNECTIONS) * len(nodes)),
             )
     user, search = _example_requests(cluster, nodes[0][0])
@@ -84,7 +84,7 @@ def service(
         with run_service(spec) as started:
             pools = ", ".join(f"{node.name} ({count(share, 'connection')})" for node, share in nodes)
             click.echo(NO_AUTH_WARNING, err=True)
-            click.echo(f"{started.url} serves cluster {name} from {pools}; Ctrl-C ends it. Try")
+            click.echo(f"{started.url} serves cluster {name} from {pools}; Ctrl-C stops it. Try")
             click.echo(f"  curl {started.url}/user/get/{user}")
             click.echo(f"  curl '{started.url}/user/search?{search}'")
             click.echo(f"  {started.url}/docs in a browser, {started.url}/metrics in Prometheus")
@@ -106,5 +106,5 @@ def _example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
         query = "SELECT id::text, left(first_name, 2), left(second_name, 2) FROM users LIMIT 1"
         row = connection.execute(query).fetchone()
     if row is None:
-        raise ClusterError("its table `users` is empty", node=node.name)
+        raise ClusterError("the table `users` is empty", node=node.name)
     return row[0], urlencode({"first_name": row[1], "last_name": row[2]})

@@ -65,7 +65,7 @@ def add_threshold_options(command: Callable[..., None]) -> Callable[..., None]:
         "--expect",
         multiple=True,
         metavar="THRESHOLD",
-        help="Exit with 1 if THRESHOLD is broken; repeatable. Such as 'p99 < 50 ms', 'errors < 0.1 %', 'lost = 0', "
+        help="Exit with 1 if THRESHOLD is violated; repeatable. Examples: 'p99 < 50 ms', 'errors < 0.1 %', 'lost = 0', "
         "'outage < 5 s', or a change: 'requests/s > -5 %'.",
     )
     @click.option("--strict", is_flag=True, help="Also exit with 1 if a threshold is inconclusive.")

@@ -136,13 +136,13 @@ class Cluster(deprecation.Members):
         role_list = ", ".join(f"{name} {role or 'does not respond'}" for name, role in roles.items())
         if not primaries:
             old = {"old": "NODE"} if list(roles.values()).count(None) > 1 else {}
-            remedies = [self.remedy("up", "starts what is stopped")] if None in roles.values() else []
+            remedies = [self.remedy("up", "starts the stopped nodes")] if None in roles.values() else []
             remedies.append(self.remedy("failover", "promotes a replica", **old))
             raise ClusterError(f"cluster {self.name} has no primary ({role_list})", remedy=remedies)
         raise ClusterError(
             f"cluster {self.name} has more than one primary ({role_list})",
             remedy=[
-                self.remedy("status", "counts the commits that only each has"),
+                self.remedy("status", "counts the commits unique to each primary"),
                 self.remedy("rejoin", "makes NODE a replica and discards its own commits", node="NODE"),
             ],
         )
@@ -355,7 +355,7 @@ class Cluster(deprecation.Members):
         """Raise ClusterError, ending with `consequence`, if `node` is partitioned."""
         if node.name in self.partitioned():
             remedy = advice(f"`cluster.heal({node.name!r})` ends that")
-            raise ClusterError(f"it is partitioned, so {consequence}", node=node.name, remedy=remedy)
+            raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)
 
     def _require_network(self, verb: str) -> Network:
         if self.network is None:

@@ -177,7 +177,7 @@ class Node:
         a number of at least 0.01, and ClusterError for an attached server, or for more CPUs than its machine has.
         """
         if cpus is not None and (isinstance(cpus, bool) or not isinstance(cpus, numbers.Real) or not cpus >= MIN_CPUS):
-            raise BadInput(f"cpus: {cpus!r} is not a number of CPUs from {MIN_CPUS} on; None lifts the limit")
+            raise BadInput(f"cpus: {cpus!r} is not a number of CPUs ({MIN_CPUS} or more); None removes the limit")
         if not isinstance(self.control, CpuLimitable):
             raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
         with announce_operation(
@@ -301,7 +301,7 @@ class Node:
         except ClusterError as error:
             self.control.put(_AUTO_CONF, before)
             self.start()
-            error.reason += "; it runs with its earlier settings again"
+            error.reason += "; the server is running with its earlier settings again"
             raise
         finally:
             with contextlib.suppress(ClusterError, WaitTimeout), self.session() as connection:
@@ -323,7 +323,7 @@ class Node:
         def is_ready() -> bool:
             if not self.control.running():
                 raise ClusterError(
-                    "the server ended while it was starting", node=self.name, log_tail=self.control.log_tail()
+                    "the server exited during startup", node=self.name, log_tail=self.control.log_tail()
                 )
             try:
                 with self._open(self.own_conninfo(dbname=database), connect_timeout=2) as connection:

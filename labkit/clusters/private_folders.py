@@ -26,7 +26,7 @@ def make_private(folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         if is_new and data == paths.user_data_folder():
             with contextlib.redirect_stdout(sys.stderr):
-                print_notice(f"labkit keeps your runs and clusters in {data}; LABKIT_DATA names another folder")
+                print_notice(f"labkit keeps your runs and clusters in {data}; set LABKIT_DATA to use another folder")
         if not hasattr(os, "geteuid"):  # Windows, where labkit only reads runs, has no such modes
             return
         entries = list(data.iterdir())

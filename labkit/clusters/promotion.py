@@ -37,7 +37,7 @@ _EXIT_CODE_PROBLEMS = {
 _DISK_FULL = re.compile(r"(?:FATAL|PANIC):  (.*: (?:No space left on device|Disk quota exceeded))")
 _SLOW_S = 1.0
 """A promotion that takes longer is checked for recovery conflicts."""
-_REPLAY_PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() continues it"
+_REPLAY_PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() resumes replay"
 
 
 def preflight_problems(connection: sql.Connection) -> list[str]:
@@ -46,7 +46,7 @@ def preflight_problems(connection: sql.Connection) -> list[str]:
     The check runs a shell on the server's host, which every provider of labkit has.
     """
     if sql.role(connection) == "primary":
-        return ["it is a primary already, there is nothing to promote"]
+        return ["the node is a primary already, so there is nothing to promote"]
     problems = [_REPLAY_PAUSED] if sql.is_replay_paused(connection) else []
     return problems + _standby_signal_problems(connection)
 
@@ -109,12 +109,12 @@ def _wait_for_end_of_recovery(node: NodeWithLog, connection: sql.Connection, dea
         if time.monotonic() >= check_at:
             check_at += _SLOW_S
             if conflict := replay_blockers.find_recovery_conflict(connection, node.name):
-                log.warning("the promotion waits: %s", conflict)
+                log.warning("the promotion is waiting: %s", conflict)
                 check_at += deadline_s
         return sql.role(connection) == "primary"
 
     try:
-        wait_until(is_primary, deadline_s, "the end of recovery, which may still come", node, interval_s=0.001)
+        wait_until(is_primary, deadline_s, "the end of recovery, which may still complete", node, interval_s=0.001)
     except WaitTimeout as error:
         if conflict := replay_blockers.find_recovery_conflict(connection, node.name):
             error.reason += f": {conflict.reason}"

@@ -112,7 +112,7 @@ def resume_remedy(required: Mapping[str, int], effect: str, node: str = "") -> R
         return sql.resume_replay_remedy(effect, node)
     changes = "; ".join(f"ALTER SYSTEM SET {name} = {value}" for name, value in required.items())
     where = {"node": node} if node else {}
-    return Remedy("sql", f"and a restart of it {effect}", statement=changes, **where)
+    return Remedy("sql", f"and a restart of the node {effect}", statement=changes, **where)
 
 
 def find_recovery_conflict(connection: sql.Connection, node: str) -> ClusterError | None:

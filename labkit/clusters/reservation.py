@@ -60,7 +60,7 @@ def reserve_cluster(
         )
 
     if wait_s and files.is_locked(lock):
-        print_notice(f"an experiment uses cluster {cluster} now; waiting up to {wait_s:g} s for its end")
+        print_notice(f"an experiment uses cluster {cluster} now; waiting up to {wait_s:g} s for it to finish")
     with files.hold_lock(lock, busy_error, max(wait_s, _MIN_LOCK_WAIT_S)):
         if read_marker(provider, cluster, "run"):
             with _guard_lock(provider, cluster):  # wait for an active guard; a later one will find the cluster in use
@@ -170,7 +170,7 @@ def _cluster_file(provider: ProviderName, cluster: str, suffix: str) -> Path:
 
 def _guard_lock(provider: ProviderName, cluster: str) -> contextlib.AbstractContextManager[None]:
     def timeout_error(process: str) -> WaitTimeout:
-        awaited = f"process {process}, which takes down what a killed run has left of cluster {cluster}"
+        awaited = f"process {process}, which is cleaning up cluster {cluster} after a killed run"
         return WaitTimeout(f"timed out after {_GUARD_TIMEOUT_S:g} s waiting for {awaited}")
 
     return files.hold_lock(_cluster_file(provider, cluster, "guard.lock"), timeout_error, _GUARD_TIMEOUT_S)

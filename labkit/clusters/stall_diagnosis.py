@@ -36,7 +36,7 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
         raise ClusterError(
             f"no commit would end: each waits for {count(needed, 'replica')} (synchronous_standby_names = '{names}'), "
             f"and the primary has {connected() or 'none'} of them, so commits hang until enough replicas follow it",
-            remedy=[advice("start the replicas that are missing"), advice("have that setting changed")],
+            remedy=[advice("start the replicas that are missing"), advice("change synchronous_standby_names")],
         )
 
 
@@ -59,11 +59,11 @@ def lag_reason(connection: sql.Connection, target: int, deadline_s: float, oldes
     if paused:
         return "its WAL replay is paused"
     if delay_s >= deadline_s > 0:
-        return f"it replays changes {delay_s:,.0f} s late (recovery_min_apply_delay)"
+        return f"the replica replays changes {delay_s:,.0f} s late (recovery_min_apply_delay)"
     if not streams and _replay_lsn(connection) == before:
         return "it does not stream, and its replay is stalled"
     if oldest_s is not None and age_s > oldest_s:
-        return f"it is behind: the last transaction that it has replayed is {age_s:,.0f} s old"
+        return f"the replica is behind: the last transaction that it has replayed is {age_s:,.0f} s old"
     return ""
 
 

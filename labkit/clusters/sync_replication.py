@@ -83,7 +83,7 @@ def apply(
         wait_until(
             lambda: newly_synchronous <= set(logged_sync_standbys(primary)),
             max(0.0, deadline - time.monotonic()),
-            f"the log's announcement of {', '.join(sorted(newly_synchronous))} as synchronous",
+            f"the server log to report {', '.join(sorted(newly_synchronous))} as synchronous",
             primary,
             interval_s=0.05,
         )

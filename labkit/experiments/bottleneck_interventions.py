@@ -32,7 +32,7 @@ MIN_ROUNDS = 3
 """The minimum for a confidence interval, used when a busy machine takes longer than planned."""
 MIN_SECONDS_PER_ARM = 9.0
 """The minimum time for the intervention rounds of one workload on one arm."""
-_WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38  # of a round's time; the rest is for connecting and startup
+_WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38  # fractions of a round; the rest is connecting and startup
 
 
 def run_interventions(reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]], p: InterventionParameters) -> None:

@@ -36,14 +36,14 @@ def check_resource_limits(p: ServerParameters) -> None:
     started = {name: values[name] for name in ("processes", "service_processes") if name in values}
     processes = sum(started.values())
     problems = [
-        f"{name}: {number} are more than the {allowed.cores:g} cores that you are given; use at most {max_processes}"
+        f"{name}: {number} exceeds the {allowed.cores:g} cores available to you; use at most {max_processes}"
         for name, number in started.items()
         if allowed.cores and number > (max_processes := max(2, math.ceil(allowed.cores)))
     ]
     subject = f"{' and '.join(started)}: {processes} need" if processes > 1 else "the run needs"
     if (memory := _MAIN_PROCESS_BYTES + processes * _PROCESS_BYTES) > allowed.memory_bytes:
         problems.append(
-            f"{subject} {memory // MIB:,} MiB of memory at least; you have {allowed.memory_bytes // MIB:,} MiB"
+            f"{subject} at least {memory // MIB:,} MiB of memory; you have {allowed.memory_bytes // MIB:,} MiB"
         )
     tasks = processes * _PROCESS_TASKS
     if p.provider == "embedded":  # each connection is a backend process on this machine
@@ -53,7 +53,7 @@ def check_resource_limits(p: ServerParameters) -> None:
         tasks += per_cluster * values.get("at_once", 1)
     if allowed.tasks and tasks > allowed.tasks:
         problems.append(
-            f"servers, connections and load generators are {tasks:,} processes and threads at least; you are given "
+            f"servers, connections and load generators need at least {tasks:,} processes and threads; your limit is "
             f"{allowed.tasks:,}"
         )
     if problems:
@@ -86,13 +86,13 @@ def check_connections(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -
             continue
         if PROVIDER_DECLARATIONS[provider].owns_servers:
             problems.append(
-                f"{prefix}; these and {SPARE_CONNECTIONS} to spare need max_connections of at least "
-                f"{count + SPARE_CONNECTIONS}, it is {limit + SPARE_CONNECTIONS} there"
+                f"{prefix}; these and {SPARE_CONNECTIONS} spare connections need max_connections of at least "
+                f"{count + SPARE_CONNECTIONS}, but it is set to {limit + SPARE_CONNECTIONS}"
             )
         else:
             hint = f"; use at most {fitting}" if (fitting := requested * limit // count) else ""
             problems.append(
-                f"{prefix}; on attached servers labkit uses at most half of the free connections, {limit} there by "
+                f"{prefix}; on attached servers labkit uses at most half of the free connections, {limit} according to "
                 f"{server_limits.free_connections(node)[1]}{hint}"
             )
     if problems:
@@ -115,9 +115,9 @@ def check_sessions(p: ScriptParameters, cluster: Cluster) -> None:
         why = (
             ""
             if PROVIDER_DECLARATIONS[provider].owns_servers
-            else "; on attached servers labkit uses at most half of the free ones"
+            else "; on attached servers labkit uses at most half of the free connections"
         )
         raise BadInput(
-            f"sessions: {sessions} need {connections} connections to {name}, where they may have {limit}{why}; use at "
+            f"sessions: {sessions} need {connections} connections to {name}, where the limit is {limit}{why}; use at "
             f"most {max(0, limit - OBSERVER_CONNECTIONS) * sessions // (connections - OBSERVER_CONNECTIONS)}"
         )

@@ -227,13 +227,13 @@ def render_report_to(run: Run, html: Path) -> Path:
     if nothing := completeness.no_results_error(run):
         raise nothing
     if html.is_dir():
-        raise BadInput(f"path: {html} is a directory; name a file, such as {html / 'report.html'}")
+        raise BadInput(f"path: {html} is a directory; specify a file, such as {html / 'report.html'}")
     with tempfile.TemporaryDirectory() as folder:
         executed = pages.execute(report_notebook(run), {"run_id": run}, Path(folder) / "report.ipynb")
         try:
             page = pages.export_run(executed.path, html, run, build_summary(run), answer_chart(run), rerun_command(run))
         except OSError as error:
-            raise BadInput(f"path: {html} cannot be written ({error.strerror}); name another file") from error
+            raise BadInput(f"path: {html} cannot be written ({error.strerror}); specify another file") from error
     return notebook_results.LinkedPath(page)
 
 

@@ -56,7 +56,7 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
     """
     from labkit.analysis.answers.explain_diagnosis import diagnose
 
-    problems = [] if statement.strip() and "\0" not in statement else ["statement: it is empty, or contains a NUL byte"]
+    problems = [] if statement.strip() and "\0" not in statement else ["statement: is empty or contains a NUL byte"]
     times = {"seconds": seconds, "timeout_s": timeout_s}
     problems += [
         f"{name}: {s!r} is not between 0.001 and 86,400" for name, s in times.items() if not 1e-3 <= s <= 86400
@@ -68,7 +68,7 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
         primaries = [node for node in attached if node not in replicas]
         if len(primaries) != 1 or not replicas:
             counts = f"{len(primaries)} and {len(replicas)}"
-            problems.append(f"cluster: it takes one primary and a replica; the connection strings lead to {counts}")
+            problems.append(f"cluster: one primary and a replica are required; the connection strings lead to {counts}")
     elif not (replicas := cluster.replicas()):
         problems.append(f"cluster {cluster.name} has no replica that responds")
     if problems:

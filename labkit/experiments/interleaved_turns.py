@@ -83,14 +83,14 @@ def _why_not_interleavable(
     if not isinstance(when, ClosedLoop) or when.think_s or when.stages:
         return "a rate, a think time or stages need a load without pauses"
     if generators.shards > 1 or generators.alone or not generators.own:
-        return "turns need one local process of labkit's load generator"
+        return "interleaved turns need one local process of labkit's load generator"
     if arms[0].load.writes:
         return "the replicas would replay one arm's writes during the other arm's turns"
     servings = [arm.serving for arm in arms if isinstance(arm.serving, ServingNodes)]
     needed = sum((Counter(dict(serving.by_node)) for serving in servings), Counter())
     for node, connections in needed.items() if len(servings) > 1 else ():
         if connections > (limit := connection_limit(node, p.provider)):
-            return f"all arms together need {connections} connections to {node.name}, which has room for {limit}"
+            return f"all arms together need {connections} connections to {node.name}, which allows {limit}"
     return ""
 
 

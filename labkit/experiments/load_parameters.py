@@ -37,7 +37,7 @@ UserCount = Annotated[int, Field(ge=1)]
 
 SCRIPTS_HELP = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
 UNLIMITED_PACE = "up to as much as the servers can serve"
-SPARE_CONNECTIONS = 10  # for the sampler, replication and a reader
+SPARE_CONNECTIONS = 10  # connections reserved for the sampler, replication and a reader
 OBSERVER_CONNECTIONS = 2
 """The maximum number of observer connections to a node, in addition to those of the sessions."""
 
@@ -98,7 +98,7 @@ class ScriptParameters(ClusterParameters):
             if script.sleeps_s >= self.timeout_s
         ]
         unused = [] if self.own else [name for name in ("define", "setup") if getattr(self, name)]
-        return problems + [f"{name}: it is for a script, and `workload` names none" for name in unused]
+        return problems + [f"{name}: applies only when `workload` is a script" for name in unused]
 
     def _script_problems(self) -> list[str]:
         """Return the problems in the scripts, their variables and the setup file."""
@@ -111,7 +111,7 @@ class ReadLoadParameters(ClusterParameters):
     """Parameters of a read load on the users table."""
 
     users: int = param(1_000_000, "rows of the users table", low=100, high=100_000_000)
-    locale: Locale = param("en_US", "language of the names")
+    locale: Locale = param("en_US", "locale of the generated names")
     seed: int = param(20230604, "seed of the dataset and of every random choice", low=0, high=2**31 - 1)
     connections: int = param(32, "total database connections of an arm, divided among its nodes", low=1, high=1000)
     timeout_s: float = param(30.0, "timeout of one request, including the wait for a connection", low=0.1, high=600)
@@ -167,7 +167,7 @@ class ReadLoadParameters(ClusterParameters):
         return [
             f"arms: {comparison.arm} differs from {comparison.against} in {len(comparison.differs)} things "
             f"({comparison.in_words}), so a difference could not be attributed to one of them; "
-            "name an arm between them too"
+            "add an intermediate arm"
             for comparison in comparisons.compare_read_arms(sides)
             if len(comparison.differs) > 1
         ]
@@ -189,7 +189,7 @@ class ReadLoadParameters(ClusterParameters):
         if needed > allowed:
             problems.append(
                 f"connections: {self.connections} means {per_node[arm]} per node in {arm}; these and "
-                f"{SPARE_CONNECTIONS} to spare need max_connections of at least {needed}; "
+                f"{SPARE_CONNECTIONS} spare connections need max_connections of at least {needed}; "
                 f"{paths.configs() / 'postgresql'} sets {allowed}, in both primary/ and replica/"
             )
         return problems
@@ -209,7 +209,7 @@ class SearchParameters(ReadLoadParameters):
     """Parameters of a read load that may include searches by name."""
 
     hit_ratio: float = param(
-        0.0, "share of searches for names that exist; the original searched for none", low=0, high=1
+        0.0, "fraction of searches for names that exist; the original lab used 0", low=0, high=1
     )
 
 
@@ -293,7 +293,7 @@ def _check_setup(tables_from: str) -> None:
 def replica_count_problems(replicas: int, arms: Iterable[Arm]) -> list[str]:
     """Return a problem for each arm that needs more replicas than the cluster has."""
     return [
-        f"replicas: 0 leaves the arm {arm} without a server; name another arm or add replicas"
+        f"replicas: 0 leaves the arm {arm} without a server; choose another arm or add replicas"
         if not replicas and not arm.primary
         else f"arms: {arm} needs {count(arm.min_replicas, 'replica')}, replicas is {replicas}"
         for arm in arms
@@ -330,6 +330,6 @@ def configured_max_connections() -> int:
     file = paths.configs() / "postgresql" / "primary" / "postgresql.conf"
     match = re.search(r"^max_connections\s*=\s*(\d+)", file.read_text(encoding="utf-8"), re.MULTILINE)
     if not match:
-        remedy = advice("write `max_connections = 300` there and for replicas")
+        remedy = advice("set `max_connections = 300` in that file and in the replicas' configuration")
         raise BadInput(f"{file} does not set max_connections", remedy=remedy)
     return int(match[1])

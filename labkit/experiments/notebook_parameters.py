@@ -64,7 +64,7 @@ def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellP
     cell = _assignments(source)
     misspelt = _find_misspelt(source, namespace, known)
     if sources and not namespace.keys() & known:
-        print_warning("No parameter is set, so all have labkit's defaults. Did you skip the parameter cell?")
+        print_warning("No parameter is set, so labkit's defaults are used. Did you skip the parameter cell?")
     values = {name: namespace[name] for name in (*known, *misspelt, *injected) if name in namespace}
     for name in cell.keys() & values.keys():
         if values[name] is None:  # use the cell's default, which may differ from the experiment's
@@ -109,7 +109,7 @@ def required_parameters(namespace: Mapping[str, Any], *names: str) -> list[str]:
     """
     values = read_parameters(namespace, names).values
     problems = [unknown_parameter_message(name, names) for name in values if name not in names]
-    problems += [f"{name}: it is not set; run the parameter cell first" for name in names if values.get(name) is None]
+    problems += [f"{name}: not set; run the parameter cell first" for name in names if values.get(name) is None]
     if problems:
         raise BadInput(problems)
     return [str(values[name]) for name in names]

@@ -104,9 +104,9 @@ def _read_notebook(path: Path) -> dict[str, Any]:
         return empty | {"problem": f"the notebook cannot be read: {why}"}
     errors = [f"{output['ename']}: {output['evalue']}".rstrip(": ") for output in outputs if "ename" in output]
     if papermill and not papermill.get("end_time"):
-        errors.append("the notebook did not end: its job was killed, or is still running")
+        errors.append("the notebook did not finish: its job was killed, or is still running")
     if payloads := [output["data"][FIGURES_MIME] for output in outputs if FIGURES_MIME in output.get("data", {})]:
         return dict(payloads[-1], problem="; ".join(payloads[-1]["problems"] or errors[:1]))
     parameters = papermill.get("parameters") or {}
-    problem = errors[0] if errors else "the notebook holds no figures of a run"
+    problem = errors[0] if errors else "the notebook contains no results of a run"
     return empty | {"parameters": parameters, "changed": list(parameters), "problem": problem}

@@ -45,7 +45,7 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
     def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.rate:
-            yield "vus", 0, "as a rate is given"
+            yield "vus", 0, "because a rate is set"
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
@@ -55,14 +55,14 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
                 "set vus to 0 for an open workload, or rate to 0 for a closed one"
             )
         if not self.rate and not self.vus:
-            problems.append("vus: 0 users and rate: 0 requests per second give no load; set one of them")
+            problems.append("vus: 0 users and rate: 0 requests per second generate no load; set one of them")
         if self.rate and self.think_s:
             problems.append(f"think_s: {self.think_s:g} s, but a load at a fixed rate has no think time; set it to 0")
         divided = {"max_in_flight": self.max_in_flight} if self.rate else {"vus": self.vus}
         problems += process_count_problems(self.processes, **divided)
         if self._stages_after_warmup_s > self.block_s:
             problems.append(
-                f"stages: they take {self._stages_after_warmup_s + self.warmup_s:g} s, but a block ends after "
+                f"stages: the stages take {self._stages_after_warmup_s + self.warmup_s:g} s, but a block ends after "
                 f"{self.block_s + self.warmup_s:g} s (warm-up included); "
                 f"raise duration_s to {math.ceil(self._stages_after_warmup_s * self.rounds):g}"
             )

@@ -40,7 +40,7 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
     def fitting(self) -> Iterator[Adjustment]:
         """Fix rounds that are too short: use fewer rounds (at least 3), else a longer duration, else even fewer."""
         yield from super().fitting()
-        why = f"as a round takes at least {self.least_s:g} s"
+        why = f"because a round takes at least {self.least_s:g} s"
         if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.least_s)) < self.rounds:
             yield "rounds", max_rounds, why
         if self.block_s < self.least_s:
@@ -64,7 +64,7 @@ class InterleavingParameters(PairedRoundsParameters):
     longest_default_turns_s: ClassVar[float] = 5.0
 
     comparison: Literal["auto", "turns", "rounds"] = param(
-        "auto", "how the throughput change is measured; auto: in short interleaved turns, unless you give rounds"
+        "auto", "how the throughput change is measured; auto: in short interleaved turns, unless you set rounds"
     )
     turns_s: float = param(
         0.0, "seconds of interleaved turns of each workload on each arm; 0: a few, at most duration_s", low=0, high=3600
@@ -106,11 +106,11 @@ class InterleavingParameters(PairedRoundsParameters):
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
         if 0 < self.turns_s < 1:
-            problems.append(f"turns_s: {self.turns_s:g} s give too few turns; use at least 1")
+            problems.append(f"turns_s: {self.turns_s:g} s yields too few turns; use at least 1")
         return problems
 
     def adapted(self) -> list[str]:
         notices = super().adapted()
         if self.comparison == "rounds" and self.turns_s and self.rounds < _MIN_ROUNDS:
-            notices.append(f"comparison: rounds, but a confidence interval needs {_MIN_ROUNDS} of them; raise rounds")
+            notices.append(f"comparison: rounds, but a confidence interval needs {_MIN_ROUNDS} rounds; raise rounds")
         return notices

@@ -113,7 +113,7 @@ def join_list(values: object) -> str:
 
 def _require_distinct(values: tuple[T, ...]) -> CommaSeparatedTuple[T]:
     if len(set(values)) < len(values):
-        raise ValueError(f"{join_list(values)!r} names one thing twice")
+        raise ValueError(f"{join_list(values)!r} lists a value twice")
     return CommaSeparatedTuple(values)
 
 

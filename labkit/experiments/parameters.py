@@ -34,7 +34,7 @@ from labkit.errors import BadInput, RunError
 from labkit.experiments import notebook_parameters, sensitive_parameters
 from labkit.experiments.parameter_types import TextForm, join_list
 
-_TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
+_TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a string"}
 FailIf = Literal["never", "invalid", "disturbed"]
 _RUN_REFERENCES = ("run_id", "resume")
 _NEUTRAL_PARAMETERS = ("cluster", "keep_cluster", "by_hand")
@@ -69,7 +69,7 @@ class Parameters(BaseModel):
 
     # Excluded from `as_dict` and run.json, because it does not affect the measurement.
     fail_if: FailIf = Field(
-        default="never", description="when the notebook ends with an error; disturbed includes invalid", exclude=True
+        default="never", description="which runs make the notebook fail; disturbed includes invalid", exclude=True
     )
 
     @classmethod
@@ -99,7 +99,7 @@ class Parameters(BaseModel):
         values = given.values
         sensitive_parameters.reject_if_set(values, "a notebook's parameters")
         if values.get("fail_if") not in (None, "never") and "fail_if" in given.injected - given.in_cell:
-            raise BadInput("fail_if: this notebook does not have it, and would never fail; take a new copy of it")
+            raise BadInput("fail_if: this notebook lacks the parameter and would never fail; use a new copy")
         parameters = cls.model_validate(values, context=given.injected)
         parameters.warn_of_ignored(values.keys(), given.injected)
         return parameters
@@ -274,7 +274,7 @@ def _ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
     recorded = {name: run.parameters.get(name, fields[name].default) for name in explicit}
     return [
         f"{name}: {value!r} would be ignored: {run_parameter} names a run that had {recorded[name]!r}; "
-        f"leave out {name} or {run_parameter}"
+        f"omit {name} or {run_parameter}"
         for name, value in explicit.items()
         if value != recorded[name] and run.experiment == getattr(p, "experiment", None)
     ]
@@ -286,7 +286,7 @@ def read_yaml(path: Path) -> dict[str, Any]:
     if content is None:
         return {}
     if not isinstance(content, dict):
-        raise BadInput(f"{path} must hold `name: value` lines, not a {type(content).__name__}")
+        raise BadInput(f"{path} must contain `name: value` lines, not a {type(content).__name__}")
     sensitive_parameters.reject_if_set(content, f"a file ({path})")
     return {str(name): value for name, value in content.items()}
 

@@ -13,7 +13,7 @@ from labkit.experiments.parameters import Parameters, param, read_yaml
 
 
 class _QuickSwitch(Parameters):
-    quick: bool = param(False, "the short version")
+    quick: bool = param(False, "run the short version")
 
 
 def load_preset(kind: type[Parameters]) -> dict[str, Any]:

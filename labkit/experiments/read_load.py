@@ -78,7 +78,7 @@ def prepare_read_load(
     loads = {name: scripts or create_workload(name, data, hit_ratio=hit_ratio) for name in p.asked}
     if scripts is None and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         primary = cluster.primary().name
-        print_notice(f"needs a table users of {p.users:,} rows on {primary}: it is created if missing, and left there")
+        print_notice(f"needs a users table of {p.users:,} rows on {primary}: it is created if missing, and kept")
     with (
         contextlib.nullcontext() if scripts else user_scripts.lock_users_table(p, cluster, data),
         made() if made else GeneratorPool(p.generators, executor) as generators,

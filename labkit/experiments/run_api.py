@@ -34,10 +34,10 @@ def answer(run: Run) -> Answer:
     except RunDamaged:
         raise
     except RunUnreadable as error:
-        conclusion = "Nothing was measured." if completeness.no_results_error(run) else "Its result is unknown."
+        conclusion = "Nothing was measured." if completeness.no_results_error(run) else "The result is unknown."
         return Answer(
             question=catalogue.kind_of_run(run).question,
-            says="It is still running." if run.state == "running" else conclusion,
+            says="The run is still running." if run.state == "running" else conclusion,
             short="no answer",
             problems=tuple(completeness.find_problems(run)) or (error.reason,),
         )
@@ -69,7 +69,7 @@ def text(run: Run) -> str:
     try:
         heading = answer(run).heading
     except LabkitError:  # `problem` gives the reason below
-        heading = "It has no answer."
+        heading = "The run has no summary."
     return f"{run.label or run.id}: {heading}" + (f"\nNot passed: {why}" if (why := problem(run)) else "")
 
 
@@ -193,4 +193,4 @@ def _warn_if_empty(run: Run, frame: pd.DataFrame) -> None:
         *(f'run.table("{name}")' for name in layout.list_tables(run.path)),
     ]
     why = request_table.explain_missing_requests(run)
-    warnings.warn(f"{run.id} has no per-request data: {why}. It has {', '.join(available)}", stacklevel=4)
+    warnings.warn(f"{run.id} has no per-request data: {why}. Available: {', '.join(available)}", stacklevel=4)

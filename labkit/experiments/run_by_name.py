@@ -74,7 +74,7 @@ def _execute(parameters: ServerParameters, executor: Executor | None) -> Run:
         experiment.drive or experiment.package.rpartition(".")[2],
     )
     if executor is not None and "executor" not in inspect.signature(drive).parameters:
-        raise BadInput(f"executor: {experiment.name} runs its load on this machine; leave it out")
+        raise BadInput(f"executor: {experiment.name} runs its load on this machine; omit executor")
     result: Run = drive(parameters) if executor is None else drive(parameters, executor=executor)
     return result
 

@@ -104,7 +104,7 @@ def _check_comparable(before: Sequence[Run], after: Sequence[Run]) -> None:
     all_runs = [*before, *after]
     problems = [f"{name} names no run" for name, side in (("before", before), ("after", after)) if not side]
     if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
-        problems.append(f"these are runs of {' and '.join(kinds)}; only runs of the same experiment compare")
+        problems.append(f"these are runs of {' and '.join(kinds)}; only runs of the same experiment can be compared")
     problems += dict.fromkeys(why for run in all_runs if (why := _why_not_comparable(run)))
     if len(all_runs) > 2:  # a run that counts twice would narrow the interval
         problems += [twice for pair in itertools.combinations(all_runs, 2) if (twice := one_run(*pair))]
@@ -131,10 +131,10 @@ def _distrust_reasons(runs: Sequence[Run], by_run: bool) -> list[str]:
 
 def _interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> list[str]:
     if distrust_reasons:
-        hint = "" if by_run else "; a 95 % interval takes three valid runs a side"
-        return [f"No change is ruled out, as {' and '.join(distrust_reasons)}{hint}."]
+        hint = "" if by_run else "; a 95 % CI needs three valid runs each of baseline and candidate"
+        return [f"No change is ruled out, because {' and '.join(distrust_reasons)}{hint}."]
     too_few_runs = (
-        "With fewer than three runs a side the limits leave out the noise between runs, and are not a 95 % CI."
+        "With fewer than three runs of baseline or candidate, limits omit run-to-run noise and are not a 95 % CI."
     )
     return [] if by_run else [too_few_runs]
 

@@ -156,8 +156,8 @@ def _check_unmanaged(p: ServerParameters) -> None:
     cluster = up_down.find(p.cluster, provider=p.provider) if p.needs() else None
     if isinstance(cluster, ManagedCluster):
         needs = ", ".join(p.needs().values())
-        reason = f"cluster: {cluster.title} watches {p.cluster}, and would act when this takes servers down ({needs})"
-        raise BadInput(reason, remedy=advice("name another with the parameter `cluster`"))
+        reason = f"cluster: {cluster.title} manages {p.cluster} and would react when the run stops servers ({needs})"
+        raise BadInput(reason, remedy=advice("choose another cluster with the parameter `cluster`"))
 
 
 def _startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:

@@ -19,7 +19,7 @@ NOT_RECORDED = "(not recorded)"
 def reject_if_set(values: Mapping[str, object], source: str) -> None:
     """Raise BadInput if `values` set a caller-only parameter. `source` names their origin in the message."""
     if problems := [
-        f"{name}: it is not taken from {source}, which somebody else may have written; give it as -p {name}=… to "
+        f"{name}: not taken from {source}, which somebody else may have written; pass it as -p {name}=… to "
         f"`labkit run`, or as an argument to labkit.run()"
         for name in CALLER_ONLY_PARAMETERS
         if values.get(name)

@@ -26,7 +26,7 @@ class ServerParameters(Parameters):
     """The name of the experiment that these parameters belong to."""
 
     run_id: str = param("", "a recorded run to read; empty: start a new one")
-    provider: ProviderName = param("embedded", "where the servers come from")
+    provider: ProviderName = param("embedded", "the provider that supplies the servers")
     cluster: str = param("lab", "name of the cluster; it is reused if it exists")
 
     def needs(self) -> Mapping[type, str]:
@@ -41,8 +41,8 @@ class ServerParameters(Parameters):
 class ClusterParameters(ServerParameters):
     """Parameters of an experiment on one cluster, which may already exist and may be kept afterwards."""
 
-    replicas: int = param(2, "streaming replicas beside the primary", low=0, high=8)
-    keep_cluster: bool = param(False, "leave a cluster that this run started running afterwards")
+    replicas: int = param(2, "number of streaming replicas", low=0, high=8)
+    keep_cluster: bool = param(False, "keep the cluster running afterwards, if this run started it")
 
     @classmethod
     def build(cls, values: Mapping[str, Any]) -> Self:

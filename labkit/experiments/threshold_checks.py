@@ -49,7 +49,7 @@ def expect(
     baseline_runs = resolve_runs(against, open_exact_run)
     # As in `labkit report`: earlier runs of a label must not hide what the newest one broke.
     runs = [open_exact_run(run)] if isinstance(run, str) and not baseline_runs else resolve_runs(run, open_exact_run)
-    problems += ["name a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["name a run"] * (not runs)
+    problems += ["specify a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["specify a run"] * (not runs)
     if runs:
         problems += problems_with_runs(parsed, runs, baseline_runs)
     if problems:
@@ -61,7 +61,7 @@ def problems_with_runs(thresholds: Sequence[Threshold], runs: Sequence[Run], aga
     """Return the reasons why the thresholds cannot be evaluated on these recorded runs. Raises RunUnreadable."""
     all_runs = [*against, *runs]
     if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
-        return [f"these are runs of {' and '.join(kinds)}; only runs of the same experiment compare"]
+        return [f"these are runs of {' and '.join(kinds)}; only runs of the same experiment can be compared"]
     # A run that is compared with itself would always pass.
     duplicates = [why for pair in itertools.combinations(all_runs, 2) if (why := compare.one_run(*pair))]
     return duplicates + evaluation.find_inapplicable(thresholds, runs, against)
@@ -85,7 +85,7 @@ def problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameter
     if not problems and (repeated := getattr(p, name, 1)) < MIN_ROUNDS and (name or isinstance(p, Failover)):
         remedy = f"set {name} to {MIN_ROUNDS} or more, not {repeated}" if name else "run durability-matrix for that"
         unit = "rounds" if name == "rounds" else "trials"
-        message = f"it is judged by a confidence interval, which needs {MIN_ROUNDS} {unit}; {remedy}"
+        message = f"this threshold is evaluated with a confidence interval, which needs {MIN_ROUNDS} {unit}; {remedy}"
         problems += [parser.format_problem(each.text, message) for each in thresholds if not each.is_exact]
     return problems
 

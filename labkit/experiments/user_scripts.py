@@ -92,7 +92,7 @@ def _with_safety_settings(
 def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
     """Print how much load attached servers are about to get."""
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
-        print_notice(f"asks the attached servers for {p.pace}; Ctrl-C ends all load from this machine within a second")
+        print_notice(f"sends the attached servers {p.pace}; Ctrl-C stops all load from this machine within a second")
         for message in server_limits.timeout_warnings(cluster.nodes, p.timeout_s):
             print_notice(message)
 
@@ -160,7 +160,7 @@ def validate_for_arms(
         arms = ", ".join(
             str(arm) for arm, arm_nodes in serving.items() if {node.name for node in arm_nodes.nodes} & {*replicas}
         )
-        raise BadInput(write_messages, remedy=advice(f"leave out arms with replicas, which take no writes: {arms}"))
+        raise BadInput(write_messages, remedy=advice(f"omit arms with replicas, which are read-only: {arms}"))
     if replicas and write_messages:
         serving = {arm: _split_reads_and_writes(arm_nodes, primary) for arm, arm_nodes in serving.items()}
         check_connections(p, serving)
@@ -192,7 +192,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
         raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=remedy) from error
     write_messages = [f"workload: {message}" for messages in validated.refused for message in messages]
     if write_messages and not owned and not p.setup:
-        remedy = advice("to let it write to existing tables, set `setup` to none")
+        remedy = advice("to let the script write to existing tables, set `setup` to none")
         raise BadInput(
             [f"{message}; without `setup` labkit only reads on attached servers" for message in write_messages],
             remedy=remedy,
@@ -242,7 +242,7 @@ def dry_run(p: ScriptParameters) -> str:
     """
     if p.own is None:
         raise BadInput(
-            "a dry run shows what a script would send, and `workload` names none; try -p workload=select-only"
+            "a dry run shows what a script would send, but `workload` is not a script; try -p workload=select-only"
         )
     cluster = _running_cluster(p)
     serving: Mapping[Arm, ServingNodes] = {}
@@ -263,7 +263,7 @@ def dry_run(p: ScriptParameters) -> str:
     lines = []
     for script, writes in zip(load.scripts, load.writing, strict=True):
         lines += [f"{script.name} {'writes' if writes else 'only reads'}:", *_describe_statements(script)]
-    lines += ["Each connection runs first:", *(f"  {sql}" for sql in load.first)] if load.first else []
+    lines += ["Each connection first runs:", *(f"  {sql}" for sql in load.first)] if load.first else []
     last = "Nothing was measured. Each statement was run once, in a read-only transaction."
     return "\n".join([*lines, *_describe_load(p, serving, cluster), last])
 

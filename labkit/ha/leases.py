@@ -28,7 +28,7 @@ from labkit.ha import up_down
 from labkit.ha.failover.journal import describe_unfinished
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
-_USE_ANOTHER_CLUSTER = "name another with the parameter `cluster`"
+_USE_ANOTHER_CLUSTER = "choose another cluster with the parameter `cluster`"
 
 
 @contextlib.contextmanager
@@ -83,7 +83,7 @@ def _start_healthy(provider: ProviderName, spec: ClusterSpec, run: str) -> Clust
     source, name = providers.get_provider(provider), spec.name
     if last_run := read_marker(provider, name, "unfinished"):
         if read_marker(provider, name, "own"):
-            print_notice(f"Run {last_run} did not finish. Cluster {name}, which only runs have used, is recreated.")
+            print_notice(f"Run {last_run} did not finish. Cluster {name} is recreated: only labkit runs have used it.")
             source.down(name, purge=True)
         else:
             print_notice(f"Run {last_run} did not finish. Cluster {name} is yours, and stays as that run left it.")
@@ -101,7 +101,7 @@ def _start_healthy(provider: ProviderName, spec: ClusterSpec, run: str) -> Clust
         if not read_marker(provider, name, "own"):
             raise
         print_notice(
-            f"Cluster {name}, which only runs have used, has more replicas than this run asks for. It is recreated."
+            f"Cluster {name} is recreated: it has more replicas than this run needs, and only labkit runs have used it."
         )
         source.down(name, purge=True)
         return _start_healthy(provider, spec, run)

@@ -69,11 +69,11 @@ def up(
     if manager_record is None and manager is None:
         manager_options = {"preset": preset, "timings": timings, "stores": stores}
         if problems := [
-            f"{option}: only a manager has this option"
+            f"{option}: this option requires a manager"
             for option, value in manager_options.items()
             if value is not None
         ]:
-            raise BadInput(problems, remedy=advice("name one with `manager`"))
+            raise BadInput(problems, remedy=advice("specify one with `manager`"))
         cluster = source.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
         hand_over_to_user(cluster.provider, name)
         return cluster
@@ -85,7 +85,7 @@ def up(
     if manager_record and manager not in (None, manager_record.manager):
         raise ClusterError(
             f"cluster {name} has a manager already: {MANAGER_DECLARATIONS[manager_record.manager].title}",
-            remedy=[advice("take another name"), Remedy("recreate", "deletes its rows", name=name, manager=manager)],
+            remedy=[advice("choose another name"), Remedy("recreate", "deletes its data", name=name, manager=manager)],
         )
     if manager == "external":
         from labkit.ha.managers import external

@@ -117,7 +117,7 @@ def compare_executions(
                 on_primary.explain(statement, "COSTS OFF")  # only plans; raises if the primary is locked too
                 on_replica.cancelled += 1
                 if is_late and on_replica.cancelled >= _MIN_ATTEMPTS:
-                    reason = f"replay conflicts ended the statement {on_replica.cancelled} times: {error.reason}"
+                    reason = f"replay conflicts cancelled the statement {on_replica.cancelled} times: {error.reason}"
                     raise ReplayConflict(reason, node=replica.name) from error
                 continue
             for session, turn in zip(order, measurements, strict=True):  # complete turns only, as times are paired
@@ -271,7 +271,7 @@ class _ExplainSession:
                 "; ".join([*self._begin_statements, *settings, "SELECT pg_is_in_recovery()"]).encode()
             )
             if self._wait_for_result() != "t" and self._is_replica:  # promoted, or a pooler chose another server
-                raise ClusterError("it is no longer a replica", node=self._node_name)
+                raise ClusterError("the node is no longer a replica", node=self._node_name)
             yield
             began = time.perf_counter()
             self._execute(BoundStatement("ROLLBACK"))
@@ -333,7 +333,7 @@ class _ExplainSession:
         if not state or state.startswith(_SERVER_FAILURES):
             raise ClusterError(message.strip(), node=self._node_name)
         raise (StatementLockTimeout if state == _LOCK_NOT_AVAILABLE else BadInput)(
-            f"{self._node_name} refuses the statement: {message}"
+            f"{self._node_name} rejects the statement: {message}"
         )
 
 

@@ -92,10 +92,10 @@ class DiskProbe(Probe):
 
 def unmeasurable_metrics(node: Node) -> dict[str, str]:
     """Return metric name -> the reason why it is missing, for a node whose provider measures nothing."""
-    reason = "labkit did not start this server: it can run SQL there, but cannot see its processes and files"
+    reason = "labkit did not start this server: labkit can query it, but cannot see its processes and files"
     reasons = dict.fromkeys((*USAGE_METRICS.values(), *DISK_METRICS), reason)
     if node.application_name is None:
-        unnamed = "several replicas have one application_name, so the primary does not tell them apart"
+        unnamed = "several replicas have the same application_name, so the primary cannot distinguish them"
         reasons |= dict.fromkeys(LAG_METRICS, unnamed)
     return reasons
 

@@ -11,7 +11,7 @@ from labkit.errors import RunDamaged
 from labkit.results.schema import LinesDigest
 
 ALGORITHM = "sha256"  # hashlib's fastest with CPU support, and comparable with `sha256sum` output
-MISMATCH = f"is not what was recorded, by its {ALGORITHM}"
+MISMATCH = f"does not match its recorded {ALGORITHM} checksum"
 
 
 def hash_file(file: Path) -> str:
@@ -55,7 +55,7 @@ def hash_record(content: str | bytes) -> str:
 
 def damage_error(file: Path, how: str, helps: str = "restore it from a copy of the run") -> RunDamaged:
     """Build the RunDamaged error for a file; `how` describes the damage."""
-    return RunDamaged(f"{file} {how}; whatever depends on it is unknown", remedy=advice(helps))
+    return RunDamaged(f"{file} {how}; results that depend on this file are unknown", remedy=advice(helps))
 
 
 def _read_bytes(file: Path) -> bytes:

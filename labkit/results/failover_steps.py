@@ -80,7 +80,7 @@ REPAIR = Step(
 )
 ROUTE = Step(
     "route",
-    "Send the writers to the new primary. With `hold_writes` it serves them only after `repoint`.",
+    "Send the writers to the new primary. With `hold_writes`, writes are served only after `repoint`.",
     (events.Route,),
     needs=(PROMOTE,),
 )

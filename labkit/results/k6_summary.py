@@ -173,5 +173,5 @@ def _dict_or_empty(value: object) -> dict[str, Any]:
 
 
 def _bad_summary(file: Path, reason: str) -> BadInput:
-    remedy = advice("let k6 write one: k6 run --summary-export summary.json script.js")
-    return BadInput(f"{file} cannot be read as a summary of k6: {reason}", remedy=remedy)
+    remedy = advice("export a summary from k6: k6 run --summary-export summary.json script.js")
+    return BadInput(f"{file} cannot be read as a k6 summary: {reason}", remedy=remedy)

@@ -33,7 +33,7 @@ def find_problems(label: object, note: object = "") -> list[str]:
         if not isinstance(text, str):
             messages.append(f"{name}: {text!r} is not a string")
         elif len(text.strip()) > max_length:
-            messages.append(f"{name}: it has {len(text.strip()):,} characters, and may have {max_length:,}")
+            messages.append(f"{name}: {len(text.strip()):,} characters exceed the limit of {max_length:,}")
         elif escape_controls(text.strip(), keep) != text.strip():
             messages.append(f"{name}: {text!r:.60} holds a control character")
     if isinstance(label, str) and _names_a_run(label.strip()):

@@ -54,7 +54,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "latency_ns": pa.int64(),
             "wait_ns": pa.int64(),
             "way_in_ns": pa.int64(),  # from sending until the service's application was called
-            "handler_ns": pa.int64(),  # in the application, excluding pool_ns and query_ns
+            "handler_ns": pa.int64(),  # time in the application, excluding pool_ns and query_ns
             "pool_ns": pa.int64(),  # waiting for a connection to a node
             "query_ns": pa.int64(),  # waiting for the node
             "way_out_ns": pa.int64(),  # from the application's response until the client read it
@@ -66,7 +66,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
     "writes": pa.schema(
         {
             "block": pa.int32(),
-            "key": pa.int64(),  # of the transaction's first row; its other rows have consecutive keys
+            "key": pa.int64(),  # key of the transaction's first row; its other rows have consecutive keys
             "rows": pa.int32(),
             "node": TEXT,  # the node that it was sent to
             "intent_ns": pa.int64(),  # since the run's epoch: just before it was sent
@@ -103,7 +103,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "timeline": pa.int32(),  # the timeline that a primary writes or a replica receives
             "received": pa.int64(),  # a promoted primary keeps reporting its last received and replayed LSNs
             "replayed": pa.int64(),
-            "flushed": pa.int64(),  # of a primary
+            "flushed": pa.int64(),  # a primary's flush LSN
             "inserted": pa.int64(),  # primary only: the WAL insert position, in memory
             "streams": pa.int32(),  # 1 if the node's WAL receiver is streaming
             "waits_for": pa.int32(),  # primary only: the number of replicas that a commit waits for
@@ -114,7 +114,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "block": pa.int32(),
             "session": pa.int32(),
             "op": TEXT,  # write, read
-            "key": pa.int32(),  # of the register
+            "key": pa.int32(),  # the register's key
             "version": pa.int64(),  # the version written or read, counted from 1; 0: the register did not exist
             "node": TEXT,  # the node that it was sent to
             "start_ns": pa.int64(),  # since the run's epoch: just before it was sent
@@ -130,7 +130,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "node": TEXT,
             "start_ns": pa.int64(),
             "end_ns": pa.int64(),
-            "versions": pa.list_(pa.int32()),  # of the registers 0, 1, …; 0: the register did not exist
+            "versions": pa.list_(pa.int32()),  # versions of registers 0, 1, …; 0: the register did not exist
         }
     ),
     "samples": pa.schema({"t_ns": pa.int64(), "node": TEXT, "metric": TEXT, "value": pa.float64()}),
@@ -369,7 +369,7 @@ def _missing_table_error(folder: Path, table: str, record: RunRecord[Any] | None
     if table in get_args(Table) and (record is None or not (record.blocks or record.status == "complete")):
         return RunUnreadable(f"{message}: it was interrupted before anything was measured")
     if table in existing:
-        return RunUnreadable(f"{message} of the block that was asked for")
+        return RunUnreadable(f"{message} of the requested block")
     has = f"its tables are {', '.join(existing)}" if existing else "it has no tables"
     return RunUnreadable(f"{message}: {has}; run.table() has its figures, and run.requests() its measured requests")
 

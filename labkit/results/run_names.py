@@ -44,7 +44,7 @@ def find(root: Path, name: str | Path, experiment: str | None = None, *, parts: 
     if len(candidates := in_experiment or matches) == 1:
         return root / candidates[0]
     if matches:
-        raise RunNotFound(f"more than one run matches {text!r} in {root}; these do:{format_ids(matches)}")
+        raise RunNotFound(f"more than one run matches {text!r} in {root}; the matches are:{format_ids(matches)}")
     return None
 
 

@@ -58,7 +58,7 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
         if (path := run_names.find(root, name, experiment, parts=False)) is not None:
             return read_run(path)
     accepted = "thresholds take a run's label, its name in the list of runs, its full id or its directory"
-    remedy = advice("no sample is judged in its place" if is_latest else accepted)
+    remedy = advice("thresholds do not fall back to a sample run" if is_latest else accepted)
     of = f" of {experiment}" if experiment else ""
     raise RunNotFound(
         f"there is no run {str(name)!r}{of} in {paths.runs()}",

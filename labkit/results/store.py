@@ -156,7 +156,7 @@ class Run(AnalysisMixin, deprecation.Members):
     def mark(self, status: Status, problem: str | None = None) -> None:
         """Set the run's status; `problem` says why a run failed."""
         if status not in STATUSES:
-            raise ValueError(f"{status!r} is no status: {STATUSES}")
+            raise ValueError(f"{status!r} is not a valid status: {STATUSES}")
         if status in ("complete", "failed"):
             (self.path / layout.RESERVE).unlink(missing_ok=True)
         self._update_digests()
@@ -416,7 +416,7 @@ def read_script(run: Run, name: str) -> str:
     """
     if name not in run.record.scripts:
         remedy = Remedy("run", "makes a run that does", experiment=run.experiment)
-        raise RunError(f"{run.id} does not prove the text of {name}", remedy=remedy)
+        raise RunError(f"{run.id} does not prove the text of {name}: no checksum was stored", remedy=remedy)
     file = layout.log_path(run.path, name)
     if digests.hash_file(file) != run.record.scripts[name]:
         raise digests.damage_error(file, digests.MISMATCH)

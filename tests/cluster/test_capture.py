@@ -100,7 +100,7 @@ def test_captured_workload_that_writes_needs_an_explicit_setup(shop: Shop, tmp_p
     words += "-p", f"workload={tmp_path / 'w'}"
     refused = labkit(shop.uri("app"), *words)
     assert refused.exit_code == 2
-    assert "09_select_customers.sql: a comment says that it writes" in refused.output
+    assert "09_select_customers.sql: a comment marks the script as writing" in refused.output
     allowed = labkit(shop.uri("app"), *words, "-p", "setup=none")
     assert allowed.exit_code == 0, allowed.output
     weights = tmp_path / "w" / "weights.txt"

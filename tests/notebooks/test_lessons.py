@@ -140,7 +140,8 @@ def test_guesses_are_checked_against_the_run_even_if_entered_afterwards(jupyter:
     times, where, idle = (row.children[0] for row in lesson.guess().children[2::2])
     times.value, idle.value = "2", "<b>none</b>"
     lesson.answers(run := lesson.run())
-    assert f"You guessed 2 times. It was {1 + run.answer.rows[0].change:.2g} times." in person[-1]["text/plain"]
+    factor = 1 + run.answer.rows[0].change
+    assert f"You guessed 2 times. The result was {factor:.2g} times." in person[-1]["text/plain"]
     assert "&lt;b&gt;none" in person[-1]["text/html"]
     assert "Right." not in person[-1]["text/plain"]
     where.value = "waiting for a connection"

@@ -120,7 +120,7 @@ def test_inconclusive_interventions_leave_the_bottleneck_unknown(make_run: MakeR
     assert limit == "unknown"
     assert reason.startswith("1.95 of 2 cores (")
     said = (
-        "were busy, and nothing that was tried raised throughput significantly, "
+        "were busy, and no intervention raised throughput significantly, "
         "but a gain of 10 % cannot be ruled out: "
     )
     assert said + "twice the connections +1" in reason
@@ -222,7 +222,7 @@ def test_think_time_is_the_limit_unless_the_host_is_saturated(make_run: MakeRun)
     thinking: dict[str, Any] = {"vus": 50, "think_s": 0.048}  # 1,000/s of at most 1,042/s
     limit, reason = primary_bottleneck(make_run(**thinking, host_cpu=a_host_cpu()))
     assert limit == "offered"
-    assert "users who think 0.048 s can send at most 1,042 requests/s" in reason
+    assert "users with a think time of 0.048 s can send at most 1,042 requests/s" in reason
     assert primary_bottleneck(make_run(**thinking, host_cpu=SATURATED))[0] == "unknown"
     assert primary_bottleneck(make_run(vus=50, think_s=0.03, host_cpu=a_host_cpu()))[0] == "unknown", (
         "they wait as well"

@@ -201,7 +201,7 @@ def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
         with pytest.raises(BadInput, match="copies") as refused:
             compare.comparable([a, make_run(**SHORT, seed=2)], [copy])
         assert f"{a.path} and {copy.path}" in str(refused.value)
-    with pytest.raises(BadInput, match="each side"):
+    with pytest.raises(BadInput, match="a baseline and a candidate"):
         compare.comparable([], [a])
     with pytest.raises(BadInput, match="different experiments"):
         compare.comparable([a], [as_if_asked(b, "failover")])

@@ -181,7 +181,7 @@ def test_commit_stall_is_reported_with_its_duration_and_policy(consistency_run: 
     (row,) = tables.standstills(run).to_dict("records")
     assert (row["no commit for, s"], row["no session read for, s"]) == ("3.80", "none")
     assert "during a fault" in figures.standstills(findings.blocks(run)).alt
-    assert "Nothing was disturbed" in figures.standstills([a_policy()]).alt
+    assert "No fault was injected" in figures.standstills([a_policy()]).alt
 
 
 def test_read_gap_of_sessions_blocked_on_commit_is_reported(consistency_run: MakeRun) -> None:
@@ -208,7 +208,7 @@ def test_each_witness_is_rendered_as_a_diagram_and_a_table(consistency_run: Make
     assert len(tables.examples(run)) == sum(map(len, WITNESSES.values()))
     clean = consistency_run([a_policy()])
     (example,) = tables.examples(clean).iloc[0]
-    assert "never seen" in example
+    assert "not seen" in example
     assert "not seen" in figures.witness(findings.witness(clean, "long-fork")).alt
     FigureCanvasAgg(figures.anomalies_against_cost(findings.costs(run), findings.anomalies(run))).draw()
 

@@ -137,12 +137,12 @@ def test_requests_that_finish_after_the_block_count_in_the_percentiles(tmp_path:
     row = frames.headline(run).iloc[0]
     assert row["p95_ms"] == row["p99_ms"] == 12_000
     assert row["requests_per_s"] == pytest.approx(900, abs=1)
-    assert "piled up" not in str(verdicts(run))
+    assert "Requests queued" not in str(verdicts(run))
 
 
 def test_steadily_growing_latency_is_reported_as_a_backlog(tmp_path: Path) -> None:
     run = one_block(tmp_path, np.arange(10_000) * SECOND // 1000, np.zeros(10_000, np.int32), rate=1000.0)
-    assert re.search("piled up.*primary alone.*500 of 1,000", str(verdicts(run)))
+    assert re.search("queued.*primary alone.*500 of 1,000", str(verdicts(run)))
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])

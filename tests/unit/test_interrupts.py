@@ -69,7 +69,7 @@ def test_command_exits_with_143_on_sigterm(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setitem(cli.main.commands, "wait", wait)
     done = CliRunner().invoke(cli.main, ["wait"])
     assert done.exit_code == 143
-    assert done.stderr == "interrupted by SIGTERM; `labkit status` shows what runs\n"
+    assert done.stderr == "interrupted by SIGTERM; `labkit status` shows what is running\n"
 
 
 @pytest.fixture

@@ -228,7 +228,7 @@ def test_loss_rate_bound_uses_only_the_failovers_of_one_preset(managed_run: Make
     run = managed_run([*stayed, *timed(SLOW, 30), *timed(FAST, *[20] * 10)], BOTH)
     assert re.search("1 failover.*95 %", answer_text(run))
     assert tables.losses(run)["rate at most"].tolist() == ["95.0 %", "25.9 %"]
-    assert "None of them" in answer_text(managed_run(stayed, BOTH))
+    assert "No trial had a failover" in answer_text(managed_run(stayed, BOTH))
 
 
 def test_builtin_failover_is_listed_last_as_a_lower_bound(managed_run: MakeRun) -> None:

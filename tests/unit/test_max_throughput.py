@@ -38,19 +38,19 @@ def rates(run: Run) -> list[tuple[int, str]]:
 def test_interrupted_search_reports_its_progress_and_an_unknown_result(search: Run) -> None:
     answer = search.answer
     assert answer.says.startswith("Unknown")
-    assert re.search("500 requests/s held.*not confirmed", answer.adds)
+    assert re.search("500 requests/s passed.*not yet confirmed", answer.adds)
     assert "not finish" in answer.problems[0]
-    assert rates(search) == [(1000, "held in 0 of 1 trial")], "the interrupted trial at 700/s did not fail"
+    assert rates(search) == [(1000, "passed 0 of 1 trial")], "the interrupted trial at 700/s did not fail"
     assert findings.table(search)["holds"].tolist() == ["yes", "no", "no"]
     assert findings.table(search)["because of"].tolist()[-1] == "interrupted"
     search.update(blocks=search.blocks[-1:])
-    assert "no rate held" in read_run(search.path).answer.adds
+    assert "no rate passed" in read_run(search.path).answer.adds
 
 
 def test_completed_search_without_a_confirmed_rate_reports_that_none_held(search: Run) -> None:
     search.mark("complete")
-    assert "No rate held" in search.answer.says, "it held once, and was not confirmed"
-    assert "no rate held" in search.answer.problems[-1]
+    assert "No rate passed" in search.answer.says, "it held once, and was not confirmed"
+    assert "no rate passed" in search.answer.problems[-1]
     search.update(blocks=[block.changed(holds=False, reasons=["p99 30 ms"]) for block in search.blocks])
     assert read_run(search.path).answer.says.startswith("Not even 500 requests/s")
 
@@ -63,7 +63,7 @@ def test_answer_counts_passing_trials_at_the_found_rate_and_the_next_higher_one(
     search.update(
         blocks=[held, failed, other, other.changed(block=11, holds=True, reasons=[]), *again], found_per_s=500.0
     )
-    assert rates(search) == [(500, "held in 2 of 3 trials"), (700, "held in 1 of 2 trials")]
+    assert rates(search) == [(500, "passed 2 of 3 trials"), (700, "passed 1 of 2 trials")]
     assert re.search("500 requests/s.*2 of 3.*700/s failed", search.answer.heading)
     assert "30 ms" in search.answer.next[1].answer
 
@@ -83,7 +83,7 @@ def test_trials_are_matched_to_the_found_rate_despite_rounding_error(search: Run
     unlucky = held.changed(block=9, offered_per_s=noted, holds=False)
     trials = [held.changed(offered_per_s=noted), failed.changed(offered_per_s=8000.0), unlucky]
     search.update(blocks=trials, found_per_s=rate)
-    assert rates(search) == [(7336, "held in 1 of 2 trials"), (8000, "held in 0 of 1 trial")]
+    assert rates(search) == [(7336, "passed 1 of 2 trials"), (8000, "passed 0 of 1 trial")]
     assert len(findings.headline(search)) == 1
 
 

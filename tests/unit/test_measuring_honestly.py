@@ -43,7 +43,7 @@ def honest(make_run: MakeRun) -> Run:
 def test_sample_run_shows_the_stall_only_under_the_open_loop() -> None:
     answer = sample_of("measuring-honestly").answer
     latency, service, slow, *_ = answer.rows
-    assert "hides it" in answer.says
+    assert "hides the stall" in answer.says
     assert (latency.before or 0) < 10 < 200 < (latency.value or 0)
     assert (service.value or 0) < 10
     assert 0 < (slow.before or 0) < (slow.value or 0)
@@ -60,8 +60,8 @@ def test_disturbed_run_reports_the_measured_stall_with_a_cpu_warning(honest: Run
 @pytest.mark.parametrize(
     ("closed", "opened", "says"),
     [
-        (2.0, 480.0, "A closed loop hides it"),
-        (490.0, 480.0, "Here the closed loop did not"),
+        (2.0, 480.0, "A closed loop hides the stall"),
+        (490.0, 480.0, "The closed loop did not"),
         (2.0, 3.0, "Neither"),
         (60.0, 480.0, "A closed loop hides most"),
     ],

@@ -56,7 +56,7 @@ HALF_THE_CORES = {"crowd_ms": [2.0, 2.1, 1.9, 2.0, 2.2, 2.0]}
         ([lookup(), servers({}, {"hit": 9, "read": 3})], True, "Inconclusive"),
         ([under_a_quota()], True, "pg2 gets less CPU"),
         ([under_a_quota()], False, "Inconclusive"),
-        ([lookup(2.0), servers({}, {})], True, "pg2 is further away"),
+        ([lookup(2.0), servers({}, {})], True, "pg2 has a higher RTT"),
         ([lookup(0.1), servers({}, {})], True, "Inconclusive. Run alone under EXPLAIN, no statement is slower on pg2"),
         ([ExplainSkipped(statement="<b>.sql", why="it is refused")], True, "Inconclusive. No EXPLAIN of <b>.sql"),
     ],

@@ -95,7 +95,7 @@ def test_prediction_added_to_run_json_afterwards_is_rejected(tmp_path: Path) -> 
     (run / "run.json").write_text(record.replace('"parameters": {', '"parameters": {"expect_outage_ms": 200, '))
     done = invoke("check", "predict-the-outage", "--run", str(run))
     assert done.exit_code == 2
-    assert "not what was" in done.output
+    assert "does not match its recorded" in done.output
     (run / "run.json").write_text(re.sub(r'"seal": "[^"]+"', '"seal": null', record))
     done = invoke("check", "predict-the-outage", "--run", str(run), "--json")
     assert done.exit_code == 2

@@ -121,7 +121,7 @@ def test_charts_of_the_original_report_keep_their_names_and_show_both_arms(servi
     [
         ({"pool_sizes": "4,2"}, ["pool_sizes: '4,2' must ascend"]),
         ({"pool_sizes": "100,200"}, ["up to 326", "max_connections"]),
-        ({"step_s": 0.2}, ["step_s: 0.2 s are too short"]),
+        ({"step_s": 0.2}, ["step_s: 0.2 s is too short"]),
         ({"duration_s": 1, "rounds": 4}, ["rounds: 4 rounds of 0.25 s", "raise duration_s to 2"]),
         ({"replicas": 0}, ["replicas"]),
         ({"vus": 2, "processes": 3}, ["cannot share vus: 2"]),

@@ -75,7 +75,7 @@ def test_part_whose_digest_was_removed_from_run_json_is_not_audited(tmp_path: Pa
     for words in ("audit", "report"):
         done = invoke(words, str(run.path))
         assert done.exit_code == 1
-        assert f"{run.path / 'run.json'} is not what" in done.stderr
+        assert f"{run.path / 'run.json'} does not match its recorded" in done.stderr
     edit(run, without=("seal",))
     with pytest.raises(RunDamaged, match=f"{PROMOTED} .*not listed"):
         audit.audit_run(read_run(run.path), 0)
@@ -160,7 +160,7 @@ def test_modified_events_file_is_reported_as_damaged(what: str, tmp_path: Path) 
     assert completeness.find_problems(run) == []
     file = run.path / "events.jsonl"
     first, second, third = file.read_bytes().splitlines(keepends=True)
-    how = "is not what"
+    how = "does not match its recorded"
     if what == "no file":
         file.unlink()
         how = "is missing"

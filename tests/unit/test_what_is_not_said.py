@@ -107,4 +107,4 @@ def test_decline_is_reported_even_with_too_few_levels_for_a_fit(measured: Callab
 
 def test_flat_curve_reports_the_users_needed_for_90_percent_of_peak(measured: Callable[..., Run]) -> None:
     flat = {1: 1000.0, 2: 2000.0, 4: 3990.0, 8: 4000.0, 16: 4100.0}
-    assert answer(measured(flat)).adds == "It took 4 users to get 90 % of that."
+    assert answer(measured(flat)).adds == "It took 4 users to reach 90 % of the peak."

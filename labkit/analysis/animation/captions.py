@@ -55,7 +55,7 @@ def describe_rows(server: ServerView, frame: Frame) -> RichText:
     if server.lacks:
         at_least = "at least " if server.price and server.price.at_least else ""
         if _is_catching_up(server, frame):
-            return at_least, TextSpan(format_count(server.lacks, noun), "late"), " on the way"
+            return at_least, TextSpan(format_count(server.lacks, noun), "late"), " in flight"
         return at_least, bad(format_count(server.lacks, noun)), " missing"
     if server.role == "primary" and server.has is not None:
         return (f"{format_count(server.has, noun)} acknowledged",)

@@ -18,7 +18,7 @@ from labkit.analysis.statistics import compare
 from labkit.results.schema.answer import Caveat
 from labkit.results.store import Run
 
-_MAX_PHRASE_CHARS = 140  # for a warning that quotes a server's error message
+_MAX_PHRASE_CHARS = 140  # length limit for a warning that quotes a server's error message
 MANUAL_RUN_TAG = "by hand"
 """The tag for a run stepped through by hand. It outranks shared CPU, because a person's pauses are the longer delay."""
 
@@ -82,7 +82,7 @@ def load_warnings(run: Run) -> list[Caveat]:
     """Warn about a growing request queue, a violation of Little's law, errors and a saturated load generator."""
     warnings = [
         Caveat(
-            phrase=f"Requests piled up on {arm_with_article(row.arm)}, at {formatting.number(row.ended_per_s)} of "
+            phrase=f"Requests queued on {arm_with_article(row.arm)}, at {formatting.number(row.ended_per_s)} of "
             f"{formatting.number(row.offered_per_s)} a second: latency grows with the run's length",
             tag="overloaded",
         )
@@ -113,7 +113,7 @@ def failed_requests(run: Run) -> list[Caveat]:
 
 def generator_busy(run: Run) -> list[Caveat]:
     """Warn if the load generator's CPU was nearly saturated. This does not prove that it was the bottleneck."""
-    phrase = "The load generator's core was nearly full and may be the bottleneck: raise `processes` to check"
+    phrase = "The load generator's core was near 100 % and may be the bottleneck: raise `processes` to check"
     return [Caveat(phrase=phrase, tag="busy generator")] if block_stats.generator_busy(run) else []
 
 

@@ -38,7 +38,7 @@ _VISIBILITY_NOTE = (
     "In a sequential scan the primary trusts a page's all-visible flag. A replica does not, and checks each row."
 )
 _VACUUM_HINT = (
-    " If its rows changed recently, try again after VACUUM (FREEZE): checking such rows costs a replica more."
+    " If the rows changed recently, try again after VACUUM (FREEZE): checking such rows costs a replica more."
 )
 
 
@@ -104,7 +104,7 @@ def diagnose(measured: StatementExplained) -> Explanation:
     ratio, low, high = _time_ratio(primary.took_ms, replica.took_ms)
     times = f"{formatting.number(ratio, 3)} times as long"
     says = (
-        f"On the replica it takes {times} ({formatting.number(low, 3, math.floor)} "
+        f"The replica takes {times} ({formatting.number(low, 3, math.floor)} "
         f"to {formatting.number(high, 3, math.ceil)})."
     )
     evidence: _Evidence = {}
@@ -114,12 +114,12 @@ def diagnose(measured: StatementExplained) -> Explanation:
     if math.isnan(low):
         says = "The timing comparison is inconclusive." if evidence else "Inconclusive."
         evidence["cannot tell"] = (
-            f"There was time for {count(len(primary.took_ms), 'turn')}; a confidence interval needs six."
+            f"Time allowed only {count(len(primary.took_ms), 'turn')}; a confidence interval needs six."
         )
     elif _is_different(low, high):
         evidence |= _find_causes(primary, replica, low)
     elif _is_similar(low, high):
-        says = f"It takes about as long on both: on the replica {ratio:.2f} times as long."
+        says = f"Both take about as long: the replica takes {ratio:.2f} times as long."
         evidence["no difference"] = (
             "" if primary.plan == replica.plan else f"Yet the plans differ: {_plan_difference(primary, replica)}."
         )
@@ -209,11 +209,11 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
         reason = f"The rest is unexplained: {same}{why}." if evidence else f"Cause unknown: {same}{why}.{hint}"
         return evidence | {"cannot tell": reason}
     per_row_ns = formatting.two_digits(1e6 * extra_ms / primary.all_visible_rows)
-    cost = f"That is {per_row_ns} ns for each of {count(primary.all_visible_rows, 'row')}; frozen rows cost least."
+    cost = f"Cost: {per_row_ns} ns for each of {count(primary.all_visible_rows, 'row')}; frozen rows cost least."
     lead_in = (
-        "That does not explain all of it."
+        "Part of the gap is unexplained."
         if evidence
-        else "The plan, the pages and the speed of the CPU do not explain it."
+        else "Plan, page count and CPU speed do not explain the difference."
     )
     return evidence | {"visibility check": f"{lead_in} {_VISIBILITY_NOTE} {cost}"}
 

@@ -179,7 +179,7 @@ def list_changes(rows: Sequence[KeyFigure]) -> str:
 def explain_no_interval(n: int, unit: str = "round") -> str:
     """Explain why n rounds, or runs, give no confidence interval."""
     if not n:
-        return f"No {unit} gave values to compare."
+        return f"No {unit} has values to compare."
     if n >= intervals.MIN_ROUNDS:
         return f"The {unit}s give no confidence interval: one has no value, or all are equal."
     return (

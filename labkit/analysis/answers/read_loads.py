@@ -24,12 +24,12 @@ from labkit.results.schema.events import RoundsEnded
 from labkit.results.store import Run
 
 _BOTTLENECK_EVIDENCE = {
-    "offered": "All of it was served.",
-    "pool": "More of them raised throughput.",
-    "users": "Half as many gave more throughput.",
+    "offered": "All load was served.",
+    "pool": "Adding more raised throughput.",
+    "users": "Halving users raised throughput.",
     "client": "One more raised throughput.",
-    "servers": "A higher one raised throughput.",
-    "host": "It was saturated, and nothing else that was tried helped.",
+    "servers": "Raising it improved throughput.",
+    "host": "The CPU was saturated, and no other intervention helped.",
 }
 
 
@@ -93,7 +93,7 @@ def early_stopping_notes(run: Run) -> list[str]:
         reasons = {
             "within_percent": f"the change was known to ± {within:g} %",
             "time_limit_s": "time was up",
-            "rounds": "that was the maximum",
+            "rounds": "the limit was reached",
         }
         notes.append(f"Measuring ended after {count(event.rounds, 'round')}: {reasons[event.why]}.")
     if (factor := paired_changes.widening_factor(run)) > 1:
@@ -130,7 +130,7 @@ def bottleneck_follow_up(run: Run, arm: str, question: str, section: str = "What
         )
         text = "This run does not identify the bottleneck."
         if is_healthy and account is not None and account.servers and account.is_saturated:
-            text = f"Probably CPU: the machine's {count(account.cores, 'core was', 'cores were')} full."
+            text = f"Probably CPU: the machine's {count(account.cores, 'core was', 'cores were')} busy."
     return FollowUp(question=question, answer=text, section=section)
 
 

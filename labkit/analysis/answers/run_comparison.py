@@ -201,7 +201,7 @@ def _conclude(by_measure: dict[_Measure, list[KeyFigure]], side: str, *, disturb
         return _Conclusion("Inconclusive.", caveat or "Other programs may hide a difference.", "cannot tell")
     if differences:
         first, *more = differences
-        return _Conclusion(f"{side} has {first}.", f"It has {more[0]}." if more else "", f"{side}: {first}")
+        return _Conclusion(f"{side} has {first}.", f"{side} has {more[0]}." if more else "", f"{side}: {first}")
     measure, rows = next(iter(by_measure.items()))
     limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
     if not rows or len(limits) < 2 * len(rows):
@@ -282,8 +282,8 @@ def _parameters_follow_up(a: Side, b: Side) -> FollowUp:
     same = "No parameter differs. A difference would come from the machine, or from another version of the software."
     if all(run.experiment == IMPORTED for run in (*a, *b)):
         is_noted = all(run.record.label or run.record.note for run in (*a, *b))
-        same = "Imported runs do not record that." + (
-            "" if is_noted else " Give them a label or a note to remember it."
+        same = "Imported runs record no settings." + (
+            "" if is_noted else " Add a label or a note to record the change."
         )
     elif compare.have_server_details([*a, *b]):
         same = "No parameter differs, nor any setting or index that labkit records. The data or the machine may."

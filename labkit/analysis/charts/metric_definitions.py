@@ -43,10 +43,10 @@ def _byte_metric(name: str, title: str, column: str, hint: str) -> Metric:
 _STEP_HINT = "A step between rounds: the load or the machine changed."
 _DIP_HINT = "A dip may be a checkpoint, vacuum or another program."
 _CONNECTION_STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
-_GROWTH_HINT = "It should not grow while the requests stay the same."
+_GROWTH_HINT = "Memory usage should not grow under a constant load."
 _CACHE_HINT = "The kernel's page cache. If it stays level, the data fits in memory."
 _TRAFFIC_HINT = "The servers receive requests and send responses."
-_LOOPBACK_HINT = "This includes the loopback interface, if the system counts it."
+_LOOPBACK_HINT = "Traffic includes the loopback interface, if the system counts it."
 _LAG_HINT = "A read on a replica can be this stale. Without writes it should stay near zero."
 
 METRICS = (
@@ -69,17 +69,17 @@ METRICS = (
         "acquire time",
         "Waiting for a connection",
         "wait_",
-        "If this is most of the latency, users queue for connections.",
+        "If the wait is most of the latency, users queue for connections.",
     ),
     _latency_metric("service time", "Latency without the wait for a connection", "service_", "Time on the connection."),
     Metric("connections", "Open connections", "", _CONNECTION_STATES, "More users than connections means waiting."),
-    Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "The others wait for their client."),
+    Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "The rest wait for their client."),
     Metric(
         "pool in use",
         "Connections in use in the service's pools",
         "",
         ("pool_in_use",),
-        "If requests wait while some are free, the service is too busy to hand them out.",
+        "If requests wait while connections are free, the service is too busy to assign them.",
         optional=True,
     ),
     Metric(
@@ -95,7 +95,7 @@ METRICS = (
     ),
     Metric(
         "CPU",
-        "CPU of servers, load generator and lab",
+        "CPU of servers, load generator and labkit",
         "% of one core",
         ("cpu_percent",),
         "See which servers are busy. On one machine, replicas use the same cores as the primary.",
@@ -165,7 +165,7 @@ OVERVIEW_METRICS = (
     _overview_metric(
         "load average",
         "Load average",
-        "Host-wide. It trails by a minute and carries over from the previous arm; runnable tasks do not.",
+        "Host-wide. Load average trails by a minute and carries over from the previous arm; runnable tasks do not.",
         columns=("load1", "runnable"),
         lines=("1 min", "runnable now"),
     ),

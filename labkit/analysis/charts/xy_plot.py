@@ -17,7 +17,7 @@ from labkit.analysis.charts.scales import Axis, Scale, format_tick
 Shape = Literal["line", "dashed", "dotted", "dots", "line and dots", "columns"]
 _VIEWBOX = 10_000  # width and height of the SVG viewBox
 _TALL_PLOT_LINES = 14  # a plot at least this many text lines high gets more y ticks
-_LINE_HEIGHT = 0.075  # of a label, as a fraction of the plot's height
+_LINE_HEIGHT = 0.075  # a label's line height, as a fraction of the plot's height
 _CHAR_WIDTH = 0.02  # as a fraction of the plot's width on a narrow screen
 _LEADER_STYLE = "border:solid var(--grey);border-width:1px 0 0 1px;width:.3em;opacity:.5;pointer-events:none"
 

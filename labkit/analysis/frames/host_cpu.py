@@ -21,7 +21,9 @@ _CPU_FIELDS = ("cores", "generator", "lab", "kernel", "others", "idle", "stolen"
 
 
 def host_cpu(run: Run) -> pd.DataFrame:
-    """Return one row per block with known CPU usage, in the order they ran, including short intervention rounds.
+    """Return the host's CPU usage, one row per block in execution order.
+
+    Includes the short rounds of bottleneck interventions; omits blocks without CPU data.
 
     - block (int). cell (str): the part of the experiment's plan that the block belongs to.
     - For load blocks also round (int); workload, arm, intervention (str); counts (bool): whether the block is included

@@ -86,7 +86,7 @@ def explain_missing_requests(run: Run) -> str:
         return f"{run.experiment} generates no load"
     if any(isinstance(block, LoadBlock) and block.reported is not None for block in run.blocks):
         return "its load generator reports only a summary"
-    return "it does not keep them"
+    return "individual requests were not stored"
 
 
 def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | None:

@@ -188,7 +188,7 @@ def _missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
         return []
     source = "samples were taken every"
     if in_docker and interval_s == _DOCKER_STATS_INTERVAL_S:
-        source = "docker stats of this engine has new values only every"
+        source = "this engine updates docker stats only every"
     reason = f"{source} {interval_s:g} s, but blocks lasted {max(short.values()):.2g} s"
     reason += f"; a rate needs blocks of at least {enough_s:.2g} s"
     sampled = dict.fromkeys(

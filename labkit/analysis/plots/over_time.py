@@ -231,7 +231,7 @@ def _why_missing(metric: _PlottedMetric, column: _FigureColumn) -> str:
         return f"not measured: this run of {column.run.experiment} has no samples of its nodes"
     missing = frames.not_measured(column.run)
     reasons = missing.loc[missing["metric"].isin(metric.columns), "reason"]
-    fallback = "no replica was streaming" if metric.columns[0].startswith("lag") else "the run has no samples of it"
+    fallback = "no replica was streaming" if metric.columns[0].startswith("lag") else "the metric was not sampled"
     return f"not measured: {next(iter(reasons), fallback)}"
 
 

@@ -58,7 +58,7 @@ class Panel:
     def absence(self, missing: pd.DataFrame | None) -> str:
         """Explain why the panel has no data."""
         reasons = [] if missing is None or not self.metrics else list(dict.fromkeys(self.rows(missing)["reason"]))
-        return "not measured: " + ("; ".join(reasons) or "the run has no samples of it")
+        return "not measured: " + ("; ".join(reasons) or "the metric was not sampled")
 
     def gap(self, frame: pd.DataFrame, missing: pd.DataFrame | None) -> str:
         """Explain which nodes are missing from the panel, and why; empty if none is."""

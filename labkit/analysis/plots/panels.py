@@ -154,7 +154,7 @@ SERVICE = Panel("latency without the wait for a connection", _quantile_lines("se
 ECDF = Panel("distribution of latency", draw_ecdf)
 CONNECTIONS = _resource_panel("open connections", _CONNECTION_STATES, "connections", "servers")
 ACTIVE = _resource_panel("connections running a query", "connections_active", "connections", "servers")
-CPU = _resource_panel("CPU of servers, load generator and lab", "cpu_percent", "% of one core", "servers")
+CPU = _resource_panel("CPU of servers, load generator and labkit", "cpu_percent", "% of one core", "servers")
 CPU_OF_LIMIT = _resource_panel(
     "CPU of the servers, relative to their limit", "cpu_percent_of_limit", "% of limit", "servers"
 )

@@ -57,7 +57,7 @@ def _before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichText, RichT
     if held := [node for node, since_ns in record.held_ns.items() if since_ns <= at_ns]:
         story: RichText = (strong(f"{join_and(held)} receive{'s' * (len(held) == 1)} no more WAL."),)
         if waits and waits > len(replicas) - len(held):
-            return story, ("Commits wait for them, so no more rows are acknowledged.",)
+            return story, ("Commits wait for these replicas, so no more rows are acknowledged.",)
         return story, (f"{record.old} keeps acknowledging rows.",)
     verb = "replicate" if len(replicas) > 1 else "replicates"
     story = (f"{record.old} takes the writes. {join_and(replicas or ['No node'])} {verb} them.",)

@@ -184,7 +184,7 @@ def _read_builtin(run: Run, block: TrialBlock) -> FailoverRecord:
 def _read_managed(run: Run, block: ManagedBlock) -> FailoverRecord:
     record = _read_audited(run, block, [(s.node, s.from_ns, s.to_ns, s.rows) for s in block.acknowledged])
     title = next((item.title for item in run.record.managers if item.manager == block.manager), block.manager)
-    texts = [] if block.manager == "external" else [(block.fault_ns, f"What happens now is up to {title}.")]
+    texts = [] if block.manager == "external" else [(block.fault_ns, f"Handling the fault is up to {title}.")]
     phase_texts = _PHASE_TEXTS | ({"elected": "The manager has elected the primary."} if block.new == block.old else {})
     texts += [(item.at_ns, phase_texts[item.phase]) for item in block.phases if item.phase in phase_texts]
     return dataclasses.replace(

@@ -171,7 +171,7 @@ def replay(run: Run | str, trial: int | None = None) -> Replay:
     only recorded data and needs no server. Raises BadInput if there is no such trial, RunNotFound, RunUnreadable.
     """
     if not isinstance(run, Run | str):
-        raise BadInput(f"run: a {type(run).__name__} is not a run, nor the id of one")
+        raise BadInput(f"run: a {type(run).__name__} is not a run or a run id")
     run = open_run(run) if isinstance(run, str) else run
     blocks = run_reader.find_failovers(run)
     requested = [(block.cell, block) for block in blocks if block.block == trial and not isinstance(trial, bool)]

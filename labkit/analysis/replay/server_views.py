@@ -11,7 +11,7 @@ from labkit.analysis.replay.loss_bounds import LossEstimator, RowBounds
 
 _DEMOTED_CAPTION = "no longer the primary"
 _OUTAGE_GAP_NS = 300 * MS
-_CLAIM_INTERVAL_NS = 150 * MS  # of the monitor that records which nodes claim to be primary
+_CLAIM_INTERVAL_NS = 150 * MS  # polling interval of the monitor that records which nodes claim to be primary
 
 
 class ServerViewBuilder:

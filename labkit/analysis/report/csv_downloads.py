@@ -50,7 +50,7 @@ def run_downloads(run: Run, summary: Summary) -> list[Download]:
 
 def comparison_downloads(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
     """Return CSV files of the results of baseline and candidate, and of their differences."""
-    sides = _frame_download("headline", "the results of each side", compare.pooled(a, b))
+    sides = _frame_download("headline", "the results of baseline and candidate", compare.pooled(a, b))
     return sides + _frame_download("differences", "the differences with their confidence intervals", compare.runs(a, b))
 
 

@@ -45,7 +45,7 @@ def print_to_pdf(page: Path) -> Path:
                 check=False,
             )
         except subprocess.TimeoutExpired as error:
-            raise LabkitError(f"{program} has not printed {page} within {_DEADLINE_S} s") from error
+            raise LabkitError(f"{program} did not print {page} within {_DEADLINE_S} s") from error
     if not target.exists():
         raise LabkitError(f"{program} did not print {page}: {done.stderr.strip()[-400:]}")
     return target

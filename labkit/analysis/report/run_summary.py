@@ -114,7 +114,7 @@ def damaged_run_summary(run: Run, reason: str) -> Summary:
         answer=None,
         headline=[],
         differences=[],
-        verdicts=[f"What the run shows is unknown: {reason}."],
+        verdicts=[f"The run's result is unknown: {reason}."],
     )
 
 

@@ -285,7 +285,7 @@ def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """Check Little's law (users = throughput × mean latency) by workload and arm, optionally only for `arms`."""
     found = _filter_arms(frames.littles_law(run), arms)
     if found.empty:
-        return OmittedTable(placeholder_table("users", "the workload was open: there are no users to account for"))
+        return OmittedTable(placeholder_table("users", "open-loop workload: there is no fixed number of users"))
     columns = {
         "users": found["vus"].map(number),
         "answers/s": found["answers_per_s"].map(number),
@@ -349,7 +349,7 @@ def conditions_of(a: Side, b: Side) -> pd.DataFrame:
 def _describe_checksums(run: Run) -> str:
     """Describe which of a run's files have checksums. Older runs have them only for their tables, or not at all."""
     if completeness.lacks_digests(run):
-        return "none: it was recorded before there were any"
+        return "none: the run was recorded before labkit stored checksums"
     files, more = count(len(run.record.digests or {}), "file"), ("events.jsonl", "run.json")
     lacking = [
         name for name, checksum in zip(more, (run.record.events, run.record.seal), strict=True) if checksum is None

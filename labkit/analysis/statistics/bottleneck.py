@@ -62,9 +62,9 @@ _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
 }
 """Intervention -> the limit that it reveals if it raises throughput, and its description."""
 LIMIT_DESCRIPTIONS = {
-    "offered": "the load that was offered",
+    "offered": "the offered load",
     "pool": "the number of connections",
-    "users": "contention between its users",
+    "users": "contention between users",
     "client": "the load generator",
     "servers": "the servers' CPU limit",
     "host": "the CPU of the machine",
@@ -272,7 +272,7 @@ def _find_limit(
     if not tried:
         return UNKNOWN, _explain_not_tried(run, "nothing but connections" if changes else "nothing")
     if not changes:
-        return UNKNOWN, "nothing could be changed, or there is nothing to compare the change with"
+        return UNKNOWN, "no intervention was possible, or there is no baseline to compare it with"
     if without_interval := [change for change in changes if np.isnan(change.low)]:
         few = [change for change in without_interval if change.n < intervals.MIN_ROUNDS]
         no_variance = "a short round had no successful response, or all gave the same result"
@@ -281,9 +281,9 @@ def _find_limit(
     gain = f"{100 * MIN_RELEVANT_GAIN:.0f} %"
     is_inconclusive = any(classify_gain(change.low, change.high) == "nothing" for change in changes)
     details = (
-        f"nothing that was tried raised throughput significantly, but a gain of {gain} cannot be ruled out"
+        f"no intervention raised throughput significantly, but a gain of {gain} cannot be ruled out"
         if is_inconclusive
-        else f"nothing that was tried gains {gain}"
+        else f"no intervention gains {gain}"
     )
     details += f": {', '.join(map(str, changes))}; 95 % intervals"
     if short := [change for change in changes if change.kind == "short"]:
@@ -303,12 +303,12 @@ def classify_gain(low: float, high: float) -> Literal["gain", "no gain", "nothin
 
 def _explain_not_tried(run: Run, what: str) -> str:
     if "interventions_s" not in run.parameters:
-        return f"{what} was changed to find out"
+        return f"{what} was changed to find the bottleneck"
     if not run.parameter("interventions_s", float):
-        return f"{what} was changed to find out, as `interventions_s` was 0"
+        return f"{what} was changed to find the bottleneck, as `interventions_s` was 0"
     if run.state != "complete" and not intervention_blocks(run):
-        return "the run did not reach the short rounds that would have shown it"
-    return f"{what} was changed here to find out; raise `interventions_s`"
+        return "the run did not reach the short rounds that identify the bottleneck"
+    return f"{what} was changed here to find the bottleneck; raise `interventions_s`"
 
 
 def _describe_cpu_usage(usage: HostCpu) -> str:

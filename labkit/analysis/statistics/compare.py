@@ -431,7 +431,7 @@ def comparable(a: Side, b: Side) -> None:
     """
     all_runs = [*a, *b]
     if not a or not b:
-        raise BadInput("a comparison needs a run on each side: name at least one for A and one for B")
+        raise BadInput("a comparison needs a baseline and a candidate: specify at least one run for A and one for B")
     problems = [problem for one, other in itertools.combinations(all_runs, 2) if (problem := one_run(one, other))]
     if problems and len(all_runs) > 2:  # comparing a single run with itself is harmless
         raise BadInput(problems, subject="comparison")

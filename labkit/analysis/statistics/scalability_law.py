@@ -126,8 +126,8 @@ def extrapolate_nodes(
     base = u - slope * (few - 1)  # 1/λ
     per_throughput = base + slope * (at - 1)
     if lowest > many / few or (per_throughput <= 0).any():  # σ < 0
-        return f"{many} nodes gave more than {many}/{few} of what {few} gave, which the law cannot explain"
+        return f"{many} nodes gave more than {many}/{few} of the throughput of {few}, which the USL cannot explain"
     if highest < 1:  # σ > 1
-        return f"{many} nodes gave less than {few}, which contention alone cannot do"
+        return f"{many} nodes gave less than {few}, which contention alone cannot explain"
     middle, low, high = intervals.geometric_mean(at / per_throughput)
     return NodeExtrapolation(at[:, 0], middle, low, high, float(slope.mean() / base.mean()), (few, many))

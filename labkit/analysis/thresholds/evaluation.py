@@ -146,7 +146,7 @@ def _measure_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[
             estimate = measurements.estimate_run_change(threshold, baselines[baseline_of[subject]], blocks)
             yield title, _widen_if_unproven(threshold, estimate, [*baselines[baseline_of[subject]], *blocks]), ""
         elif against:
-            yield title, Estimate(math.nan, -1.0, math.inf, "the baseline did not measure it"), ""
+            yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such measurement"), ""
         elif subject in baseline_of:
             estimate = measurements.estimate_arm_change(
                 threshold, candidates[baseline_of[subject]][0], blocks[0], runs[0]
@@ -208,7 +208,7 @@ def _build_result(
         # Other programs can only slow a run down, so they matter only if they disturbed the slower side.
         is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
         if any(map(frames.disturbed_blocks, runs if is_worse else against)):
-            verdict, why = "cannot tell", "other programs slowed one side down, and may be the cause"
+            verdict, why = "cannot tell", "other programs slowed baseline or candidate, and may be the cause"
     return ThresholdResult(threshold, title, verdict, estimate.value, estimate.low, estimate.high, why or remark)
 
 
@@ -232,12 +232,12 @@ def _rare_event_notes(rows: Sequence[ThresholdResult], runs: Side) -> list[str]:
     held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
     if subjects.has_trials(runs[0].experiment):
         tried = min(sum(map(len, item)) for item in _collect_by_subject(measurements.trials_by_subject, runs).values())
-        template = "What held in {n} may still break in up to {share} of failovers."
+        template = "A threshold that held in {n} may still be violated in up to {share} of failovers."
         n, is_relevant = count(tried, "trial"), any(item.is_exact for item in held)
     else:
         loads = _collect_by_subject(measurements.blocks_by_subject, runs).values()
         tried = min(sum(len(measurements.blocks_by_round(blocks)) for blocks in item) for item in loads)
-        template = "{n} can miss stalls or bursts of errors that strike up to {share} of rounds."
+        template = "{n} can miss stalls or bursts of errors that affect up to {share} of rounds."
         n, is_relevant = (
             count(tried, "round"),
             any(item.metric in ("errors", "max") or item.percent >= 90 for item in held),
@@ -250,15 +250,15 @@ def _rare_event_notes(rows: Sequence[ThresholdResult], runs: Side) -> list[str]:
 def _warnings(thresholds: Sequence[Threshold], runs: Side, against: Side) -> list[str]:
     notes = []
     if against and (mixed := compare.mixed(against, runs)):
-        notes.append(f"Runs of one side differ in {', '.join(mixed)}: they do not repeat one measurement.")
+        notes.append(f"Runs within A or B differ in {', '.join(mixed)}: they are not repetitions.")
     candidates, baselines = _subjects_of(runs), _subjects_of(against)
     if left_out := [
         item.title(baselines) for item in baselines if item not in _match_subjects(candidates, baselines).values()
     ]:
-        notes.append(f"Not judged, as only the baseline measured it: {'; '.join(left_out)}.")
+        notes.append(f"Not evaluated, because only the baseline has measurements: {'; '.join(left_out)}.")
     if against and min(len(runs), len(against)) < MIN_ROUNDS and any(item.of == "change" for item in thresholds):
         assumed = f"{100 * estimates.MIN_RUN_NOISE:g} % at least"
-        notes.append(f"With fewer than {MIN_ROUNDS} runs per side, the noise between runs is assumed: {assumed}.")
+        notes.append(f"With fewer than {MIN_ROUNDS} runs each, the noise between runs is assumed: {assumed}.")
     if any(map(frames.disturbed_blocks, runs)) and any(item.metric != "errors" for item in thresholds):
-        notes.append("Other programs took CPU meanwhile: times and rates may be better without them.")
+        notes.append("Other programs used CPU during the run: times and rates may be better without them.")
     return notes

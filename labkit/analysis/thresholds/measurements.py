@@ -104,14 +104,14 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         estimate = estimates.proportion(failed, [sum(block.requests for block in unit) for unit in units])
         if not estimate.value and threshold.limit < 1:
             return estimate._replace(
-                why=f"it takes {intervals.trials_needed(threshold.limit):,} requests without an error"
+                why=f"this limit needs {intervals.trials_needed(threshold.limit):,} requests without an error"
             )
         return estimate
     if threshold.metric == "requests/s":
         responses = [sum(block.answers for block in unit) for unit in units]
         return estimates.rate(responses, [sum(block.measured_s for block in unit) for unit in units])
     if math.isnan(value := pooled_value(threshold, all_blocks)):
-        why = "it was not recorded" if any(block.right for block in all_blocks) else "no request succeeded"
+        why = "the metric was not recorded" if any(block.right for block in all_blocks) else "no request succeeded"
         return Estimate(value, 0.0, math.inf, why)
     if threshold.is_exact:
         return estimates.exact(value)
@@ -187,7 +187,7 @@ def estimate_trial_metric(threshold: Threshold, audited: Sequence[AuditedBlock])
     )
     known = [value for value in values if not math.isnan(value)]
     unknown = len(values) - len(known)
-    why = f"it is unknown in {unknown} of {count(len(values), 'trial')}" if unknown else ""
+    why = f"the value is unknown in {unknown} of {count(len(values), 'trial')}" if unknown else ""
     if threshold.metric == "losing":
         losing = sum(value > 0 for value in known)
         if threshold.is_exact:
@@ -197,7 +197,7 @@ def estimate_trial_metric(threshold: Threshold, audited: Sequence[AuditedBlock])
             intervals.proportion_interval(losing + unknown, len(values))[1],
         )
         if not why and not losing and 0 < threshold.limit < high:
-            why = f"it takes {intervals.trials_needed(threshold.limit):,} trials without a loss"
+            why = f"this limit needs {intervals.trials_needed(threshold.limit):,} trials without a loss"
         return Estimate(losing / len(values), low, high, why)
     worst = max(known, default=math.nan)
     if threshold.is_exact or worst == math.inf:

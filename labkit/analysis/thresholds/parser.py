@@ -91,10 +91,10 @@ def _parse_threshold(given: object) -> Threshold:
         if unit != "%":
             raise BadInput("a limit with a sign is a change, in percent: +20 % or -5 %")
         if metric in ("max", "errors", "lost", "losing", "outage"):
-            other = "use mean outage" if metric == "outage" else "give a limit without a sign"
-            raise BadInput(f"a change of {metric_name} has no confidence interval, so it cannot be judged; {other}")
+            other = "use mean outage" if metric == "outage" else "specify a limit without a sign"
+            raise BadInput(f"a change of {metric_name} has no confidence interval, so it cannot be evaluated; {other}")
         if sign == "-" and number >= 100:
-            raise BadInput("nothing falls by 100 % or more")
+            raise BadInput("a metric cannot fall by 100 % or more")
         threshold = Threshold(
             text, subject_names, metric, percent, comparison, float(sign + "1") * number / 100, "change"
         )
@@ -109,7 +109,7 @@ def _parse_metric(name: str) -> tuple[Metric, float]:
         return _METRICS[name], 0.0
     if match := _PERCENTILE.fullmatch("p50" if name in ("med", "median") else name):
         if not 0 < (percent := float(match[1] or match[2])) < 100:
-            raise BadInput("a percentile lies between p0 and p100: p99.9 is one, and max is the slowest request")
+            raise BadInput("a percentile lies between p0 and p100, such as p99.9; use max for the slowest request")
         return "percentile", percent
     suggestions = difflib.get_close_matches(name, _METRICS, n=1, cutoff=0.75)
     raise BadInput(
@@ -139,7 +139,7 @@ def _parse_limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tu
         return number / 100, "share" if number else "value"  # 0 % is treated as an exact count of 0
     if metric in ("errors", "lost", "losing"):
         if unit not in ("", {"errors": "requests", "lost": "rows", "losing": "trials"}[metric]) or number % 1:
-            raise BadInput("give a whole number" + (", or a share in %" * (metric != "lost")))
+            raise BadInput("specify a whole number" + (", or a share in %" * (metric != "lost")))
         return number, "value"
     if metric == "requests/s":
         if unit not in ("", "/s", "k"):
@@ -149,7 +149,7 @@ def _parse_limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tu
     if not unit and (in_ms or metric not in TRIAL_METRICS):
         return number, "value"
     if unit not in _MS_PER_UNIT:
-        raise BadInput("give the time in us, ms, s or min")
+        raise BadInput("specify the time in us, ms, s or min")
     return number * _MS_PER_UNIT[unit], "value"
 
 
@@ -157,10 +157,10 @@ def _check_comparison(threshold: Threshold) -> Threshold:
     """Reject comparisons that make no sense for the metric, and normalize `==` to `=`."""
     if threshold.comparison.startswith("="):
         if not threshold.is_exact or threshold.metric in ("max", "outage"):
-            raise BadInput("only counts can be equal; use < or >")
+            raise BadInput("= applies only to counts; use < or >")
         return Threshold(**vars(threshold) | {"comparison": "="})
     if threshold.comparison == "<" and threshold.of != "change" and not threshold.limit:
-        raise BadInput("nothing is below 0" + "; for none at all write = 0" * threshold.is_exact)
+        raise BadInput("no metric can be below 0" + "; to require none, write = 0" * threshold.is_exact)
     if threshold.comparison.startswith(">") and threshold.metric in ("lost", "outage") and threshold.of == "value":
         raise BadInput(f"{threshold.metric} refers to the worst trial, so it needs an upper limit")
     return threshold

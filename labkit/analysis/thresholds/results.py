@@ -42,7 +42,7 @@ class ThresholdResult:
         if math.isnan(self.value):
             return UNKNOWN
         if self.value == math.inf:
-            return "it did not end"
+            return "never ended"
         value, unit = self._format(self.value, round)
         if self.threshold.is_exact or self.high == math.inf or (self.low, self.high) == (0, 1):
             return value + unit

@@ -12,8 +12,8 @@ from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_p
 from labkit.results.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
 
 _MAX_NAMES_SHOWN = 12
-_NO_BASELINE_MESSAGE = "it has no baseline in this run; for a change between runs use `labkit compare`"
-ONE_SIDE_ONLY_MESSAGE = "only one side has measured that, so there is no change to judge"
+_NO_BASELINE_MESSAGE = "this run has no baseline for it; for a change between runs use `labkit compare`"
+ONE_SIDE_ONLY_MESSAGE = "measured in only the baseline or the candidate, so there is no change to evaluate"
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ def find_inapplicable(
 def _explain_mismatch(threshold: Threshold, experiment: str, subjects: Sequence[Subject] | None) -> str:
     if not has_trials(experiment) and not has_loads(experiment):
         supported = ", ".join(name for name in BLOCKS if has_trials(name) or has_loads(name))
-        return f"{experiment} takes no thresholds; these do: {supported}"
+        return f"{experiment} takes no thresholds; these experiments do: {supported}"
     if (threshold.metric in TRIAL_METRICS) != has_trials(experiment):
         metrics = (
             ", ".join(TRIAL_METRICS) if has_trials(experiment) else "requests/s, mean, percentiles, max and errors"

@@ -35,7 +35,7 @@ PER_NODE_SETTINGS = (
 
 CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
 """Local traffic needs no encryption, and negotiating it costs two round trips per connection."""
-DISK_FULL_REMEDIES = (advice("free some"), set_variable("LABKIT_DATA", "a folder on a larger disk"))
+DISK_FULL_REMEDIES = (advice("free some disk space"), set_variable("LABKIT_DATA", "a folder on a larger disk"))
 
 
 def check_spec(spec: ClusterSpec) -> None:
@@ -81,7 +81,7 @@ def check_replicas(spec: ClusterSpec, nodes: int, shrink: Remedy) -> None:
     if nodes > len(spec.node_names):
         raise TooManyReplicas(
             f"cluster {spec.name} has {count(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
-            remedy=[advice(f"ask for {nodes - 1}"), advice("take another name"), shrink],
+            remedy=[advice(f"ask for {nodes - 1}"), advice("choose another name"), shrink],
         )
 
 
@@ -89,7 +89,7 @@ def port_mismatch_error(spec: ClusterSpec, ports: Iterable[int], recreate: Remed
     """Return (not raise) the error for an existing cluster whose ports do not match the requested base port."""
     actual = f"cluster {spec.name} listens on {', '.join(map(str, ports))}"
     reason = f"{actual}, but the request is for base port {spec.base_port}{effect}"
-    return ClusterError(reason, remedy=[advice("leave it out"), recreate])
+    return ClusterError(reason, remedy=[advice("omit the base port"), recreate])
 
 
 def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:

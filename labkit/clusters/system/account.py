@@ -135,7 +135,7 @@ def choose_server_account() -> Account:
         f"labkit runs as root, PostgreSQL must not, and there is no user {requested or 'postgres or nobody'}",
         remedy=[
             Remedy("add_account", "lets it run servers", user="postgres"),
-            set_variable("LABKIT_PG_USER", "one that exists"),
+            set_variable("LABKIT_PG_USER", "an existing user"),
         ],
     )
 
@@ -171,7 +171,7 @@ def accessible_binaries(binaries: Binaries, account: Account) -> Binaries:
             f"user {account.name} cannot reach {binaries.folder}",
             remedy=[
                 advice("install PostgreSQL where every user can run it"),
-                set_variable("LABKIT_PG_BIN", "such a place"),
+                set_variable("LABKIT_PG_BIN", "a folder that every user can access"),
                 set_variable("LABKIT_PG_USER", "another user"),
             ],
         )
@@ -208,8 +208,8 @@ def fallback_folder() -> Path:
     status = folder.lstat()
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o022:
         raise ClusterError(
-            f"{folder} should be a folder that only {_user_name(os.geteuid())} can write to, and is not",
-            remedy=advice("move it away and try again"),
+            f"{folder} should be a folder that only {_user_name(os.geteuid())} can write to",
+            remedy=advice("rename it and try again"),
         )
     return folder
 

@@ -75,7 +75,7 @@ class Agent:
         try:
             record = json.loads(self.record_file.read_text(encoding="utf-8"))
         except FileNotFoundError:
-            raise ClusterError("it was never started", node=self.name) from None
+            raise ClusterError("the agent was never started", node=self.name) from None
         self.start(record["command"], Account(**record["account"]), record["environment"])
 
     def process(self) -> psutil.Process | None:
@@ -158,7 +158,7 @@ def kill_all(folder: Path) -> None:
     # Repeat: a process may have forked between being listed and being killed.
     while agents and (orphans := _find_orphans(agents)):
         processes.signal_all(orphans, signal.SIGKILL)
-        processes.wait_for_exit(orphans, deadline - time.monotonic(), f"what agents have started in {folder}")
+        processes.wait_for_exit(orphans, deadline - time.monotonic(), f"the agents' processes in {folder}")
 
 
 def _find_orphans(agents: Sequence[Agent]) -> list[psutil.Process]:

@@ -29,7 +29,7 @@ SERVER_PROGRAMS = ("postgres", "initdb", "pg_ctl")
 """The only programs in some builds. They suffice in LABKIT_PG_BIN from version 15 on, which has pg_backup_start()."""
 _MIN_MAJOR_WITHOUT_TOOLS = 15
 _WAL_UNREADABLE = (
-    "a dead primary's WAL cannot be read, so failing over to an asynchronous replica takes --accept-data-loss"
+    "a dead primary's WAL cannot be read, so failing over to an asynchronous replica requires --accept-data-loss"
 )
 OPTIONAL_PROGRAMS = {
     "pg_basebackup": "replicas are copies of the primary's files",
@@ -95,7 +95,7 @@ def find(extension: str = "") -> Binaries:
         if problem is None:
             return Binaries(folder, version(folder), source)
         rejected.append(f"{folder} ({source}): {problem}")
-    tried = f" (looked at {'; '.join(rejected)})" if rejected else ""
+    tried = f" (tried {'; '.join(rejected)})" if rejected else ""
     with_extension = f" with the extension {extension}" if extension else ""
     raise ProviderUnavailable(
         f"no usable PostgreSQL {SUPPORTED_MAJORS[0]} to {SUPPORTED_MAJORS[-1]}{with_extension} on this machine{tried}",

@@ -33,7 +33,7 @@ def check_port_free(node: str, port: int) -> None:
                 f"port {port} is taken{_describe_listener(port)} ({error.strerror})",
                 node=node,
                 remedy=[
-                    advice("end that process, or wait for its end, and try again: no row is lost"),
+                    advice("stop that process, or wait for it to exit, and try again: no data is lost"),
                     Remedy("recreate", "on other ports", name="NAME", base_port=0),
                 ],
             ) from error
@@ -82,7 +82,7 @@ def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Seq
         free = (port for port in candidates if port not in chosen and _is_free(port, reuse=reuse))
         chosen += itertools.islice(free, count - len(chosen))
     if len(chosen) < count:
-        remedy = advice("choose a base port outside of them")
+        remedy = advice("choose a base port outside that range")
         raise ClusterError(f"no {count} free ports between {allowed[0]} and {allowed[-1]}", remedy=remedy)
     return chosen
 

@@ -221,7 +221,7 @@ def wait_for_exit(processes: Sequence[psutil.Process], deadline_s: float, what: 
         while not _has_exited(awaited):
             if (waited_s := time.monotonic() - began) > deadline_s:
                 left = [process.pid for process in processes if not _has_exited(process)]
-                raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for {what} to end; still there: {left}")
+                raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for {what} to exit; still running: {left}")
             # Poll fast at first: this wait is part of a measured outage.
             time.sleep(0.001 if waited_s < 0.05 else 0.005)
 

@@ -53,6 +53,6 @@ def check_version(
     match = re.search(r"(\d+)\.(\d+)[^\s/]*", output.replace(str(program), ""))
     if match is None or (int(match[1]), int(match[2])) < minimum:
         wanted = ".".join(map(str, minimum))
-        reported = output.strip().partition("\n")[0] or f"{program} says no version;"
+        reported = output.strip().partition("\n")[0] or f"{program} reports no version;"
         raise ProviderUnavailable(f"{reported} is too old, {wanted} or later is needed", remedy=install)
     return match[0]

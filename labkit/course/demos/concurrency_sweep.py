@@ -15,7 +15,7 @@ class FillThePool(PoolDemo):
     """A closed-loop load on a small pool: each user sends the next request as soon as the response arrives."""
 
     title = "Fill the pool"
-    invitation = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. You send in the users."
+    invitation = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. You choose the number of users."
     first_load = 2
 
     def arrivals(self) -> ClosedLoop:
@@ -32,13 +32,13 @@ class FillThePool(PoolDemo):
         setup = f"{self.format_load(users)} on {connections} connections"
         if step is None:
             return DemoView(f"{setup}: counting responses …", "", self.chart(), buttons)
-        status = f"{setup}: {step.per_s:,.0f} responses a second, each after {formatting.duration(step.latency_ms)}."
+        status = f"{setup}: {step.per_s:,.0f} responses a second, latency {formatting.duration(step.latency_ms)}."
         return DemoView(status, _hint(step), self.chart(), buttons)
 
 
 def _hint(step: PoolStep) -> str:
     if step.load < step.connections:
-        return "There is a connection for everybody. Double the users: does the throughput double too?"
+        return "Every user has a connection. Double the users: does the throughput double too?"
     if step.load == step.connections:
         return "The pool is full: each user has a connection. What will twice as many users get?"
     share = formatting.percent(step.wait_ms / step.latency_ms)

@@ -45,4 +45,4 @@ def _hint(step: PoolStep) -> str:
     busy = f"The connections are busy {formatting.percent(utilization)} of the time."
     if utilization > _HIGH_UTILIZATION:
         return f"{busy} Requests arrive in bursts, so they queue before the pool is saturated. One step more?"
-    return f"{busy} Raise the rate: when does the red part appear?"
+    return f"{busy} Raise the rate: when do requests start to queue (red)?"

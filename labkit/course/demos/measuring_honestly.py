@@ -24,7 +24,7 @@ class FreezeTheServer(Demo):
     """Two load tests at about the same rate. Only the open-loop test keeps sending while the server is frozen."""
 
     title = "Freeze the server yourself"
-    invitation = "Two load tests watch one server. Freeze it, and see which test reports it."
+    invitation = "Two load tests run against one server. Freeze the server, and see which test reports the stall."
     starting = "creating a server (3 s)"
 
     @contextlib.contextmanager
@@ -83,7 +83,7 @@ class FreezeTheServer(Demo):
         if not any(slow.values()):
             return DemoView("Both tests agree: the server is fast.", "Now freeze it.", chart, buttons)
         status = (
-            f"One test saw {slow[_CLOSED_LOOP]:,} slow requests, the other {slow[_OPEN_LOOP]:,}. It is the same server."
+            f"One test saw {slow[_CLOSED_LOOP]:,} slow requests, the other {slow[_OPEN_LOOP]:,}. Both test one server."
         )
         hint = f"A user who waits sends nothing, so a freeze of any length costs {_USERS} users {_USERS} slow requests."
         return DemoView(status, hint, chart, buttons)

@@ -64,9 +64,9 @@ class CrashScene(Demo):
         if not self._has_file:
             return f"The file is gone, and {name} is still a replica.", "All looks well. Now promote it.", [promote]
         if self._promotion is not None:
-            return f"{name} is a replica again.", "Promote it once more.", [promote]
+            return f"{name} is a replica again.", "Promote the replica again.", [promote]
         delete = Button("rm standby.signal", self._delete)
-        return f"{name} is a replica.", "Delete the file. Will the server notice?", [delete]
+        return f"{name} is a replica.", "Delete standby.signal. Will the server notice?", [delete]
 
     def _delete(self) -> None:
         damage_standby_signal(self._replica, "deleted")

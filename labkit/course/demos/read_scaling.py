@@ -69,7 +69,7 @@ class ExplainOnBoth(Demo):
         self._explain()
 
     def current_view(self) -> DemoView:
-        progress = "running it up to 60 times on each server, interleaved (3 s)"
+        progress = "running the query up to 60 times on each server, interleaved (3 s)"
         buttons = [
             Button("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain, progress),
             Button("Drop the index" if self._has_index else "Add an index on region", self._toggle_index, progress),
@@ -80,7 +80,7 @@ class ExplainOnBoth(Demo):
 
     def _hint(self, explanation: Explanation) -> str:
         if explanation.cause == "visibility check":
-            test = "" if self._has_index else " If that is the reason, a plan that reads only an index shows no gap."
+            test = "" if self._has_index else " If so, an index-only scan should show no difference."
             return f"Compare the plans, and the lines with Buffers. {explanation.because}{test}"
         if explanation.cause == "no difference" and scan_types(explanation.measured.replica) == "Index Only Scan":
             return (

@@ -30,8 +30,8 @@ _State = Literal["up", "killed", "frozen", "back"]
 _HINTS: dict[_State, str] = {
     "up": "Each route sends 50 reads a second. On which will reads fail when pg3 dies?",
     "killed": "Round-robin does not check whether a replica is up. Start pg3 again: which routes will use it?",
-    "frozen": "A frozen server refuses nothing, it just never responds. Reads that go there fail after a second.",
-    "back": "libpq chooses only when it opens a connection: those that moved to pg2 stay there.",
+    "frozen": "A frozen server accepts connections but never responds. Reads sent to it time out after a second.",
+    "back": "libpq chooses a host only when it connects, so connections that moved to pg2 stay there.",
 }
 
 

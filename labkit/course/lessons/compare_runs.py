@@ -110,7 +110,7 @@ def _first_pair_difference(a: Side, b: Side) -> RunAnswer:
 def _significance(a: Side, b: Side) -> RunAnswer:
     comparison = run_comparison.build_answer(a, b)
     if comparison.short == "cannot tell":
-        return RunAnswer(_NO, f"{comparison.heading} That is no proof that they are the same.")
+        return RunAnswer(_NO, f"{comparison.heading} That is no proof that A and B are the same.")
     if all(row.shows == "nothing" for row in comparison.rows):
         return RunAnswer(
             _NO,

@@ -39,7 +39,7 @@ def _plateau(run: Run) -> RunAnswer:
         return RunAnswer(None, f"Throughput was still rising at {count(most, 'user')}, the most that were tried.")
     got = [f"{formatting.number(float(rates.loc[users]))} requests a second" for users in (enough, most)]
     return RunAnswer(
-        enough, f"Of the numbers tried, {enough:,} was the first to do so, with {got[0]}. {most:,} got {got[1]}."
+        enough, f"The plateau began at {count(enough, 'user')}, with {got[0]}. {most:,} users got {got[1]}."
     )
 
 
@@ -47,10 +47,10 @@ def _latency_growth(run: Run) -> RunAnswer:
     levels = _first_arm(run)
     fewer, most = map(int, levels.index[-2:])
     if _users_at_plateau(levels) > fewer:
-        return RunAnswer(None, "Too few numbers of users were measured beyond that point.")
+        return RunAnswer(None, "Too few concurrency levels were measured on the plateau.")
     before, after = map(float, levels["mean_ms"].iloc[-2:])
     text = (
-        f"From {fewer:,} to {most:,} users the mean went from {formatting.duration(before)} "
+        f"From {fewer:,} to {most:,} users the mean latency went from {formatting.duration(before)} "
         f"to {formatting.duration(after)}."
     )
     law = "Little's law: users = throughput × latency. If throughput stays flat, latency grows with the users."
@@ -61,9 +61,9 @@ def _throughput_at_most_users(run: Run) -> RunAnswer:
     rates = _first_arm(run)["requests_per_s"]
     most, connections = int(rates.index.max()), run.parameter("connections", int)
     best = int(rates.index[int(rates.argmax())])
-    text = f"The best was {formatting.number(float(rates.max()))} a second, with {count(best, 'user')}."
+    text = f"Peak throughput was {formatting.number(float(rates.max()))} a second, with {count(best, 'user')}."
     if most > connections:
-        text += f" Of {most:,} users, no more than {connections} are in the database at once: the pool shields it."
+        text += f" Of {most:,} users, no more than {connections} are in the database at once: the others queue."
     return RunAnswer(100 * float(rates.iloc[-1] / rates.max()), text)
 
 
@@ -94,7 +94,7 @@ LESSON = Lesson(
     questions=(
         Question("How many users does it take to get 90 % of the best throughput?", _plateau, unit="users"),
         Question(
-            "Beyond that, double the users. How many times as long does a request take?", _latency_growth, unit="×"
+            "Beyond that point, double the users. By what factor does latency rise?", _latency_growth, unit="×"
         ),
         Question("With the most users, how much of the best throughput is left?", _throughput_at_most_users, unit="%"),
     ),

@@ -31,9 +31,9 @@ def _commits_that_lose_rows(run: Run) -> RunAnswer:
     if kinds[True]["losing"].any():
         return RunAnswer(_ALSO_SYNC, text)
     if not all(group["judged"].any() for group in kinds.values()):
-        return RunAnswer(None, f"{text} It takes trials of commits that wait, and of commits that do not.")
+        return RunAnswer(None, f"{text} The comparison needs trials of synchronous and asynchronous commits.")
     if not results["losing"].any():
-        return RunAnswer(None, f"{text} Commits that do not wait have no such guarantee: try `kill-all-behind`.")
+        return RunAnswer(None, f"{text} Asynchronous commits have no such guarantee: try `kill-all-behind`.")
     return RunAnswer(_ONLY_ASYNC, text)
 
 
@@ -41,7 +41,7 @@ def _sync_commit_cost(run: Run) -> RunAnswer:
     undisturbed = findings.undisturbed_trials(run).dropna(subset="commit_p50_ms")
     waits = is_synchronous(undisturbed)
     if waits.all() or not waits.any():
-        return RunAnswer(None, "It takes undisturbed trials of commits that wait, and of commits that do not.")
+        return RunAnswer(None, "The comparison needs undisturbed trials of synchronous and asynchronous commits.")
     with_ms, without_ms = (
         float(group["commit_p50_ms"].median()) for group in (undisturbed[waits], undisturbed[~waits])
     )
@@ -56,13 +56,13 @@ def _loss_upper_bound(run: Run) -> RunAnswer:
     results = findings.cells(run)
     clean = results[(results["judged"] > 0) & (results["losing"] == 0)]
     if clean.empty:
-        return RunAnswer(None, "No setting came through without a loss.")
+        return RunAnswer(None, "Every setting lost rows.")
     fewest = int(clean["judged"].min())
     enough = next(trials for trials in itertools.count(1) if proportion_upper_bound(0, trials) < 0.01)
     return RunAnswer(
         100 * proportion_upper_bound(0, fewest),
-        f"That is all that {count(fewest, 'clean trial')} of one setting and fault can show, with 95 % confidence. To "
-        f"get below 1 % takes {enough:,}. So rely on a setting because of how it works, and test it on a bad day.",
+        f"This is the 95 % upper confidence bound from {count(fewest, 'clean trial')} of one setting and fault. To "
+        f"get below 1 % takes {enough:,}. So rely on a setting because of how it works, and test it under faults.",
     )
 
 
@@ -70,7 +70,7 @@ LESSON = Lesson(
     experiment="durability-matrix",
     shown={
         "modes": "which replicas a commit waits for: async, FIRST 1, ANY 1, ANY 2",
-        "levels": "on: it waits for a replica's disk; local: for the primary's only",
+        "levels": "on: commits wait for a replica's flush; local: only for the primary's",
         "faults": "how the primary dies; explained below",
         "kills": "trials of each combination, a few seconds each",
     },
@@ -79,7 +79,7 @@ LESSON = Lesson(
             "Which commits lose acknowledged rows?", _commits_that_lose_rows, choices=(_NONE, _ONLY_ASYNC, _ALSO_SYNC)
         ),
         Question(
-            "How many times as long does a commit take that waits for a replica?",
+            "By what factor does commit latency rise when the commit waits for a replica?",
             _sync_commit_cost,
             unit="times",
             same=1,

@@ -18,13 +18,13 @@ def measure_outage(run: Run) -> RunAnswer:
         took_ms = float(findings.steps(run)["took_ms"].sum())
         return RunAnswer(
             took_ms,
-            "That is the steps alone, without noticing the fault and the writers' return. With you at the keyboard, "
+            "This covers only the failover steps, not failure detection or reconnection. With you at the keyboard, "
             f"nobody could write for {formatting.duration(rto_ms)}.",
         )
     return RunAnswer(
         rto_ms,
-        "That is from the old primary's last row to the new one's first. In real life it takes longer: whoever "
-        "watches the primary must first be sure that it is dead (lesson 14).",
+        "The outage lasts from the old primary's last row to the new one's first. In production it is longer: "
+        "the HA manager must first be sure that the primary is dead (lesson 14).",
     )
 
 
@@ -32,22 +32,22 @@ def count_lost_rows(run: Run) -> RunAnswer:
     """Return the number of acknowledged rows that the new primary lacks."""
     trial, audit = findings.facts(run), findings.audits(run)["promoted"]
     if audit.verdict == "unknown":
-        return RunAnswer(None, f"It is unknown, because {audit.reason}.")
+        return RunAnswer(None, f"The number of lost rows is unknown, because {audit.reason}.")
     waited, lost_rows = trial.replication.guaranteed_replicas, len(audit.lost)
     text = (
         f"{count(audit.acknowledged or 0, 'acknowledged row was', 'acknowledged rows were')} looked up on {trial.new}. "
     )
     if lost_rows and (better := findings.skipped_better_replica(trial)):
-        text += f"You chose it although {better} had received more, and {lost_rows:,} had never reached it."
+        text += f"{better} had received more WAL, and {count(lost_rows, 'row')} never reached the replica you chose."
     elif lost_rows:
         text += "Commits were to wait for a replica, yet " if waited else "No commit waited for a replica, and "
         text += f"{lost_rows:,} never reached {trial.new}."
     elif waited:
-        text += "Each was on a replica before it was acknowledged."
+        text += "Each row was on a replica before it was acknowledged."
     elif run.parameters.get("fault") == "switchover":
         text += "No commit waited, but a primary that is shut down cleanly first sends all its WAL."
     else:
-        text += "That was luck: no commit waited."
+        text += "That was luck: no commit waited for a replica."
     if indeterminate := len(audit.recovered) + len(audit.gone):
         survived = f"{len(audit.recovered):,}" if len(audit.recovered) else "none"
         text += f" For {count(indeterminate, 'row')} the writer got no response, and {survived} of them survived."
@@ -62,7 +62,7 @@ def _lost_on_best_replica(run: Run) -> RunAnswer:
         return count_lost_rows(run)
     if other is None or other.verdict == "unknown":
         return RunAnswer(None, f"You chose {trial.new}, and {better} could not be read.")
-    text = f"That would have been {better}, but you chose {trial.new}."
+    text = f"The better replica was {better}, but you chose {trial.new}."
     return RunAnswer(
         len(other.lost), f"{text} The rows that {trial.old} had acknowledged were looked up on {better} too."
     )
@@ -78,15 +78,15 @@ def _lost_on_other_replica(run: Run) -> RunAnswer:
     more = len(other.lost) - len(findings.audits(run)["promoted"].lost)
     if more > 0:
         return RunAnswer(
-            len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So ask every replica first."
+            len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So compare WAL positions first."
         )
-    return RunAnswer(len(other.lost), f"This time it was as good as {trial.new}. You know that only after asking both.")
+    return RunAnswer(len(other.lost), f"This time the other replica was as good as {trial.new}. Always check both.")
 
 
 LESSON = Lesson(
     experiment="failover",
     shown={
-        "by_hand": "you take the steps; False: a program takes them all at once",
+        "by_hand": "True: you run each failover step; False: labkit runs them all",
         "mode": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
         "fault": 'how the primary dies; also "kill" and "kill-all-behind"',
     },

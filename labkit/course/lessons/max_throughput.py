@@ -21,7 +21,7 @@ def _sustainable_rate(run: Run) -> RunAnswer:
     if above.empty:
         return RunAnswer(rate, "No higher rate failed, so the limit may lie further up.")
     failed = f"At {formatting.number(float(above.min()))} a second a trial failed."
-    return RunAnswer(rate, f"{failed} That holds for this query, this machine and its load test: measure yours.")
+    return RunAnswer(rate, f"{failed} The result holds only for this query, machine and load test.")
 
 
 def _latency_growth_source(run: Run) -> RunAnswer:
@@ -39,7 +39,7 @@ def _latency_growth_source(run: Run) -> RunAnswer:
     text = (
         f"In the slowest trial, at {formatting.number(worst.offered_per_s)} a second, the p99 went from {total_change}."
     )
-    text += f" Without the wait it went from {query_change}."
+    text += f" Without the queueing time, the p99 went from {query_change}."
     if query_ms > (worst.p99_ms - passed.p99_ms) / 2:
         return RunAnswer(_QUERY, f"{text} The queries themselves were held up.")
     return RunAnswer(_WAIT, f"{text} The rest was spent in the queue.")
@@ -55,8 +55,8 @@ def _repeatability(run: Run) -> RunAnswer:
         f"A rate that had passed was tried again in {count(len(repeats), 'trial')}, and passed in {int(repeats.sum())}."
     )
     if repeats.all():
-        return RunAnswer(_ALWAYS, f"{text} Leave a margin all the same: a longer trial meets more rare delays.")
-    return RunAnswer(_NOT_ALWAYS, f"{text} Near the limit one hiccup is enough, so promise less than you measured.")
+        return RunAnswer(_ALWAYS, f"{text} Still leave headroom: a longer trial hits more rare stalls.")
+    return RunAnswer(_NOT_ALWAYS, f"{text} Near the limit one short stall fails a trial, so leave headroom.")
 
 
 LESSON = Lesson(

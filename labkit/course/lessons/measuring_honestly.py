@@ -13,7 +13,7 @@ from labkit.results.store import Run
 
 def _p99(run: Run, arm: str) -> RunAnswer:
     if (stall := findings.stall(run, arm)) is None:
-        return RunAnswer(None, "The stall did not fall into the measured part.")
+        return RunAnswer(None, "The stall was outside the measurement window.")
     load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (stall[1] - stall[0])
     slow, total = findings.count_slower_than(run, arm, answer.SLOW_SHARE_OF_STALL * stall_ms), int(load["requests"])
     text = f"The server stalled for {formatting.duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
@@ -22,7 +22,7 @@ def _p99(run: Run, arm: str) -> RunAnswer:
         why = " A user who waits sends nothing." * (arm == CLOSED)
         return RunAnswer(load["p99_ms"], f"{text}{why} The p99 ignores the slowest 1 %, and with them the stall.")
     why = " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
-    return RunAnswer(load["p99_ms"], f"{text}{why} That is at least 1 %, so the p99 shows it.")
+    return RunAnswer(load["p99_ms"], f"{text}{why} At least 1 % were slow, so the p99 shows the stall.")
 
 
 def _false_alarms(run: Run) -> RunAnswer:
@@ -30,14 +30,14 @@ def _false_alarms(run: Run) -> RunAnswer:
     if comparisons.empty:
         return RunAnswer(None, "No comparison of the server with itself was finished.")
     wrong = int(comparisons["differs"].sum())
-    text = f"It was {wrong} of {count(len(comparisons), 'comparison')}."
+    text = f"A difference appeared in {wrong} of {count(len(comparisons), 'comparison')}."
     if wrong > max_count_by_chance(len(comparisons)):
         return RunAnswer(
             100 * wrong / len(comparisons), f"{text} That is more than chance explains. Was the machine steady?"
         )
     return RunAnswer(
         100 * wrong / len(comparisons),
-        f"{text} A 95 % confidence interval misses once in 20: compare often, and you find something.",
+        f"{text} A 95 % confidence interval misses once in 20: many comparisons yield false positives.",
     )
 
 

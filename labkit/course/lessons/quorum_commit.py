@@ -17,10 +17,10 @@ _YES, _NO = "yes", "no"
 def _sync_commit_ratio(run: Run) -> RunAnswer:
     step = next((row for row in iter_rows(findings.steps(run)) if row.before == BASELINE_SETTING and row.low > 0), None)
     if step is None:
-        return RunAnswer(None, f"It takes three rounds of `{BASELINE_SETTING}` and of a setting that waits.")
+        return RunAnswer(None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode.")
     interval = formatting.value_interval(step.low, step.high)
     if step.low <= 1 <= step.high:
-        return RunAnswer(None, f"The rounds vary too much: waiting took {interval} times as long.")
+        return RunAnswer(None, f"The rounds vary too much: synchronous commits took {interval} times as long.")
     alone, waiting = (
         formatting.duration(paired_changes.geometric_mean(findings.latency_by_round(run)[name]))
         for name in (BASELINE_SETTING, step.after)
@@ -41,7 +41,7 @@ def _modes_that_hang(run: Run) -> RunAnswer:
     sentences += [f"With {join_and(went_on)} another replica stepped in."] if went_on else []
     if "FIRST 1" in went_on:
         sentences += [
-            "Had the first replica hung instead, `FIRST 1` would have waited until the primary gave it up, by default "
+            "Had the first replica hung instead, `FIRST 1` would have waited until the primary dropped it, by default "
             "after a minute (`wal_sender_timeout`)."
         ]
     return RunAnswer(join_and(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(sentences))
@@ -65,11 +65,11 @@ LESSON = Lesson(
     shown={
         "modes": "which replicas a commit waits for: async, FIRST 1, ANY 1, ANY 2",
         "levels": "synchronous_commit: what a commit waits for",
-        "writers": "each waits for its commit before it writes again",
+        "writers": "concurrent writers; each waits for its commit before it writes again",
     },
     questions=(
         Question(
-            "How many times as long does a commit take when it waits for a replica?",
+            "By what factor does commit latency rise when the commit waits for a replica?",
             _sync_commit_ratio,
             unit="times",
             parameter="expect_times",

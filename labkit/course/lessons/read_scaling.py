@@ -62,7 +62,7 @@ def _idle_cpu(run: Run) -> RunAnswer:
     if account.is_saturated:
         return RunAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
     return RunAnswer(
-        100 * idle, f"{used} The primary was free to take what was left, so a replica here has no CPU to add."
+        100 * idle, f"{used} The primary could have used the idle CPU, so a replica here has no CPU to add."
     )
 
 

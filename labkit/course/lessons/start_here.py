@@ -17,7 +17,7 @@ def _promoted_replica(run: Run) -> RunAnswer:
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
     others = [f"{name} had {count(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()]
     how = f"; {', '.join(others)}" if others else ", the only one that responded"
-    return RunAnswer(_MOST_WAL, f"Whatever had not reached the new primary is lost. {trial.new} took over{how}.")
+    return RunAnswer(_MOST_WAL, f"WAL that had not reached the new primary is lost. {trial.new} took over{how}.")
 
 
 LESSON = Lesson(

@@ -20,7 +20,7 @@ def _stale_read_share(run: Run) -> RunAnswer:
     rows = visibility[visibility["level"] == level]
     reads = int(rows["commits"].sum())
     missed = reads - round(float((rows["visible_share"] * rows["commits"]).sum()))
-    text = f"At the level `{level}`, {missed:,} of {reads:,} reads missed it"
+    text = f"At the level `{level}`, {missed:,} of {reads:,} reads missed the row"
     if not missed:
         return RunAnswer(0, f"{text}. Only `{_APPLY}` guarantees that, and only on the replica that commits wait for.")
     return RunAnswer(100 * missed / reads, f"{text}, for {formatting.duration(float(rows['max_ms'].max()))} at most.")
@@ -36,7 +36,7 @@ def _level_with_visibility(run: Run) -> RunAnswer:
     if row.visible_share < 1:
         return RunAnswer(_NONE, text)
     return RunAnswer(
-        _APPLY, f"It waits for the replay, `on` only for the disk. {text} Other replicas give no guarantee."
+        _APPLY, f"`{_APPLY}` waits for replay, `on` only for the flush. {text} Other replicas give no guarantee."
     )
 
 
@@ -44,13 +44,13 @@ def _slot_limit_outcome(run: Run) -> RunAnswer:
     steps = findings.require_events(run, SlotSample)
     kept = f"The slot kept {formatting.number(max(step.retained_bytes or 0 for step in steps) / MIB)} MiB"
     if steps[-1].wal_status != "lost":
-        return RunAnswer(None, f"{kept}, and the run ended before it was lost.")
+        return RunAnswer(None, f"{kept}, and the run ended before the slot was invalidated.")
     rebuilt = findings.require_events(run, ReplicaRebuilt)[0]
     return RunAnswer(
         _LOST,
         f"{kept}, then the primary deleted that WAL. {rebuilt.node} needed a new base backup, which took "
         f"{formatting.duration(1e3 * rebuilt.seconds)}; an archive of the "
-        "WAL would have spared that. By default a slot "
+        "WAL would have avoided that. By default a slot "
         "has no limit, and the primary's disk fills up instead.",
     )
 
@@ -58,7 +58,7 @@ def _slot_limit_outcome(run: Run) -> RunAnswer:
 LESSON = Lesson(
     experiment="streaming-replication",
     shown={
-        "replicas": "commits wait for the first of them only",
+        "replicas": "number of replicas; only the first is synchronous",
         "levels": "synchronous_commit: what a commit waits for before it returns",
         "slot_keep_mb": "how much WAL the primary keeps for a replica that is down",
     },

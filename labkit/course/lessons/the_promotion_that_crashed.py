@@ -39,7 +39,7 @@ def _where_file_is_named(run: Run) -> RunAnswer:
     quote = f"The log says: `{line}`. " if line else ""
     return RunAnswer(
         _SOURCES.get((_FILE in block.client, bool(line)), _NEITHER),
-        f"{quote}A session is only told that some other process has died.",
+        f"{quote}The client is only told that some other process has died.",
     )
 
 
@@ -57,7 +57,7 @@ def _preflight_outcome(run: Run) -> RunAnswer:
 LESSON = Lesson(
     experiment="promotion-crash",
     shown={
-        "causes": "what is done to the file; also mounted, immutable, sticky, foreign",
+        "causes": "what is done to standby.signal; also mounted, immutable, sticky, foreign",
         "provider": 'servers on this machine; "docker": in containers',
     },
     questions=(
@@ -69,7 +69,7 @@ LESSON = Lesson(
         Question(
             "If it fails, which message names the file?", _where_file_is_named, choices=(*_SOURCES.values(), _NEITHER)
         ),
-        Question("Can that be found out before the promotion?", _preflight_outcome, choices=(_YES, _NO)),
+        Question("Can the problem be detected before the promotion?", _preflight_outcome, choices=(_YES, _NO)),
     ),
     quick_s=10,
 )

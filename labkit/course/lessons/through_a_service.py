@@ -27,7 +27,7 @@ def _largest_latency_part(run: Run) -> RunAnswer:
     took = {_POOL: pool, _QUERY: query, _HTTP: total - pool - query}
     text = ", ".join(f"{formatting.duration(ms)} {where}" for where, ms in took.items())
     longest = max(took, key=took.__getitem__)
-    caveat = " That does not clear the database: a request waits for those that hold the connections."
+    caveat = " The database may still be the cause: slow queries keep the pool's connections busy."
     return RunAnswer(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
 
 
@@ -38,17 +38,17 @@ def _replica_gain(run: Run) -> RunAnswer:
     text = (
         f"The primary alone gave {formatting.number(row.before)} a second, the replicas {formatting.number(row.value)}"
     )
-    same = " Every request still passes through the same one process of the service." * (row.shows != "better")
+    same = " Every request still passes through the same single service process." * (row.shows != "better")
     return RunAnswer(100 * row.change, f"{text} (95 % CI: {formatting.row_interval(row)} %).{same}")
 
 
 def _loss_explained_by_lock(run: Run) -> RunAnswer:
     if (pick_ns := mutex.slowest_pick_ns(run)) is None:
-        return RunAnswer(None, "No pick with a lock was timed.")
+        return RunAnswer(None, "Replica selection under a lock was not timed.")
     needed_ns = mutex.original_rates().needed_ns
     pick, needed = formatting.number(pick_ns / 1e3, 2, math.ceil), formatting.two_digits(needed_ns / 1e3)
-    text = f"At most: a pick with a lock takes up to {pick} µs here, and that loss needs {needed} µs a request."
-    return RunAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Time a suspect before you blame it.")
+    text = f"At most: picking a replica under a lock takes up to {pick} µs; the loss equals {needed} µs a request."
+    return RunAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Measure a suspected cause before you blame it.")
 
 
 def _build_chart(run: Run) -> Chart | None:
@@ -64,7 +64,7 @@ LESSON = Lesson(
     },
     questions=(
         Question("Where will a request spend most of its time?", _largest_latency_part, choices=(_POOL, _QUERY, _HTTP)),
-        Question("How many percent more requests will the service handle with two replicas?", _replica_gain, unit="%"),
+        Question("By what percentage will two replicas raise the service's throughput?", _replica_gain, unit="%"),
         Question(
             "The report blamed a lock for its loss. How much of that loss can a lock explain?",
             _loss_explained_by_lock,

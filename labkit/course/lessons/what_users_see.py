@@ -36,7 +36,7 @@ def _missed_own_writes(run: Run) -> RunAnswer:
         return _no_reads_counted(ROUND_ROBIN)
     text = f"With `{ROUND_ROBIN}`, {row.count:,} of {row.chances:,} reads missed the user's own write"
     if not row.count:
-        return RunAnswer(0, f"{text}. That is no guarantee: a replica that falls behind brings it back.")
+        return RunAnswer(0, f"{text}. That is no guarantee: a lagging replica would serve stale reads.")
     return RunAnswer(100 * row.share, f"{text}, on healthy servers without a network between them.")
 
 
@@ -46,7 +46,7 @@ def _missed_with_token_wait(run: Run) -> RunAnswer:
         return _no_reads_counted(_TOKEN_WAIT)
     return RunAnswer(
         _YES if row.count else _NO,
-        f"With `{_TOKEN_WAIT}`, {row.count:,} of {row.chances:,} reads missed it. The primary served "
+        f"With `{_TOKEN_WAIT}`, {row.count:,} of {row.chances:,} reads missed the write. The primary served "
         f"{formatting.percent(_primary_share_by_policy(run)[_TOKEN_WAIT])} of the reads. The price is that some reads "
         "wait.",
     )
@@ -87,18 +87,18 @@ def _build_chart(run: Run) -> Chart:
 LESSON = Lesson(
     experiment="read-consistency",
     shown={
-        "policies": "where users read",
+        "policies": "read policies: which server each read goes to",
         "think_s": "seconds that a user waits before each write and read",
         "levels": 'synchronous_commit: "on" waits for the disk of a replica, "off" for nothing',
     },
     questions=(
         Question(
-            "Users save, and read at once from all servers in turn. How many of 100 reads miss what they saved?",
+            "Users save, and read at once from all servers, round-robin. How many of 100 reads miss what they saved?",
             _missed_own_writes,
             unit="%",
         ),
         Question(
-            "Now each read waits until its replica has the user's last write. Can it still be missed?",
+            "Now each read waits until its replica has the user's last write. Can a read still miss that write?",
             _missed_with_token_wait,
             choices=(_YES, _NO),
         ),

@@ -50,7 +50,7 @@ def _speedup_with_budgets(run: Run) -> RunAnswer:
     cpus = block.node_cpus or 0.0
     budgets = f"In cores, the budget was {cpus:g} for the primary alone, and {cpus * len(block.nodes):g} for"
     budgets += f" {count(len(block.nodes), 'replica')}."
-    return _speedup(_throughput_change(run, "limited"), budgets, f"{budgets} A budget helps only if it is the limit.")
+    return _speedup(_throughput_change(run, "limited"), budgets, f"{budgets} Extra CPU helps only if CPU is the limit.")
 
 
 def _speedup_with_shared_cpu(run: Run) -> RunAnswer:
@@ -65,7 +65,7 @@ def _budget_with_more_idle_cpu(run: Run) -> RunAnswer:
     idle = [formatting.percent(account.idle / account.cores) for account in (shared, limited)]
     text = f"With the primary alone, {idle[0]} of the CPU was idle when it was shared, and {idle[1]} under a budget."
     if abs(limited.idle - shared.idle) < 0.05 * shared.cores:
-        return RunAnswer(None, f"{text} That is too close to call.")
+        return RunAnswer(None, f"{text} The difference is too close to call.")
     if limited.idle < shared.idle:
         return RunAnswer(_SHARED, text)
     return RunAnswer(_LIMITED, f"{text} CPU that the primary may not use is what a replica can add.")

@@ -27,9 +27,9 @@ def _kill_results_by_route(run: Run) -> dict[str, Any]:
 def _round_robin_outage(run: Run) -> RunAnswer:
     routes = _kill_results_by_route(run)
     round_robin, best = routes[ROUND_ROBIN], min(routes.values(), key=lambda row: row.bad_s)
-    text = f"Round-robin kept giving the dead replica its turn, and {round_robin.errors:,.0f} reads failed."
+    text = f"Round-robin kept sending reads to the dead replica, and {round_robin.errors:,.0f} reads failed."
     if best.bad_s < round_robin.bad_s:
-        text += f" On the best route, {best.route}, it was {best.errors:,.0f}."
+        text += f" On the best route, {best.route}, {best.errors:,.0f} failed."
     return RunAnswer(round_robin.bad_s, text)
 
 
@@ -38,7 +38,7 @@ def _libpq_rebalancing(run: Run) -> RunAnswer:
     if math.isnan(row.even_s):
         return RunAnswer(None, "The replica was not back for long enough.")
     if math.isinf(row.even_s):
-        why = "libpq chooses when it opens a connection. Those that moved to the other replica stay there"
+        why = "libpq chooses a host when it opens a connection. Connections that moved to the other replica stay there"
         return RunAnswer(_NO, f"{why}: give pooled connections a limited lifetime.")
     return RunAnswer(
         _YES,
@@ -82,7 +82,7 @@ LESSON = Lesson(
     shown={
         "routes": "how a read is routed to a replica",
         "troubles": "what happens to one replica: killed, paused, behind",
-        "trouble_s": "seconds until it is started again",
+        "trouble_s": "seconds until the replica is started again",
     },
     questions=(
         Question(
@@ -92,7 +92,7 @@ LESSON = Lesson(
         ),
         Question("The replica is back. Will libpq send it reads again?", _libpq_rebalancing, choices=(_YES, _NO)),
         Question(
-            "While all is well, how many reads does a balancer serve, if round-robin's are 100 %?",
+            "With healthy replicas, what is a balancer's throughput, as a percentage of round-robin's?",
             _balancer_throughput,
             unit="%",
             same=100,

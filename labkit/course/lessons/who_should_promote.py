@@ -15,7 +15,7 @@ from labkit.experiments.managed_failover.findings import cells
 from labkit.ha.managers.declarations import FASTEST_PRESET
 from labkit.results.store import Run
 
-_NOTICE, _CHOOSE, _PROMOTE = "being sure of the loss", "choosing a replica", "promoting it"
+_NOTICE, _CHOOSE, _PROMOTE = "detecting the failure", "choosing a replica", "promoting it"
 _YES, _NO = "yes", "no"
 
 
@@ -43,7 +43,7 @@ def _outage(run: Run) -> RunAnswer:
     rows = _timed_outages(run)
     if (row := next((row for row in rows if row.manager != BUILTIN_MANAGER), None)) is None:
         return _explain_missing_outage(run)
-    text = f"That was {_manager_label(row)} after `{row.fault}`, in {count(row.timed, 'trial')}."
+    text = f"Measured with {_manager_label(row)} after `{row.fault}`, in {count(row.timed, 'trial')}."
     for floor in rows:
         if (floor.manager, floor.fault, floor.mode) == (BUILTIN_MANAGER, row.fault, row.mode):
             text += f" The built-in failover, which waits for no lease, took {formatting.duration(floor.net_p50_ms)}."
@@ -59,7 +59,7 @@ def _longest_phase(run: Run) -> RunAnswer:
         _PROMOTE: row.promoted_ms - row.elected_ms,
     }
     if not all(map(math.isfinite, took.values())):
-        return RunAnswer(None, f"The log of {_manager_label(row)} does not show all three in this run.")
+        return RunAnswer(None, f"The log of {_manager_label(row)} does not show all three phases in this run.")
     parts = ", ".join(f"{formatting.duration(max(ms, 0.0))} on {name}" for name, ms in took.items())
     return RunAnswer(max(took, key=took.__getitem__), f"{_manager_label(row)} spent {parts}.")
 
@@ -75,9 +75,9 @@ def _loss_with_sync_commits(run: Run) -> RunAnswer:
     losing = int(waited["losing"].sum())
     text = f"Every acknowledged row was looked up. Rows were lost in {losing} of {count(judged, 'such trial')}."
     for row in list(iter_rows(waited[waited["losing"] > 0]))[:1]:
-        text += f" It happened with {_manager_label(row)}, after `{row.fault}`."
+        text += f" Rows were lost with {_manager_label(row)}, after `{row.fault}`."
     if not losing:
-        text += " That lasts only as long as the manager promotes a replica that has them all."
+        text += " No row is lost only as long as the manager promotes a replica that has them all."
     return RunAnswer(_YES if losing else _NO, text + others)
 
 
@@ -90,11 +90,11 @@ LESSON = Lesson(
     },
     questions=(
         Question(
-            "The primary dies, and the manager is set as fast as it allows. For how many seconds can nobody write?",
+            "The primary dies, and the manager uses its shortest timeouts. For how many seconds can nobody write?",
             _outage,
             unit="s",
         ),
-        Question("What takes longest?", _longest_phase, choices=(_NOTICE, _CHOOSE, _PROMOTE)),
+        Question("Which phase takes longest?", _longest_phase, choices=(_NOTICE, _CHOOSE, _PROMOTE)),
         Question(
             "Commits wait for one replica. Are acknowledged rows lost?", _loss_with_sync_commits, choices=(_YES, _NO)
         ),

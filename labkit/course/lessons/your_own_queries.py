@@ -43,7 +43,7 @@ def _compare_plans(run: Run) -> RunAnswer:
     text = " ".join(f"On the {role}: {scan_types(side)}, {side.hit + side.read:,} pages." for role, side in named)
     if sides[0].plan == sides[1].plan:
         return RunAnswer(_SAME, f"{text} A replica has the primary's tables, indexes and statistics.")
-    return RunAnswer(_OTHER, f"{text} Compare the settings of the two.")
+    return RunAnswer(_OTHER, f"{text} Compare the settings of the two servers.")
 
 
 def _execution_time_ratio(run: Run) -> RunAnswer:
@@ -56,12 +56,12 @@ LESSON = Lesson(
     experiment="read-scaling",
     shown={
         "workload": "the query: an example, or a file such as mine.sql",
-        "setup": "its tables: an example, a file of SQL statements, or empty if they are there",
+        "setup": "creates the tables: an example, a SQL file, or empty if the tables exist",
         "vus": "users; each sends its next request as soon as it has a response",
     },
     questions=(
         Question(
-            "In the time that the primary serves 100 queries, how many will the replicas?",
+            "In the time that the primary serves 100 queries, how many will the replicas serve?",
             _relative_throughput,
             same=100,
         ),

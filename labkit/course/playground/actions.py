@@ -63,7 +63,7 @@ def _why_not_promote(now: ClusterState, server: ServerState) -> str:
     if now.is_split_brain:
         return "There are two primaries. Make one of them a replica first."
     if now.reachable_primaries or now.primary.state == "starting":
-        return f"{now.primary.name} is the primary, and it is alive. Nobody needs to take over."
+        return f"{now.primary.name} is the primary, and it is alive. No failover is needed."
     return "" if server.is_reachable else f"{{}} is {server.unreachable_reason}, so it cannot take over."
 
 
@@ -78,7 +78,7 @@ def _why_not_rejoin(now: ClusterState, server: ServerState) -> str:
         return (
             "{} is the only primary."
             if server in now.reachable_primaries
-            else "There is no primary that {} could follow."
+            else "There is no primary for {} to follow."
         )
     if any(primary.leads and primary.state == "up" and primary.cut for primary in now.primaries if primary != server):
         return "There are two primaries. Make one of them a replica first."
@@ -97,7 +97,7 @@ ACTIONS = {
             "{} takes over",
             "crown",
             "{} takes over",
-            "{} was told to take over",
+            "{} was promoted",
             "The old primary is fenced, so that it stays down. Then pg_promote() promotes this replica.",
             _why_not_promote,
             wide=True,
@@ -173,8 +173,8 @@ ACTIONS = {
             "cut",
             "cut off",
             "cut",
-            "Cutting {} off",
-            "{} was cut off",
+            "Partitioning {}",
+            "{} was partitioned",
             "A network partition separates this server from the others. Customers and readers still reach it.",
             _why_not_cut,
         ),
@@ -183,7 +183,7 @@ ACTIONS = {
             "take over, no fence",
             "fence",
             "{} takes over without fencing",
-            "{} was told to take over without fencing",
+            "{} was promoted without fencing",
             "pg_promote() promotes this replica, and the old primary is not fenced. The result is split brain.",
             _why_not_promote_unfenced,
         ),

@@ -42,7 +42,7 @@ _FIRST_FRAME_TIMEOUT_S = 30.0
 _SHUTDOWN_TIMEOUT_S = 10.0
 _SWITCHES = {switch.name: switch for switch in SWITCHES}
 _RECONFIGURING_ACTIONS = ("start", "thaw", "promote", "promote_unfenced", "rejoin")
-"""Actions after which a server's settings may differ from the switches, and must be applied again."""
+"""Actions after which the settings chosen in the playground's UI must be reapplied to the server."""
 
 
 class PlaygroundEngine:
@@ -160,7 +160,7 @@ class PlaygroundEngine:
         except (LabkitError, psycopg.Error, OSError) as error:
             log.info("%s %s: %s", action.verb, action.target, error)
             reason = error.reason if isinstance(error, LabkitError) else str(error)
-            failed = ActionStatus(f"That did not work: {reason.strip().splitlines()[0]}.", refused=True)
+            failed = ActionStatus(f"The action failed: {reason.strip().splitlines()[0]}.", refused=True)
         finally:
             with self._changed:
                 self._action_is_done, self._holds_writers = True, False
@@ -318,5 +318,5 @@ class PlaygroundEngine:
 
 def _action_status(action: RunningAction) -> ActionStatus:
     if action.verb in _SWITCHES:
-        return ActionStatus("Setting the switch")
+        return ActionStatus("Applying the setting")
     return ActionStatus(actions.ACTIONS[action.verb].under_way.format(action.target), action.target)

@@ -408,7 +408,7 @@ class ClusterMonitor:
         server, tracker = polled.server, self._tracker
         self._was_split |= len(self._primaries) > 1
         if len(self._primaries) != 1 or server.state != "up":
-            # being fenced does not count as dying
+            # Fencing does not count as a failure of the server.
             self._died |= server.state == "dead" and not (action and action.verb.startswith("promote"))
             self._audit = None
             self._audit_due = self._audit_result is not None and self._audit_result.lost is None

@@ -72,7 +72,7 @@ def _describe_split_brain(now: ClusterState) -> RichText:
     out, other = (old, new) if old.state != "up" else (new, old)
     if other.state != "up":
         return (bad("There are two primaries, and neither responds. Nobody can order."),)
-    return f"{other.name} is primary. {out.name} is {out.state}, ", bad("and will come back as a second one.")
+    return f"{other.name} is primary. {out.name} is {out.state}, ", bad("and will come back as a second primary.")
 
 
 def _describe_audit(audit: AuditResult) -> RichText:
@@ -82,7 +82,7 @@ def _describe_audit(audit: AuditResult) -> RichText:
         "split": f"{audit.primary} is the only primary again. ",
     }[audit.after]
     if audit.lost is None:
-        return event, "Every order is being looked up."
+        return event, "Checking for lost orders."
     if audit.lost:
         return event, bad(f"{count(audit.lost, 'acknowledged order is', 'acknowledged orders are')} gone.")
     return event, good("No acknowledged order is lost.")
@@ -148,7 +148,7 @@ def _next_step_to_restore_primary(now: ClusterState) -> NextStep:
             )
         return NextStep(hint, ("promote", best.name))
     if old.leads:
-        return suggest_recovery(old, "No replica is fit to take over. ")
+        return suggest_recovery(old, "No replica is eligible to take over. ")
     return suggest_recovery(
         next(server for server in now.replicas if server.unreachable_reason), "No replica responds. "
     )
@@ -158,21 +158,21 @@ def _next_step_under_manager(now: ClusterState) -> NextStep:
     old, watch = now.primary, strong("Watch who takes over.")
     unreachable = [server for server in (old, *now.replicas) if server.unreachable_reason]
     if now.vacant_s > _ELECTION_TIMEOUT_S and unreachable:
-        return suggest_recovery(unreachable[0], f"{now.manager} finds no replica that is fit to take over. ")
+        return suggest_recovery(unreachable[0], f"{now.manager} finds no replica that is eligible to take over. ")
     if now.vacant_s:
-        return NextStep(("Nobody holds the lease. ", watch))
+        return NextStep(("Nobody holds the leader lease. ", watch))
     if old.cut or old.state == "frozen":
-        return NextStep((f"{now.manager} waits until the lease has run out. ", watch))
-    return NextStep((f"{now.manager} is alive, and need not wait for the lease to run out. ", watch))
+        return NextStep((f"{now.manager} waits until the lease expires. ", watch))
+    return NextStep((f"{now.manager} is alive, and need not wait for the lease to expire. ", watch))
 
 
 def _next_step_to_end_split_brain(now: ClusterState) -> NextStep:
     old, new = now.primaries[0], now.primaries[-1]
     if now.manager:
-        return NextStep((f"Only one of them holds the lease. {now.manager} will stop the other.",))
+        return NextStep((f"Only one primary holds the leader lease. {now.manager} will stop the other.",))
     for server in (old, new):
         if not actions.refusal_reason(now, "rejoin", server.name):
             return NextStep(
-                ("One must give up its orders. ", strong(f"Make {server.name} a replica.")), ("rejoin", server.name)
+                ("One must discard its orders. ", strong(f"Make {server.name} a replica.")), ("rejoin", server.name)
             )
-    return suggest_recovery(new, "One of them must be reachable. ")
+    return suggest_recovery(new, "One of the primaries must be reachable. ")

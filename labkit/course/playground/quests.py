@@ -132,12 +132,12 @@ def _next_step_to_split_brain(now: ClusterState, _: QuestHistory) -> NextStep | 
     if now.is_split_brain:
         out = [server for server in now.primaries if server.state != "up"]
         return async_step or (
-            narration.suggest_recovery(out[0], "What will it do? ")
+            narration.suggest_recovery(out[0], "What happens when the server comes back? ")
             if out
-            else NextStep(("Watch the two drift apart.",))
+            else NextStep(("Watch the two primaries diverge.",))
         )
     if now.promotion_candidates and now.primary.leads and now.primary.state == "up":
-        why = f"The replicas think that {now.primary.name} is dead. What if nobody stops it? "
+        why = f"The replicas think that {now.primary.name} is dead. What if it is not fenced? "
         return NextStep(
             (why, strong("Take over without fencing.")), ("promote_unfenced", now.promotion_candidates[0].name)
         )
@@ -160,7 +160,7 @@ def _next_step_to_lag_replica(now: ClusterState, history: QuestHistory) -> NextS
 
 
 def _next_step_to_stale_read(now: ClusterState, _: QuestHistory) -> NextStep | None:
-    readers_step = _suggest_switch(now, "readers", "copies", "Spare the primary: have readers query ")
+    readers_step = _suggest_switch(now, "readers", "copies", "Offload the primary: have readers query ")
     if any(server.cut and server.state == "up" for server in now.replicas) and now.writers.per_s:
         return readers_step or NextStep(("Watch the readers.",))
     return (

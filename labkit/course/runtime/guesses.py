@@ -67,7 +67,7 @@ class GuessResult:
 
     @property
     def heading(self) -> str:
-        """The guess and the answer in one line, such as `You guessed 2 s. It was 170 ms.`"""
+        """The guess and the answer in one line, such as `You guessed 2 s. The result was 170 ms.`"""
         guess = self.guess if self.question.choices or (number := _parse_number(self.guess)) is None else number
         guessed = f"You guessed {self._format_value(guess)}. " if self.guess else ""
         if self.seen.value is None:
@@ -77,7 +77,7 @@ class GuessResult:
             return f"The answer: {actual}."
         if self.question.choices:
             return f"{guessed}{'Right.' if guess == self.seen.value else f'The answer is {actual}.'}"
-        return f"{guessed}It was {actual}.{' Close!' * self.is_good_guess}"
+        return f"{guessed}The result was {actual}.{' Close!' * self.is_good_guess}"
 
     @property
     def is_good_guess(self) -> bool:

@@ -29,9 +29,9 @@ from labkit.experiments import catalogue, notebook_parameters, quick_preset, run
 from labkit.experiments.server_parameters import ServerParameters
 from labkit.results.store import Run, RunStore, read_run
 
-_RECORDED_RUN_NOTICE = "This reads a recorded run, which has its own parameters."
+_RECORDED_RUN_NOTICE = "This lesson reads a recorded run, which has its own parameters."
 _NOISE_TAGS = ("shared CPU", "noisy", "CPU quota")  # tags of warnings caused by the machine
-_NOT_MEASURED = RunAnswer(None, "The run did not measure that with these parameters.")
+_NOT_MEASURED = RunAnswer(None, "The run did not measure this quantity with these parameters.")
 _GUESSES: dict[str, dict[int, str]] = {}
 """Guesses by notebook and question number. They are global so that they survive rerunning the lesson's cell."""
 
@@ -40,7 +40,7 @@ _REPORT_ONLY_SECTIONS = ("About this experiment", "The run", "Parameters")
 _SETUP_SECTIONS = ("What you need", *_REPORT_ONLY_SECTIONS)
 """Sections about preparing the run. They are offered last, since the run has finished by then."""
 _SUMMARY_SECTION = "What we learned"
-_PLACEHOLDER = {"output_type": "display_data", "data": {"text/plain": "computing it from the run …"}, "metadata": {}}
+_PLACEHOLDER = {"output_type": "display_data", "data": {"text/plain": "computing from the run …"}, "metadata": {}}
 
 
 def cell_outputs(cells: Sequence[NotebookCell], executor: CellExecutor) -> Iterator[dict[str, Any]]:
@@ -171,7 +171,7 @@ class LessonSession:
             progress.print_notice(f"{error}\n\nSo this lesson goes on with a recorded run, {sample.id}.")
             run = sample
         if self.live:
-            with progress.show_waiting("reading what was recorded", about_s=2):
+            with progress.show_waiting("reading the recorded run", about_s=2):
                 catalogue.mime_bundle(run)
         return run
 
@@ -187,7 +187,7 @@ class LessonSession:
         finding = self._find_answer(self._lesson.questions[0], run)
         if finding.value is None and (sample := self._sample_for(run)):
             change = f'set `run_id = "{sample.id.rpartition("-")[2]}"` in the parameters'
-            self._note = f"They show your run, which is inconclusive. To see the recorded run instead, {change}."
+            self._note = f"These sections show your inconclusive run. To see the recorded run instead, {change}."
             short = self.live and self._namespace.get("quick") is not False
             recorded = _SampleChart(sample, self._build_chart(sample), finding.says, is_short=short)
             return RunDisplay(run, self._build_chart(run), carried, recorded)
@@ -369,8 +369,8 @@ class RunDisplay:
         answer = self.run.answer
         sentences = [recorded.why, *(f"{doubt.phrase}." for doubt in answer.doubts if doubt.tag in _NOISE_TAGS)]
         sentences += ["Close other programs and run it again."] * bool(was_disturbed(self.run))
-        sentences += ["`quick = False` measures more."] * (recorded.is_short and not answer.problems)
-        heading = tag("strong", "Your run is inconclusive.") + " So a recorded one follows it."
+        sentences += ["Set `quick = False` for a longer run."] * (recorded.is_short and not answer.problems)
+        heading = tag("strong", "Your run is inconclusive.") + " A recorded run is shown after it."
         return html_output(heading, render_inline_code(" ".join(sentences)))
 
 

@@ -62,10 +62,10 @@ def build(
         from sphinx.application import Sphinx
     except ImportError as error:
         install = Remedy("install", packages="furo myst-parser sphinx")
-        raise LabkitError("Sphinx, which makes the site, is not installed", remedy=install) from error
+        raise LabkitError("Sphinx, which builds the site, is not installed", remedy=install) from error
     output = output.resolve()
     if output.exists() and (not output.is_dir() or (any(output.iterdir()) and not (output / _SPHINX_MARKER).exists())):
-        raise BadInput(f"{output} holds something other than a site: name a new folder", subject="command")
+        raise BadInput(f"{output} contains something other than a site: specify a new folder", subject="command")
     runs = [entry for entry in collected if isinstance(entry, CollectedRun)]
     samples = [entry.run for entry in runs if entry.machine == SAMPLES]
     course = {each: lessons.choose_sample_runs(each, samples) for each in notebooks()} | {lab: {} for lab in labs()}

@@ -122,7 +122,7 @@ def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
             folders.clear()
         for link in (here / each for each in folders if (here / each).is_symlink()):
             if not (target := link.resolve()).is_relative_to(folder):
-                add_unreadable(link, f"it is a link, which is not followed; name {target} as well")
+                add_unreadable(link, f"this path is a link, and links are not followed; specify {target} as well")
     return sorted(entries, key=lambda each: each.path.name)
 
 

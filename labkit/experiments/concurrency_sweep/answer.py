@@ -60,10 +60,10 @@ def answer(run: Run) -> Answer:
     curves = _throughput_curves(run)
     first = curves[0]
     named = [f"{formatting.number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
-    says = f"It reached {' and '.join(named)}."
+    says = f"Peak: {' and '.join(named)}."
     if len(curves) > 2 or len(says) > _MAX_HEADING_CHARS:
         says = (
-            f"It reached {formatting.min_to_max(curve.peak_per_s for curve in curves)} "
+            f"The peak was {formatting.min_to_max(curve.peak_per_s for curve in curves)} "
             "requests/s, depending on the arm."
         )
     rounds = min(int(curve.levels["rounds"].loc[curve.peak_users]) for curve in curves)
@@ -133,17 +133,17 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
     laws = findings.laws(run)
     fell = [curve for curve in curves if _throughput_fell(run, curve)]
     if fell:
-        it = "It" if len(fell) == len(curves) else f"On {arm_with_article(fell[0].arm)} it"
+        it = "Throughput" if len(fell) == len(curves) else f"On {arm_with_article(fell[0].arm)}, throughput"
         fell = fell if len(fell) == len(curves) else fell[:1]
         if all(curve.arm in laws and laws[curve.arm].knee <= curve.max_users for curve in fell):
             return f"{it} falls beyond about {_format_users([max(1, round(laws[curve.arm].knee)) for curve in fell])}."
-        return f"{it} was lower again with {_format_users([curve.max_users for curve in fell])}."
+        return f"{it} was lower with {_format_users([curve.max_users for curve in fell])}."
     if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:
         where = "" if len(rising) == len(curves) else f" on {arm_with_article(rising[0].arm)}"
-        return f"More than {count(rising[0].max_users, 'user')} may raise it further{where}."
+        return f"More than {count(rising[0].max_users, 'user')} may raise throughput{where}."
     return (
         f"It took {_format_users([curve.plateau_users for curve in curves])} to "
-        f"get {formatting.percent(PLATEAU_SHARE)} of that."
+        f"reach {formatting.percent(PLATEAU_SHARE)} of the peak."
     )
 
 

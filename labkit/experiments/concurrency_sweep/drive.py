@@ -25,7 +25,7 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
     if p.run_id:
         return open_recorded_run(p)
     seconds = len(p.arms) * len(p.levels) * p.rounds * (p.warmup_s + p.step_s) + p.interventions_s
-    doing = f"trying {count(len(p.levels), 'number')} of users, in {count(p.rounds, 'round')}"
+    doing = f"measuring {count(len(p.levels), 'concurrency level')} in {count(p.rounds, 'round')}"
     with (
         run_on_cluster(p) as (run, cluster),
         prepare_read_load(p, run, cluster, seconds, executor, doing=doing) as reads,

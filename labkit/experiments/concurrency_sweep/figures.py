@@ -82,7 +82,7 @@ def nodes(found: scalability_law.NodeExtrapolation) -> Sheet:
             color=BLUE,
             alpha=0.15,
             linewidth=0,
-            label="its 95 % CI",
+            label="95 % CI",
         )
         ax.plot(found.nodes, found.throughput[0] * found.nodes, color=GREY, linewidth=1, linestyle=":", label="linear")
         ax.plot([few, many], found.throughput[[few - 1, many - 1]], "o", color=BLUE, markersize=7, label="measured")

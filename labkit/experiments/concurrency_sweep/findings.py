@@ -147,7 +147,7 @@ def more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | str:
     """
     pairs = [pair for pair in compare.comparisons(run) if [what.thing for what in pair.differs] == [NODES]]
     if not pairs:
-        return "no two arms differ in the number of their nodes alone"
+        return "no two arms differ only in their number of nodes"
     fitted, best = laws(run), {}
     node_counts = blocks(run).groupby("arm")["nodes"].first()
     pair = next((each for each in pairs if node_counts.get(each.against) != node_counts.get(each.arm)), pairs[0])

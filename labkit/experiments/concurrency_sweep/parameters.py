@@ -25,11 +25,11 @@ class ConcurrencySweep(deprecation.Members, SingleWorkloadParameters, MultiProce
 
     experiment = "concurrency-sweep"
 
-    arms: OneOrMore[ReadArm] = param(join_list((PRIMARY_ONLY, REPLICAS)), "where reads go")
-    levels: OneOrMore[UserCount] = param("1,2,5,10,20,50,100,200,500,1000", "numbers of users, ascending")
+    arms: OneOrMore[ReadArm] = param(join_list((PRIMARY_ONLY, REPLICAS)), "which nodes serve the reads")
+    levels: OneOrMore[UserCount] = param("1,2,5,10,20,50,100,200,500,1000", "concurrent users at each level, ascending")
     rounds: int = param(3, "repetitions of every level on every arm", low=1, high=100)
     step_s: float = param(1.5, "measured seconds of one level in one round", low=0.5, high=3600)
-    up_to_nodes: int = param(8, "nodes up to which the model is extrapolated", low=2, high=64)
+    up_to_nodes: int = param(8, "largest number of nodes to which the model is extrapolated", low=2, high=64)
 
     def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()

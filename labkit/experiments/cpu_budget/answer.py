@@ -183,7 +183,7 @@ def _bottleneck_question(run: Run, cases: list[_BudgetComparison]) -> FollowUp:
     limits = {row.workload: row.limit for row in iter_rows(bottleneck(run)) if row.arm == PRIMARY_ONLY}
     text = " ".join(f"With {case.budget}: {LIMIT_DESCRIPTIONS[limits[case.cell]]}." for case in cases)
     if all(limits[case.cell] == UNKNOWN for case in cases):
-        text = "This run does not show it. To find out, raise `interventions_s` on an idle machine."
+        text = "The bottleneck is unknown. To find it, raise `interventions_s` on an idle machine."
     return FollowUp(question="What limited the primary alone?", answer=text, section="What was the limit?")
 
 
@@ -193,5 +193,5 @@ def _original_report_questions(run: Run, cases: list[_BudgetComparison]) -> list
     if not len(differences) or not any(case.cpus is None and case.nodes > 1 for case in cases):
         return []
     listed = " and ".join(map(formatting.change, differences))
-    text = f"{listed} for two replicas with shared CPU, in one run each. Its replicas had more connections."
-    return [FollowUp(question="What did the report of 2023 see?", answer=text, command="labkit run read-scaling")]
+    text = f"{listed} for two replicas with shared CPU, in one run each. The replicas had more connections."
+    return [FollowUp(question="What did the 2023 report find?", answer=text, command="labkit run read-scaling")]

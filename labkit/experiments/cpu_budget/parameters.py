@@ -32,10 +32,10 @@ class CpuBudget(ReadScaling):
     workloads: OneOrMore[ReadWorkload] = param_like(ReadScaling, "workloads", GET_USER)
     arms: OneOrMore[BudgetArm] = param(
         join_list((PRIMARY_ONLY, first_replicas_arm(1), REPLICAS, ALL_NODES)),
-        f"where reads go; {first_replicas_arm(1)} is one replica alone",
+        f"which nodes serve the reads; {first_replicas_arm(1)} is one replica alone",
     )
     connections: int = param_like(ReadScaling, "connections", 30)
-    budgets: OneOrMore[Budget] = param("shared,limited", "CPU shared by all nodes, or limited for each")
+    budgets: OneOrMore[Budget] = param("shared,limited", "CPU budgets: shared by all nodes, or limited per node")
     node_cpus: float = param(0.25, "CPUs that each node may use under the budget `limited`", low=0.01, high=64)
     # These parameters of read-scaling are disabled here: cpu-budget always measures all rounds.
     within_percent: ClassVar[float] = 0.0  # type: ignore[misc]
@@ -59,7 +59,7 @@ class CpuBudget(ReadScaling):
     def adapted(self) -> list[str]:
         adjustments = super().adapted()
         if PRIMARY_ONLY not in self.arms:
-            adjustments.append(f"arms: with {PRIMARY_ONLY} too, as the others are compared with it")
+            adjustments.append(f"arms: with {PRIMARY_ONLY} too, as it is the baseline for the other arms")
         return adjustments
 
     def needs(self) -> Mapping[type, str]:

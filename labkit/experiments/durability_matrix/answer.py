@@ -154,8 +154,8 @@ def _latency_follow_up(run: Run) -> FollowUp:
 
 def _machine_crash_follow_up(all_cells: pd.DataFrame) -> FollowUp:
     losing, judged, _ = _count_trials(all_cells[(all_cells["level"] == "remote_write") & all_cells["waited"]])
-    weaker = " `remote_write` lost nothing here, but it may then." if judged and not losing else ""
-    text = f"Killing processes cannot show that.{weaker}"
+    weaker = " `remote_write` lost nothing here, but may in a machine crash." if judged and not losing else ""
+    text = f"Killing processes cannot test that.{weaker}"
     return FollowUp(question="What if the machines crash too?", answer=text, section=_LOSS_SECTION)
 
 
@@ -168,9 +168,9 @@ def _notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
         )
     if any(fault.endswith("all-behind") for fault in all_cells.loc[all_cells["waited"], "fault"]):
         notes.append(
-            "Replicas that are held behind receive nothing for "
+            "Replicas that are held behind receive no WAL for "
             f"{formatting.number(run.parameter('behind_s', float))} s "
-            "before the kill. Commits that wait for them stop then, so their outage includes that time."
+            "before the kill. Commits that wait for them block, so their outage includes that time."
         )
     if run.parameters.get("hold_writes") and len(_split_by_waiting(all_cells)) > 1:
         notes.append(

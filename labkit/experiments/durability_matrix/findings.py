@@ -87,7 +87,7 @@ def outages(run: Run) -> pd.DataFrame:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return `cells` with the common headline columns: workload, arm, requests_per_s and p99_ms."""
+    """Return `cells()` with the columns that all experiments share: workload, arm, requests_per_s and p99_ms."""
     frame = cells(run)
     return with_headline_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
 

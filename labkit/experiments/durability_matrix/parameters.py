@@ -19,12 +19,12 @@ class DurabilityMatrix(PrimaryLossParameters):
 
     experiment = "durability-matrix"
 
-    resume: str = param("", "an interrupted run to continue; its own parameters apply")
+    resume: str = param("", "an interrupted run to continue; its recorded parameters are used")
     cluster: str = param("matrix", "name of the cluster that is recreated for every trial")
     modes: OneOrMore[SyncMode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
     levels: OneOrMore[Level] = param(join_list(LEVELS[1:]), "levels of synchronous_commit")
-    faults: OneOrMore[AnyFault] = param("kill,kill-all-behind", "how the primary is lost")
-    kills: int = param(2, "trials of every mode, level and fault", low=1, high=10_000)
+    faults: OneOrMore[AnyFault] = param("kill,kill-all-behind", "how the primary fails")
+    kills: int = param(2, "number of trials per mode, level and fault", low=1, high=10_000)
     before_s: float = param(0.7, "seconds of writing before the fault, plus up to 50 % at random", low=0.1)
     behind_s: float = param_like(PrimaryLossParameters, "behind_s", 0.2)
     after_s: float = param_like(PrimaryLossParameters, "after_s", 0.3, low=0.05)
@@ -35,7 +35,7 @@ class DurabilityMatrix(PrimaryLossParameters):
         possible = CommaSeparatedTuple(
             mode for mode in self.modes if not sync_mode_problems("modes", [mode], self.replicas)
         )
-        yield "modes", possible, "as no commit can wait for more replicas than there are"
+        yield "modes", possible, "because a commit cannot wait for more replicas than exist"
 
     def conflicts(self) -> list[str]:
         return super().conflicts() + sync_mode_problems("modes", self.modes, self.replicas)

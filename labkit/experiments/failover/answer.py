@@ -88,16 +88,16 @@ def _warnings(run: Run) -> list[Caveat]:
 def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp:
     required_acks = trial.replication.guaranteed_replicas
     if audited.verdict == "unknown":
-        return FollowUp(question="Why is it unknown?", answer=f"Because {audited.reason}.", section=_LOSS_SECTION)
+        return FollowUp(question="Why is the loss unknown?", answer=f"Because {audited.reason}.", section=_LOSS_SECTION)
     if not len(audited.lost):
         checked = f"All {count(audited.acknowledged or 0, 'acknowledged row')} were looked up by key on {trial.new}."
         caveat = "" if required_acks else " No commit waited for a replica, so another kill may lose some."
         return FollowUp(question="How sure is this?", answer=checked + caveat, section=_LOSS_SECTION)
-    why = f"Commits were to wait for {count(required_acks, 'replica')}, yet {trial.new} lacks them"
+    why = f"Commits had to wait for {count(required_acks, 'replica')}, yet {trial.new} lacks them"
     why = why if required_acks else "No commit waited for a replica"
     # One disconnected replica does not explain a loss if another replica could have been promoted.
     if better := findings.skipped_better_replica(trial):
-        why += f": {better} had received more, and was not chosen"
+        why += f": {better} had received more WAL but was not promoted"
     elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):
         replicas = "the replicas" if len(trial.decision) > 1 else "the replica"
         why += f", and this test disconnects {replicas} {run.parameters.get('behind_s')} s before the kill"
@@ -112,7 +112,7 @@ def _suggest_other_mode(trial: TrialBlock, audited: audit.Audit) -> FollowUp:
             command="labkit run failover -p mode=async -p fault=kill-all-behind",
         )
     return FollowUp(
-        question="What would have saved them?" if len(audited.lost) else "What guarantees that none is lost?",
+        question="What would prevent the loss?" if len(audited.lost) else "What guarantees that none is lost?",
         answer="Commits that wait for a replica.",
         command='labkit run failover -p mode="ANY 1" -p level=on',
     )
@@ -126,7 +126,7 @@ def _explain_replica_choice(run: Run, trial: TrialBlock) -> FollowUp:
         would_lose = count(len(other.lost), "row") if len(other.lost) else "no row"
         text += f" With {'another' if len(trial.decision) > 2 else 'the other'} replica {would_lose} would be lost."
     elif len(trial.decision) == 1:
-        text += " It was the only replica."
+        text += " There was no other replica."
     others = [
         f"{manager} would {f'choose {name}' if name else 'refuse to promote any replica'}"
         for manager, name in trial.choices.items()

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 _SLOW_STEPS = {
     failover_steps.WRITE: "starting the writers",
-    failover_steps.REJOIN: "reading the old primary, and rewinding it",
+    failover_steps.REJOIN: "reading and rewinding the old primary",
 }
 """The steps that take seconds -> the progress message shown during each."""
 
@@ -177,7 +177,7 @@ class FailoverDrill:
         if failover_steps.LOSE_PRIMARY in self._completed and failover_steps.REJOIN not in self._completed:
             assert self.cluster is not None
             remedy = self.cluster.remedy("down", "removes it", purge=True)
-            aborted = RunError(f"{aborted.reason}. Its cluster is not healthy", remedy=remedy)
+            aborted = RunError(f"{aborted.reason}. The cluster is not healthy", remedy=remedy)
         # Mark the run first: the process may be killed before the servers have stopped.
         self.run.mark("failed", str(aborted))
         try:
@@ -220,7 +220,7 @@ class FailoverDrill:
             with show_waiting(_SLOW_STEPS[step], about_s=3) if step in _SLOW_STEPS else contextlib.nullcontext():
                 self._run_step(step, **options)
         elif step not in self._completed and not self.parameters.run_id:
-            reason = f"{step}() cannot be done any more: the drill is closed"
+            reason = f"{step}() can no longer be called: the drill is closed"
             raise ClusterError(reason, remedy=advice("begin another"))
         self._not_shown.append(step)
         return summarize_step(self.run, step)
@@ -234,7 +234,7 @@ class FailoverDrill:
             if earlier not in self._completed
         ]
         if missing:
-            raise ClusterError(f"{step}() cannot be done yet, and nothing was changed: {missing[0]}() comes first")
+            raise ClusterError(f"{step}() cannot be called yet, and nothing was changed: {missing[0]}() comes first")
         try:
             self._steps.run_step(step, **options)
         except BaseException as error:

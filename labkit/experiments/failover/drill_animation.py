@@ -89,13 +89,13 @@ def _caption(
     """Return the frame's caption and hint."""
     old, rate = trial.old.name, f"{writers.per_s:,.0f} rows a second"
     if last is failover_steps.WRITE:
-        return (f"{old} acknowledges {rate}.",), ("The replicas copy them.",)
+        return (f"{old} acknowledges {rate}.",), ("The rows stream to the replicas.",)
     if not _has_reached(last, failover_steps.DECIDE):
         behind = [
             f"{server.name} lacks {count(server.lacks, 'acknowledged row')}" for server in servers if server.lacks
         ]
         hint = f"{', '.join(behind)}." if behind else "No replica lacks an acknowledged row."
-        return (bad(f"{old} is gone."), " Nobody can write."), (hint,)
+        return (bad(f"{old} is gone."), " No client can write."), (hint,)
     new = trial.new.name
     if not _has_reached(last, failover_steps.PROMOTE):
         return _choice_caption(trial)
@@ -115,21 +115,21 @@ def _caption(
         ):
             return (f"{new} has a replica again.",), ("The writers did not wait for that: no commit waits for one.",)
         if writers.per_s:
-            return (good(f"The shop is open again: {new} acknowledges {rate}."),), ("But is every old row there?",)
+            return (good(f"Writes have resumed: {new} acknowledges {rate}."),), ("But did every earlier row survive?",)
         if not _has_reached(last, failover_steps.ROUTE):
-            return (f"{new} is the primary, and ", bad("still nobody writes.")), (
+            return (f"{new} is the primary, and ", bad("writes have not resumed.")), (
                 f"The writers still connect to {old}.",
             )
-        return (f"The writers reach {new}, and ", bad("their commits hang.")), ("They wait for a replica.",)
+        return (f"The writers reach {new}, and ", bad("their commits hang.")), ("Each commit waits for a replica.",)
     if trial.facts is None:
         return ("The writers have stopped.",), ()
     audited = trial.run.events_of(happened.Audited)[-1]
     if last is failover_steps.REJOIN and trial.facts.rejoined:
         back = (f"{old} is back, as a replica of {new}.",)
         if not trial.facts.ghosts:
-            return back, (f"It had no row that {new} never got.",)
-        harmless = " None of that had been acknowledged to a writer." if audited.verdict == "true" else ""
-        return back, (f"It had to drop {count(trial.facts.ghosts, 'row')} that {new} never got.{harmless}",)
+            return back, (f"All rows of the old primary had been replicated to {new}.",)
+        harmless = " None had been acknowledged to a writer." if audited.verdict == "true" else ""
+        return back, (f"{old} discarded {count(trial.facts.ghosts, 'row')} never replicated to {new}.{harmless}",)
     if audited.verdict == "unknown":
         return ("Whether rows are lost is unknown.",), (audited.reason,)
     checked = (f"{count(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)
@@ -152,5 +152,5 @@ def _choice_caption(trial: TrialSteps) -> tuple[RichText, RichText]:
         for name, n in bytes_ahead.items()
     ]
     is_behind = any(n > 0 for n in bytes_ahead.values())
-    verdict = bad(" Another replica has received more.") if is_behind else " No replica has received more."
+    verdict = bad(" Another replica received more WAL.") if is_behind else " No replica received more WAL."
     return (strong(f"{new.name} is chosen."), verdict), (" ".join(comparisons),)

@@ -61,8 +61,8 @@ def skipped_better_replica(trial: TrialBlock) -> str | None:
 def _not_reached_error(run: Run, step: Step) -> RunUnreadable:
     """Build the error for a result that is only available after `step`."""
     if run.state == "running":
-        return RunUnreadable(f"{run.id} has not got that far yet: {step}() comes first")
-    return RunUnreadable(f"{run.id} ended before its failover did: {completeness.explain_incomplete(run)}")
+        return RunUnreadable(f"{run.id} has not reached this step yet: {step}() comes first")
+    return RunUnreadable(f"{run.id} ended before its failover completed: {completeness.explain_incomplete(run)}")
 
 
 def steps(run: Run) -> pd.DataFrame:

@@ -98,7 +98,7 @@ def summarize_step(run: Run, step: Step) -> StepSummary:
         if event.kind in kinds
         for line in _event_lines(_with_mode_and_level(event, run))
     )
-    return StepSummary(step, lines, "This step was not taken, or the run has no record of it.")
+    return StepSummary(step, lines, "This step was not run, or the run has no record of it.")
 
 
 def _with_mode_and_level(event: Event, run: Run) -> Event:

@@ -146,13 +146,13 @@ def _describe_differences(
     Only these two decide, because one of all four metrics would too often differ by chance.
     """
     if not rows:
-        return "Inconclusive.", "The sides have no workload and round in common.", "nothing compared"
+        return "Inconclusive.", "The inputs have no workload and round in common.", "nothing compared"
     with_interval = [row for row in rows if row.low is not None and row not in undeciding]
     latency_measure = _P50 if any(row.measure == _P50 for row in with_interval) else _MEAN
     deciding = [row for row in with_interval if row.measure in (_RATE, latency_measure)]
     if not deciding:
         rounds = min(len(row.rounds) for row in rows if row.measure == _RATE)
-        unequal = "The rounds differ too much, or not at all: there is no useful confidence interval."
+        unequal = "The rounds vary too much, or not at all: there is no useful confidence interval."
         return (
             "Inconclusive.",
             paired_changes.explain_no_interval(rounds) if rounds < intervals.MIN_ROUNDS else unequal,
@@ -211,10 +211,10 @@ def _warnings(run: Run, other_loads: Sequence[KeyFigure]) -> Iterator[Caveat]:
     sides = group_by(all_blocks, lambda block: block.arm).values()
     spans = sorted((min(block.from_ns for block in side), max(block.to_ns for block in side)) for side in sides)
     if any(earlier[1] <= later[0] for earlier, later in itertools.pairwise(spans)):
-        phrase = "The sides were not interleaved: any other change over time looks like their difference"
+        phrase = "The tests were not interleaved: drift over time looks like a difference between them"
         yield Caveat(phrase=phrase, tag="not in turns")
     if any(block.cut for block in all_blocks):
-        phrase = "The rounds are pieces of a recording: they do not show how one test differs from the next"
+        phrase = "The rounds are pieces of one recording: they do not show the variation between tests"
         yield Caveat(phrase=phrase, tag="pieces")
     elif (fewest := min(map(len, group_by(all_blocks, lambda block: block.cell).values()))) < intervals.MIN_ROUNDS:
         yield caveats.too_few_rounds(fewest)
@@ -230,7 +230,7 @@ def _precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
             text = "Neighbouring pieces are not correlated, so the confidence intervals were hardly widened."
         text += " Three interleaved tests per side are more reliable."
     elif len({block.round for block in all_blocks}) < intervals.MIN_ROUNDS:
-        text = "There are too few requests, or seconds, to cut rounds out of them."
+        text = "There are too few requests, or seconds, to split into rounds."
     return FollowUp(question="How sure is this?", answer=text, section="Each round")
 
 
@@ -238,7 +238,7 @@ def _notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
     yield from dict.fromkeys(remark for block in all_blocks for remark in block.remarks)
     if sampled := [block.one_in for block in all_blocks if block.one_in > 1]:
         one_in = formatting.min_to_max(sampled, formatting.two_digits)
-        yield f"The log holds one in {one_in} transactions: requests/s is scaled up, counts are those of the log."
+        yield f"The log samples one in {one_in} transactions: requests/s is scaled up, but counts are not."
     if not all(block.errors_recorded for block in all_blocks):
         yield "Failures were not recorded: errors are unknown, and all requests count as successful."
     sides = group_by(all_blocks, lambda block: block.arm).values()

@@ -171,7 +171,7 @@ class _ColumnReader:
         available = _abbreviate_list([column.name for column in columns])
         for role, name in named.items():
             if not isinstance(name, Hashable):
-                self.problems.append(f"{role}: give the name of a column, not a {type(name).__name__}")
+                self.problems.append(f"{role}: pass the name of a column, not a {type(name).__name__}")
                 continue
             unclaimed = [
                 each for each in columns if not any(each.name == n for n in named.values() if isinstance(n, Hashable))
@@ -184,7 +184,7 @@ class _ColumnReader:
                 self.by_role[role] = matches[0]
             elif matches:
                 self.problems.append(
-                    f"{role}: several columns fit ({_abbreviate_list([f.name for f in matches])}); name one by {role}="
+                    f"{role}: several columns match ({_abbreviate_list([f.name for f in matches])}); pass {role}="
                 )
             elif name is not None:
                 self.problems.append(f"{role}: there is no column {name!r}; there are: {available}")
@@ -253,7 +253,7 @@ class _ColumnReader:
         known = (values >= 0) & (values < _MAX_LATENCY_NS)
         self._reject_rows("latency", ~known & given, "which is not a latency")
         self._reject_rows(
-            "latency", succeeded & ~given, "which is allowed only for a failed request: give ok=, or drop the rows"
+            "latency", succeeded & ~given, "which is allowed only for a failed request: pass ok=, or drop the rows"
         )
         return np.where(known, values, UNKNOWN_NS).round().astype(np.int64)
 
@@ -267,7 +267,7 @@ class _ColumnReader:
         elif unit_ns := _NS_PER_UNIT.get(unit or suffix, default):
             return unit_ns
         else:
-            self.problems.append(f'{role}: the unit of {name!r} is unknown; give {argument}="s", "ms", "us" or "ns"')
+            self.problems.append(f'{role}: the unit of {name!r} is unknown; pass {argument}="s", "ms", "us" or "ns"')
         return 1
 
     def side_order(self, sides: pd.Categorical[str]) -> list[str]:

@@ -20,7 +20,7 @@ Numbers = npt.NDArray[np.int64]
 _BETWEEN_TESTS_NS = 600 * SECOND_NS
 _PERHAPS_BETWEEN_TESTS_NS = 30 * SECOND_NS
 _MIN_PAUSE_NS = 2 * SECOND_NS
-_MIN_PAUSE_GAPS = 50  # in mean gaps between requests; a pause this long does not occur by chance
+_MIN_PAUSE_GAPS = 50  # multiple of the mean gap between requests; a pause this long does not occur by chance
 _MIN_PAUSE_SHARE = 0.1
 _MAX_TESTS = 500
 
@@ -54,7 +54,7 @@ def build_log(
         else [unsplit]
     )
     tests = [test for part in parts for test in _split_at_pauses(part, appends)]
-    remark = f"{columns.name} holds {count(len(tests), 'test')}; the time between them is not counted."
+    remark = f"{columns.name} contains {count(len(tests), 'test')}; the time between them is not counted."
     return Log(tests, columns.left_out, columns.remarks + (remark,) * (len(tests) > 1))
 
 

@@ -78,7 +78,7 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     causes = "responsecode", "responsemessage", "failuremessage"
     log = http_logs.build_log(columns, by, *times, succeeded[counted], causes, appends=True)
     if np.median(times[1]) < _COARSE_LATENCY_NS:
-        log = log.with_warning("JMeter records whole milliseconds: that is coarse for requests as short as these")
+        log = log.with_warning("JMeter records whole milliseconds: too coarse for requests this short")
     if duplicates.unclear:
         log = log.with_warning(duplicates.unclear, undecided=("errors", "latency", "requests/s"))
     return replace(log, remarks=(*log.remarks, *duplicates.remarks))
@@ -106,7 +106,7 @@ def _reject_aggregated_samples(columns: LogColumns) -> None:
     if len(aggregated):
         raise BadInput(
             f"{columns.file}, line {aggregated.index[0]}: SampleCount is {aggregated['samplecount'].iloc[0]!s:.20}, "
-            "so a row sums up several requests and their latencies are unknown; record with mode=StrippedBatch or "
+            "so a row aggregates several requests and their latencies are unknown; record with mode=StrippedBatch or "
             "mode=Standard instead of mode=Statistical"
         )
 
@@ -155,7 +155,7 @@ class _XmlReader:
         self._open_tags.append(name)
         if len(self._open_tags) == 1 and name != "testResults":
             raise log_parsing.not_a_log_error(
-                self._file, f"<{name}", f"is not a JTL of JMeter: its XML holds {name!r:.40}"
+                self._file, f"<{name}", f"is not a JMeter JTL file: its XML contains {name!r:.40}"
             )
         if len(self._open_tags) == 2:
             self._sample = [attributes.get(each, "") for each in _ATTRIBUTES]
@@ -173,4 +173,4 @@ class _XmlReader:
         self._open_tags.pop()
 
     def _on_doctype(self, *_: object) -> None:
-        raise log_parsing.NotALog(f"{self._file} is not a JTL of JMeter: it has a DOCTYPE; `jmeter -l FILE` writes one")
+        raise log_parsing.NotALog(f"{self._file} is not a JMeter JTL: it has a DOCTYPE; `jmeter -l FILE` writes one")

@@ -88,7 +88,7 @@ def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers,
     elif lone := (
         is_transaction & ~is_duplicate & ~is_empty & labels.isin(labels[is_duplicate].unique()).to_numpy()
     ).sum():
-        unclear = f"The samples of {count(lone, 'transaction')} were not found, unlike those of others of the same name"
+        unclear = f"The samples of {count(lone, 'transaction')} were not found, unlike for others of the same name"
     elif nested := _count_nested_rows(
         columns, timeline, ~is_sub_result & ~is_duplicate, has_no_message | is_transaction.any()
     ):

@@ -67,10 +67,10 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     )
     if dropped:
         log = log.with_warning(
-            f"k6 dropped {count(dropped, 'iteration')} in {columns.name}: latency and errors leave them out"
+            f"k6 dropped {count(dropped, 'iteration')} in {columns.name}: latency and errors exclude them"
         )
     if failed := int((outside_load & ~succeeded).sum()):
-        warning = f"{count(failed, 'request')} of setup or teardown failed in {columns.name}: errors leave them out"
+        warning = f"{count(failed, 'request')} of setup or teardown failed in {columns.name}: errors exclude them"
         log = log.with_warning(warning, undecided=("errors",))
     return log
 
@@ -110,6 +110,6 @@ def _read_json_columns(file: Path, lines: Iterable[str], tags: list[str]) -> Log
             seen_tags.update(point_tags)
             columns.add(row, number)
     if broken_line and (broken_line < number or text.endswith("\n")):
-        raise BadInput(f"{file}, line {broken_line}: it is not a point of k6 in JSON")
+        raise BadInput(f"{file}, line {broken_line}: not a k6 JSON data point")
     columns.left_out[log_parsing.TRUNCATED_ROW] += bool(broken_line)
     return columns.finish([*_REQUIRED_COLUMNS, *seen_tags])

@@ -55,7 +55,7 @@ def import_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: floa
                 digest = hashlib.sha256(test.rows["end_ns"].to_numpy().tobytes())
                 digest.update(test.rows["latency_ns"].to_numpy().tobytes())
                 if earlier := seen.get(digest.digest()):
-                    problems.append(f"{file} holds the same requests as {earlier}; name each log once")
+                    problems.append(f"{file} contains the same requests as {earlier}; pass each log once")
                 seen[digest.digest()] = file
                 tests.append(replace(test, remarks=(*test.remarks, *log.remarks)))
         if not tests:
@@ -82,7 +82,7 @@ def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> Log:
     if not opened.guessed_encoding:
         return log
     guessed = f"Warning: the encoding of {sanitize_name(file.name)} was guessed as {opened.guessed_encoding}"
-    return replace(log, remarks=(*log.remarks, f"{guessed}; if names look wrong, give --encoding."))
+    return replace(log, remarks=(*log.remarks, f"{guessed}; if names look wrong, pass --encoding."))
 
 
 def split_side_argument(word: str) -> tuple[str | None, str]:

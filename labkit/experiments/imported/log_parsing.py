@@ -30,22 +30,22 @@ _DAY_MS = 86_400_000
 _BATCH_ROWS = 50_000
 _MOSTLY_DISTINCT = ("timestamp", "metric_value")
 """Columns that are stored as Arrow strings, because their values rarely repeat. All others become categories."""
-_JMETER_ADVICE = "`jmeter -l FILE` writes the log of single requests that is needed"
+_JMETER_ADVICE = "`jmeter -l FILE` writes the required per-request log"
 _KNOWN_NON_LOGS = {
-    r"# ?Samples.*(Median|% Line)|aggregate_report_median": f"an Aggregate Report of JMeter; {_JMETER_ADVICE}",
-    r"# ?Samples|aggregate_report_count|^\W?TOTAL\W.*\d%": f"a Summary Report of JMeter; {_JMETER_ADVICE}",
+    r"# ?Samples.*(Median|% Line)|aggregate_report_median": f"a JMeter Aggregate Report; {_JMETER_ADVICE}",
+    r"# ?Samples|aggregate_report_count|^\W?TOTAL\W.*\d%": f"a JMeter Summary Report; {_JMETER_ADVICE}",
     r'"sampleCount"\s*:|Apache JMeter Dashboard': f"a part of JMeter's dashboard report; {_JMETER_ADVICE}",
     r"^summary [+=] +\d| o\.a\.j\.|^Creating summariser": f"JMeter's console output or jmeter.log; {_JMETER_ADVICE}",
-    r"<jmeterTestPlan": f"a test plan of JMeter; {_JMETER_ADVICE}",
-    r"^(transaction type:|tps = |pgbench \(\d|progress: \d)": "what pgbench prints; `pgbench -l` writes the log",
+    r"<jmeterTestPlan": f"a JMeter test plan; {_JMETER_ADVICE}",
+    r"^(transaction type:|tps = |pgbench \(\d|progress: \d)": "pgbench's console output; `pgbench -l` writes the log",
     r'"root_group"|"metrics"\s*:\s*\{': (
-        "a summary of k6, without single requests; `k6 run --out json=FILE` writes them, and `labkit import k6 FILE` "
-        "shows a summary alone"
+        "a k6 summary, which has no per-request data; record that with `k6 run --out json=FILE`, "
+        "or view the summary with `labkit import k6 FILE`"
     ),
-    r'\A\s*(\[|\{\s*\n)[^\0]*"type"\s*:\s*"(Metric|Point)"': "reformatted JSON of k6; give it with one point per line",
-    r'"type"\s*:\s*"(Metric|Point)"|metric_name.timestamp.metric_value': "a log of k6; use `labkit import k6`",
-    r"<testResults|timeStamp.elapsed.label": "a log of JMeter; use `labkit import jmeter`",
-    r"\A\d+ \d+ \d+ \d+ [1-3]\d{9} \d+": "a log of pgbench; use `labkit import pgbench`",
+    r'\A\s*(\[|\{\s*\n)[^\0]*"type"\s*:\s*"(Metric|Point)"': "reformatted k6 JSON; labkit needs one point per line",
+    r'"type"\s*:\s*"(Metric|Point)"|metric_name.timestamp.metric_value': "a k6 log; use `labkit import k6`",
+    r"<testResults|timeStamp.elapsed.label": "a JMeter log; use `labkit import jmeter`",
+    r"\A\d+ \d+ \d+ \d+ [1-3]\d{9} \d+": "a pgbench log; use `labkit import pgbench`",
 }
 """Pattern -> description and remedy, for files that are often mistaken for a log of requests."""
 
@@ -73,7 +73,7 @@ def read_lines(file: Path, text: TextIO) -> Iterator[str]:
     for number, line in enumerate(iter(lambda: text.readline(MAX_LINE_LENGTH), ""), 1):
         if len(line) == MAX_LINE_LENGTH:
             error = NotALog if number == 1 else BadInput
-            raise error(f"{file}, line {number}: it has more than {MAX_LINE_LENGTH:,} characters, the limit for a line")
+            raise error(f"{file}, line {number}: more than {MAX_LINE_LENGTH:,} characters, the limit for a line")
         yield line
 
 
@@ -105,7 +105,7 @@ class LogColumns:
     def check_not_empty(self, what: str) -> None:
         """Raise BadInput if no row is left; `what` is the kind of row that was looked for."""
         if self.rows.empty:
-            raise BadInput(f"{self.file} holds no request: no row is {what}")
+            raise BadInput(f"{self.file} contains no request: no row is {what}")
 
     def _convert_column(self, column: str, convert: Callable[[pd.Series[str]], Any]) -> Any:
         """Convert each distinct text once, or else in batches: millions of Python strings would take gigabytes."""
@@ -149,7 +149,7 @@ class LogColumns:
             self._reject_rows(column, dates_ns < 0, "which is neither a Unix time nor a date with the year first")
             return dates_ns
         rounded = self.rows[column].str.contains(r"\d[eE]")
-        self._reject_rows(column, rounded, "as a spreadsheet rounds it; import the file that the tool wrote")
+        self._reject_rows(column, rounded, "probably rounded by a spreadsheet; import the file that the tool wrote")
         numbers = self.numbers(column)
         self._reject_rows(column, np.isnan(numbers), "which is not a Unix time")
         unit_ns = unix_unit_ns(float(np.median(numbers)))
@@ -215,7 +215,7 @@ class ColumnBuilder:
             try:
                 texts = pc.utf8_trim_whitespace(pa.array([row[place] for row in self._batch], pa.large_string()))
             except UnicodeError as error:  # half of a surrogate pair, escaped in JSON
-                raise BadInput(f"{self._file}: {name} holds a character that is not valid Unicode") from error
+                raise BadInput(f"{self._file}: {name} contains a character that is not valid Unicode") from error
             chunks.append(texts if name in _MOSTLY_DISTINCT else texts.dictionary_encode())
         self._batch.clear()
 
@@ -259,13 +259,13 @@ def read_csv_columns(
             if not any(row) or (len(row) < width and not "".join(row).strip()):
                 continue
             if short_line:
-                raise BadInput(f"{file}, line {short_line}: it has fewer columns than the header")
+                raise BadInput(f"{file}, line {short_line}: the row has fewer columns than the header")
             if len(row) < width:
                 short_line = skipped + reader.line_num
             elif (first := row[places[0]].strip().lower().lstrip("\ufeff")) == needed[0]:
                 if any((row + padding)[place].strip().lower().lstrip("\ufeff") != header[place] for place in places):
                     line = skipped + reader.line_num
-                    raise BadInput(f"{file}, line {line}: a test with other columns begins; split the file there")
+                    raise BadInput(f"{file}, line {line}: a test with different columns begins; split the file there")
                 columns.restarts.append(skipped + reader.line_num)
             elif wanted is None or first in wanted[0]:
                 columns.add(pick(row + padding), skipped + reader.line_num)

@@ -63,7 +63,7 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     left_out: Counter[str] = Counter()
     parts = list(_read_chunks(file, text, left_out))
     if not parts:
-        raise EmptyLog(f"{file} holds no transaction")
+        raise EmptyLog(f"{file} contains no transaction")
     lines = np.concatenate(parts)
     parts.clear()
     client, number, was_sent = lines[:, 0], lines[:, 1], lines[:, 2] != -1
@@ -75,7 +75,7 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
         raise BadInput(f"{file} has a client's transaction twice; give each run as a file of its own")
     runs = [_build_recording(file, lines[run_of_line == run], by) for run in range(run_of_line.max() + 1)]
     return Log(
-        runs, left_out, (f"{sanitize_name(file.name)} holds {len(runs)} runs; the time between them is not counted.",)
+        runs, left_out, (f"{sanitize_name(file.name)} has {len(runs)} runs; the time between them is not counted.",)
     )
 
 
@@ -166,7 +166,7 @@ def _read_chunks(file: Path, text: TextIO, left_out: Counter[str]) -> Iterator[N
         if invalid_line and (match := invalid_line.search(part)):
             if match.end() < len(part) or text.read(1):
                 line = lines_read + part.count("\n", 0, match.start()) + 1
-                raise BadInput(f"{file}, line {line}: {match[0]!r:.60} is not a transaction like the first line's")
+                raise BadInput(f"{file}, line {line}: {match[0]!r:.60} does not match the format of the first line")
             part = part[: match.start()]
             left_out[log_parsing.TRUNCATED_ROW] += 1
         check_size(lines_read := lines_read + part.count("\n"), file)
@@ -180,10 +180,10 @@ def _count_columns(file: Path, head: str) -> int:
     first = head.partition("\n")[0]
     if _AGGREGATED.match(first):
         raise BadInput(
-            f"{file} is an aggregated log, without single transactions; run pgbench -l without --aggregate-interval"
+            f"{file} is an aggregated log, without per-transaction data; run pgbench -l without --aggregate-interval"
         )
     if not re.fullmatch(rf"{_BASE_COLUMNS}(?:{_EXTRA_COLUMN}){{0,2}} *", first):
-        raise log_parsing.not_a_log_error(file, head, f"is not a log of pgbench -l: it begins with {first!r:.60}")
+        raise log_parsing.not_a_log_error(file, head, f"is not a pgbench -l log: it begins with {first!r:.60}")
     return len(first.split())
 
 

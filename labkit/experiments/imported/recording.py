@@ -121,7 +121,7 @@ def coarse_tick_ns(time_ns: np.typing.NDArray[np.int64]) -> int:
 def check_size(count: int, what: object) -> None:
     """Raise BadInput if `count` exceeds the maximum number of requests in an import."""
     if count > MAX_REQUESTS:
-        raise BadInput(f"{what}: more than {MAX_REQUESTS:,} requests, the limit for an import; take a part of them")
+        raise BadInput(f"{what}: more than {MAX_REQUESTS:,} requests, the limit for an import; import a subset")
 
 
 def merge_concurrent(recordings: Sequence[Recording]) -> Recording:

@@ -38,8 +38,8 @@ from labkit.results.store import Run, RunStore
 MAX_SIDES, MAX_WORKLOADS, MAX_BLOCKS = 12, 30, 2000
 _ROW_GROUP_SIZE = 250_000
 _MAX_DURATION_S = 400 * 86_400
-_MIN_PAUSE_SHARE = 0.1  # of a recording's duration
-_MIN_PAUSE_GAPS = 50  # in mean gaps between requests; a pause this long does not occur by chance
+_MIN_PAUSE_SHARE = 0.1  # fraction of a recording's duration
+_MIN_PAUSE_GAPS = 50  # multiple of the mean gap between requests; a pause this long does not occur by chance
 
 RecordingsByRound = Mapping[int, Recording]
 """One side's recordings by round number. Rounds with the same number are paired across sides."""
@@ -181,7 +181,7 @@ def check_counts(sides: int, workloads: int, rounds: int) -> None:
 def _trim_and_validate(sides: Mapping[str, RecordingsByRound], warmup_s: float) -> dict[str, RecordingsByRound]:
     """Return the recordings without their warm-up. Raises BadInput listing those that are unusable."""
     if isinstance(warmup_s, bool) or not isinstance(warmup_s, int | float) or not 0 <= warmup_s < _MAX_DURATION_S:
-        raise BadInput(f"the warm-up is {warmup_s!r}; give 0 or more seconds")
+        raise BadInput(f"the warm-up is {warmup_s!r}; specify 0 or more seconds")
     recordings = [each for rounds in sides.values() for each in rounds.values()]
     workloads = list({str(name): None for each in recordings for name in each.rows["workload"].unique()})
     check_size(_count_requests(sides), "all sides together")
@@ -207,8 +207,8 @@ def _why_unusable(recording: Recording, warmup_s: float) -> str:
     if to_ns - from_ns > 1:
         return ""
     if recording.tick_ns:
-        return f"its times come in {_resolution(recording)}, too few for a rate; record longer, or use finer times"
-    return "its requests take no time at all; check the times"
+        return f"times are in {_resolution(recording)}, too coarse for a rate; record longer, or use finer times"
+    return "its requests have zero duration; check the timestamps"
 
 
 def _resolution(recording: Recording) -> str:
@@ -217,7 +217,7 @@ def _resolution(recording: Recording) -> str:
 
 def _coarse_clock_remarks(recording: Recording) -> list[str]:
     """Return a remark if the recording's timestamps are whole seconds or coarser."""
-    remark = f"Times come in {_resolution(recording)}, so requests/s leaves out the first and the last of a recording."
+    remark = f"Timestamps are in {_resolution(recording)}, so requests/s excludes a recording's first and last step."
     if recording.tick_ns > SECOND_NS:
         remark += " Charts over time show all requests of a step in one second."
     return [remark] * bool(recording.tick_ns)

@@ -102,7 +102,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
             problems.append("processes: insert keeps one ledger of its keys, so it runs in one process")
         if self.workload != INSERT:
             given = sorted(self.model_fields_set & {"rows_per_tx", "payload_bytes"})
-            problems += [f"{name}: it is an option of the workload {INSERT}" for name in given]
+            problems += [f"{name}: applies only to the workload {INSERT}" for name in given]
         return problems
 
 
@@ -169,7 +169,7 @@ def check_request(
             values["users"] = max(100, seeded.spec.users)
         else:
             hint = "`labkit.seed(cluster, users=100_000)` fills it"
-            problems.append(f"workload: {values['workload']} needs a current table users; {hint}")
+            problems.append(f"workload: {values['workload']} needs an up-to-date users table; {hint}")
     values |= {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
     values |= {"replicas": min(8, len(cluster.nodes) - 1)} | (
         {"vus": 0} if given.get("rate") and "vus" not in given else {}
@@ -276,7 +276,7 @@ def _unsupported_combinations(
                 f"on: insert needs the primary, and replicas take no writes ({', '.join(sorted(replicas))})"
             )
         if executor is not None:
-            problems.append("executor: insert records each key on this machine before it is sent; leave it out")
+            problems.append("executor: insert records each key on this machine before it is sent; omit executor")
     if in_background and executor is not None:
         problems.append("executor: a load on other machines cannot be stopped on request; use load_test")
     if in_background and (len(targets) > 1 or values.get("rounds", 1) != 1 or values.get("repeat_disturbed")):

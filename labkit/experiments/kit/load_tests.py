@@ -141,7 +141,7 @@ class BackgroundLoad:
     def start(self) -> Self:
         """Start the load, and return when it is running. Raises LoadError if it cannot connect."""
         if self._run is not None:
-            raise LoadError("this background load has run already: call labkit.background_load again")
+            raise LoadError("this background load has already run: call labkit.background_load again")
         with contextlib.ExitStack() as stack:
             load = stack.enter_context(_load_session(self._request, Progress("", 0, "s")))  # never shown
             stack.enter_context(_measure_in_thread(load, self._request))
@@ -246,7 +246,7 @@ def _built_in_workload(request: LoadRequest, run: Run, data: DatasetSpec) -> Wor
     inserts = InsertWorkload(p.rows_per_tx, p.payload_bytes, load=run.path.name)
     (primary, *_), *_ = (each.nodes for each in request.serving.values())
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
-        print_notice(f"writes on {primary.name}, to the table {inserts.table}, which is left there")
+        print_notice(f"writes on {primary.name}, to the table {inserts.table}, which is not dropped afterwards")
     run.note(
         InsertTarget(
             table=inserts.table, load=inserts.load, system_identifier=write_load.ensure_table(primary, inserts)

@@ -56,7 +56,7 @@ class RowAudit:
         return self.passed
 
     def __str__(self) -> str:
-        unknown = f"; the outcome of {self.unknown:,} was unknown, and {self.recovered:,} of these are there"
+        unknown = f"; the outcome of {self.unknown:,} was unknown, and {self.recovered:,} of these are present"
         rows = count(self.acknowledged, "acknowledged row")
         return f"{self.node} lacks {self.lost:,} of {rows}{unknown * bool(self.unknown)}."
 
@@ -122,5 +122,5 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
     try:
         wait_until(is_done, _REPLAY_TIMEOUT_S, "replay", node)
     except WaitTimeout as error:
-        reason = "it has received WAL that it has not replayed, so rows would wrongly count as lost"
+        reason = "the node has received WAL that it has not replayed, so rows would wrongly count as lost"
         raise ClusterError(reason, remedy=advice("promote it, or end the pause or delay of its replay")) from error

@@ -195,18 +195,18 @@ def _warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
         warnings.append(Caveat(phrase=phrase, tag="no end"))
     if (shown["manager"] == BUILTIN_MANAGER).all():
         warnings.append(
-            Caveat(phrase="No manager was tried: the built-in failover is only a lower bound", tag="no manager")
+            Caveat(phrase="No manager was tested: the built-in failover is only a lower bound", tag="no manager")
         )
     if (timed["stopped"] & timed["fault"].isin(_UNRESPONSIVE_FAULTS) & timed["writable_ms"].isna()).any():
         phrase = "These times include the writers' own timeouts; how much they add is unknown"
         warnings.append(Caveat(phrase=phrase, tag="with timeouts"))
     if (timed["client_ms"] >= _CLIENT_DELAY_MS).any():
         later = formatting.duration(float(timed["client_ms"].max()))
-        phrase = f"Writers needed up to {later} more to find the new primary: these times leave that out"
+        phrase = f"Writers needed up to {later} more to find the new primary: these times exclude that"
         warnings.append(Caveat(phrase=phrase, tag="writers later"))
     if timed["net_low_ms"].isna().any():
         few = count(int(timed["timed"].min()), "timed trial")
-        warnings.append(Caveat(phrase=f"Only {few} of a manager: a confidence interval needs 6", tag="few trials"))
+        warnings.append(Caveat(phrase=f"Only {few} per manager: a confidence interval needs 6", tag="few trials"))
     if without_writes := int(all_trials["rto_ms"].isna().sum()):
         phrase = (
             f"No row was acknowledged before the fault in {count(without_writes, 'trial')}: no outage is known there"
@@ -239,7 +239,7 @@ def _loss_follow_up(all_cells: pd.DataFrame) -> FollowUp:
 def _describe_loss_bound(all_cells: pd.DataFrame) -> str:
     """State the upper bound of the loss rate. It holds per manager, fault and mode, so cells are not pooled."""
     if not all_cells["failovers"].any():
-        return "None of them had a failover."
+        return "No trial had a failover."
     fewest = int(all_cells.loc[all_cells["failovers"] > 0, "failovers"].min())
     bound = formatting.percent(proportion_upper_bound(0, fewest), math.ceil)
     return f"With {count(fewest, 'failover')} per setting, up to {bound} could still lose rows."
@@ -260,10 +260,10 @@ def _split_brain_follow_up(all_cells: pd.DataFrame) -> FollowUp:
 
 
 def _fastest_follow_up(run: Run) -> FollowUp:
-    question, all_arms = "Which one is back first?", _with_display_names(run, arms(run))
+    question, all_arms = "Which manager recovers first?", _with_display_names(run, arms(run))
     soonest = [choice for choice in recommend_managers(all_arms) if choice.want == SHORTEST_OUTAGE_GOAL]
     if not soonest:
-        text = "That needs two managers, timed after the same loss of the primary."
+        text = "A ranking needs two managers, timed after the same primary failure."
         return FollowUp(question=question, answer=text, command="labkit run managed-failover -p trials=6")
     text = f"After the worst fault of each: {soonest[0].take}."
     if soonest[0].take == UNDECIDED:
@@ -282,12 +282,12 @@ def _format_outage(ms: float) -> str:
 def _notes(run: Run, all_cells: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
     notes = []
     if disturbed := int(all_cells["disturbed"].sum()):
-        notes.append(f"Times leave out the {count(disturbed, 'trial')} that other programs disturbed.")
+        notes.append(f"Times exclude the {count(disturbed, 'trial')} that other programs disturbed.")
     if (
         all_cells["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS
     ):  # else a warning says so
         later = formatting.duration(float(all_cells["client_ms"].max()))
-        notes.append(f"Writers found the new primary up to {later} later (a median). The times here leave that out.")
+        notes.append(f"Writers found the new primary up to {later} later (a median). The times here exclude that.")
     could_serve = all_cells[all_cells["able"]]
     if needless := int(could_serve["false_failovers"].sum()):
         tried = count(int(could_serve["watched_over"].sum()), "trial")
@@ -341,6 +341,6 @@ def _bar_parts(row: Any) -> list[Segment]:
     noticed = float(np.clip(row.detected_ms - row.silent_ms, 0, row.net_p50_ms))
     rest = row.net_p50_ms - noticed
     return [
-        Segment("until the loss is noticed", noticed, formatting.duration(noticed), "blue"),
+        Segment("until failure is detected", noticed, formatting.duration(noticed), "blue"),
         Segment("until a new primary takes writes", rest, formatting.duration(rest), "sky"),
     ]

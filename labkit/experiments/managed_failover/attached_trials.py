@@ -104,7 +104,7 @@ def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) 
     observer.keep_writing(p.before_s)
     observer.record_fault(old, SignalTiming(time.monotonic_ns()))
     print_notice(
-        f"now: do to these servers what you want to test. {old.name} ({old.host}:{old.port}) is primary; labkit "
+        f"now: cause the fault that you want to test. {old.name} ({old.host}:{old.port}) is primary; labkit "
         f"writes to {TABLE} and watches for {p.watched_s:g} s"
     )
     observer.keep_writing(p.watched_s, lambda waited_s: bar.update(observer.block * p.watched_s + waited_s))
@@ -121,7 +121,7 @@ def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress)
         by_itself = None if observer.p.repair_command else trial.back_ns is not None
         block = block.changed(back_ns=trial.back_ns, by_itself=by_itself)
     observer.run.note_block(block)
-    outage = "no end of the outage seen" if block.rto_ms is None else f"no writes for {block.rto_ms / 1e3:.2f} s"
+    outage = "writes did not resume" if block.rto_ms is None else f"no writes for {block.rto_ms / 1e3:.2f} s"
     print_notice(f"trial {observer.block}: {outage}; {block.new or 'no server'} is primary; {block.reason}")
     bar.update(observer.block + 1)
     if trial.error:
@@ -179,7 +179,7 @@ class UserCommandTrial:
         observer.keep_writing(p.before_s * (1 + random.Random(observer.seed).random()))
         if wait_healthy(self._cluster, observer.replication, p.return_s) is not observer.old:
             raise ClusterError(f"{observer.old.name} is no longer the primary, though fault_command was not run yet")
-        print_notice(f"trial {observer.block}: fault_command, with {observer.old.name} as primary")
+        print_notice(f"trial {observer.block}: running fault_command, with {observer.old.name} as primary")
         with contextlib.closing(ledger.LedgerTail(layout.ledger_path(observer.run.path, observer.block))) as tail:
             tail.read_new()
             observer.record_fault(observer.old, SignalTiming(time.monotonic_ns()))
@@ -260,7 +260,7 @@ class UserCommandTrial:
         except ClusterError as error:
             print_notice(f"{error.reason}: check your servers")
         else:
-            print_notice("repair_command has ended; labkit does not wait until the cluster is healthy")
+            print_notice("repair_command has finished; labkit does not wait until the cluster is healthy")
 
     def _wait_until_healthy(self) -> None:
         """Wait until the cluster is healthy and acknowledges writes. Raises WaitTimeout, LoadError."""
@@ -270,7 +270,7 @@ class UserCommandTrial:
             self.back_ns = observer.run.now_ns()
             observer.load.wait_acknowledged(p.writers + 1, p.return_s)
         except WaitTimeout as error:
-            check = "check repair_command" if self._repair else "give a repair_command"
+            check = "check repair_command" if self._repair else "specify a repair_command"
             error.remedies = (advice(check), advice("raise return_s"))
             raise
         observer.run.note(events.ClusterHealthy(block=observer.block))

@@ -65,7 +65,7 @@ def outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) ->
         if not panels:
             of_kind = cells[cells["fatal"] == fatal]
             if of_kind.empty:
-                return _placeholder_sheet("No such fault was tried.")
+                return _placeholder_sheet("No fault of this kind was tested.")
             return _placeholder_sheet(
                 _NO_OUTAGE if of_kind["timed"].any() else "How long writes stopped is unknown: see the table."
             )
@@ -230,7 +230,7 @@ def primaries(block: ManagedBlock) -> Sheet:
             _draw_spans(ax, lane - 0.24, 0.2, claimed, colour, _PALE_ALPHA)
             _draw_spans(ax, lane + 0.1, 0.42, served, colour)
         marks = [
-            Patch(color=GREY, alpha=_PALE_ALPHA, label="says it is primary"),
+            Patch(color=GREY, alpha=_PALE_ALPHA, label="claims to be primary"),
             Patch(color=GREY, label="acknowledges rows"),
         ]
         if block.split_brain:

@@ -335,7 +335,7 @@ def _recommend_lossless(candidates: pd.DataFrame) -> list[ManagerRecommendation]
     if not tried:
         return []
     if not safe:
-        return [ManagerRecommendation(want, "none of them", "each lost some, although commits waited for a replica")]
+        return [ManagerRecommendation(want, "none of them", "each lost rows, although commits waited for a replica")]
     fewest = min(row.failovers_waiting for row in safe)
     bound = percent(proportion_upper_bound(0, fewest), signed=False)
     because = (

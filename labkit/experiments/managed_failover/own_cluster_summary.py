@@ -54,7 +54,7 @@ def answer(run: Run, general: Answer) -> Answer:
         rows=[row.changed(label="your cluster", **_median_with_interval_s(cell)) for row in general.rows],
         doubts=[*_warnings(run, cell), *(each for each in general.doubts if each.tag in ("no end", "no writes"))],
         next=(lost, split_brain, _longest_outage_follow_up(cell)),
-        notes=[f"Times leave out the {count(cell.disturbed, 'trial')} that other programs disturbed."]
+        notes=[f"Times exclude the {count(cell.disturbed, 'trial')} that other programs disturbed."]
         * bool(cell.disturbed),
     )
 
@@ -98,7 +98,7 @@ def _longest_outage_follow_up(cell: Any) -> FollowUp:
         if math.isfinite(cell.rto_max_ms):
             longest = f"The longest of {count(cell.timed, 'outage')} took {_format_outage(cell.rto_max_ms)}."
             text = f"{longest} Up to {longer} of such outages could take longer."
-    return FollowUp(question="How long can it take?", answer=text, section="How long could nobody write?")
+    return FollowUp(question="How long can an outage last?", answer=text, section="How long could nobody write?")
 
 
 def _format_outage(ms: float) -> str:

@@ -34,7 +34,7 @@ AnyFault = Annotated[
     ManagedFault, TextForm(ManagedFault.parse, choices=tuple(str(ManagedFault.parse(name)) for name in FAULT_TYPES))
 ]
 Preset = Annotated[str, one_of(*_PRESETS)]
-_NOT_FROM_FILE_HINT = "not from a file or a cell"
+_NOT_FROM_FILE_HINT = "never read from a file or notebook cell"
 _URI = re.compile(r"postgres(ql)?://([^@/]*@)?[^@/?=\s]*(/[^@?=]*)?(\?[^@]*)?")
 """The URIs from which `_strip_secrets` can remove the secrets. libpq validates the URI when the run begins."""
 
@@ -76,7 +76,7 @@ class ManagedFailover(ServerParameters):
 
     experiment = "managed-failover"
 
-    resume: str = param("", "an interrupted run to continue; its own parameters apply")
+    resume: str = param("", "an interrupted run to continue; its recorded parameters are used")
     cluster: str = param("managed", "name of the cluster that is created for the run and removed afterwards")
     manager: OneOrMore[names.Manager] = param(
         "labkit,patroni,pg_auto_failover,repmgr",
@@ -85,15 +85,15 @@ class ManagedFailover(ServerParameters):
     presets: OneOrMore[Preset] = param(FASTEST_PRESET, "timing presets; each manager is tested with those that it has")
     faults: OneOrMore[AnyFault] = param(
         "postgres-killed,node-killed",
-        "faults to inject; their amounts can be changed",
+        "faults to inject; their magnitudes can be changed",
     )
     modes: OneOrMore[SyncMode] = param("async,ANY 1", "which replicas commits wait for")
     level: Level = param("on", "synchronous_commit: what a commit waits for")
-    trials: int = param(1, "trials of every manager, preset, fault and mode", low=1, high=10_000)
+    trials: int = param(1, "number of trials per manager, preset, fault and mode", low=1, high=10_000)
     at_once: int = param(1, "clusters to test in parallel; a trial mostly waits", low=1, high=32)
     replicas: int = param_like(PrimaryLossParameters, "replicas", 2)
-    stores: int = param(1, "members of the etcd that Patroni uses: 1 or 3", low=1, high=3)
-    writers: int = param(10, "writers, each waiting for a response before it writes again", low=1, high=200)
+    stores: int = param(1, "number of etcd members for Patroni: 1 or 3", low=1, high=3)
+    writers: int = param(10, "concurrent writers; each waits for its last response", low=1, high=200)
     think_s: float = param(0.01, "seconds that a writer waits after each response; 0: none", low=0, high=60)
     lifetime_s: float = param(5.0, "seconds until a writer's connection is replaced, as pools do", low=0.1, high=3600)
     timeout_s: float = param_like(PrimaryLossParameters, "timeout_s", 5.0)
@@ -105,14 +105,14 @@ class ManagedFailover(ServerParameters):
         low=0,
         high=3600,
     )
-    outage_s: float = param(120.0, "seconds within which writes must be back after any other fault", low=1, high=3600)
+    outage_s: float = param(120.0, "seconds within which writes must resume after any other fault", low=1, high=3600)
     after_s: float = param(2.0, "seconds of writing after writes resume", low=0.1, high=600)
-    return_s: float = param(60.0, "seconds within which the old primary may come back by itself", low=1, high=3600)
+    return_s: float = param(60.0, "seconds within which the old primary may rejoin automatically", low=1, high=3600)
     fault_command: UnrecordedCommand = param(
         "", f"with external: your shell command that causes the fault; {_NOT_FROM_FILE_HINT}"
     )
     repair_command: UnrecordedCommand = param(
-        "", f"with external: your shell command that undoes it; {_NOT_FROM_FILE_HINT}"
+        "", f"with external: your shell command that undoes the fault; {_NOT_FROM_FILE_HINT}"
     )
     command_s: float = param(
         60.0, "seconds within which your command must finish, and its fault take effect", low=0.1, high=3600
@@ -131,7 +131,7 @@ class ManagedFailover(ServerParameters):
                 problems.append(f"manager: external needs provider attach, not {self.provider}")
             return problems + self._external_conflicts()
         problems += [
-            f"{name}: it needs manager=external"
+            f"{name}: requires manager=external"
             for name in sensitive_parameters.CALLER_ONLY_PARAMETERS
             if getattr(self, name)
         ]
@@ -140,9 +140,9 @@ class ManagedFailover(ServerParameters):
                 f"provider: {join_list(self.manager)} take over embedded servers; provider is {self.provider}"
             )
         if self.stores == 2:
-            problems.append("stores: an etcd of 2 members survives no more losses than one of 1; use 1 or 3")
+            problems.append("stores: etcd tolerates no more failures with 2 members than with 1; use 1 or 3")
         problems += [
-            f"presets: {preset!r} is none of {join_list(self.manager)}; there "
+            f"presets: {preset!r} is not a preset of {join_list(self.manager)}; the presets "
             f"are: {join_list(self._available_presets())}"
             for preset in self.presets
             if preset not in self._available_presets()
@@ -154,17 +154,17 @@ class ManagedFailover(ServerParameters):
 
     def _external_conflicts(self) -> list[str]:
         texts = {name: getattr(self, name) for name in sensitive_parameters.COMMAND_PARAMETERS}
-        problems = [f"{name}: it contains only whitespace" for name, text in texts.items() if text.isspace()]
+        problems = [f"{name}: contains only whitespace" for name, text in texts.items() if text.isspace()]
         problems += [
-            f"{name}: runs do not record commands; give yours again"
+            f"{name}: runs do not record commands; pass this parameter again"
             for name, text in texts.items()
             if text == sensitive_parameters.NOT_RECORDED and not self.run_id
         ]
         if self.repair_command and not self.fault_command:
-            problems.append("repair_command: it needs a fault_command")
+            problems.append("repair_command: requires a fault_command")
         if self.through and not _URI.fullmatch(self.through):
             problems.append(
-                "through: it is not a URI such as postgresql://user@host:6432/database; in a password, write @ as %40 "
+                "through: not a URI such as postgresql://user@host:6432/database; in a password, write @ as %40 "
                 "and / as %2F"
             )
         return problems
@@ -174,7 +174,7 @@ class ManagedFailover(ServerParameters):
             return ""
         if self.fault_command:
             return f"Next: {count(self.trials, 'trial')} with your commands, each as long as your cluster needs."
-        return f"Next: write to your servers, say when to cause the fault, and watch for {self.watched_s:g} s."
+        return f"Next: write to your servers, prompt you to cause the fault, and watch for {self.watched_s:g} s."
 
     def _available_presets(self) -> list[str]:
         return list(dict.fromkeys(preset for name in self.manager for preset in MANAGER_DECLARATIONS[name].presets))
@@ -211,7 +211,7 @@ class ManagedFailover(ServerParameters):
         for manager in self.manager:
             declared = MANAGER_DECLARATIONS[manager]
             skipped += [
-                SkippedCase(what=f"{declared.title} {preset}", reason="it has no preset of that name")
+                SkippedCase(what=f"{declared.title} {preset}", reason="the manager has no preset of that name")
                 for preset in self.presets
                 # Managers without a fenced preset always fence, so the preset with the same timings covers it.
                 if preset not in declared.presets

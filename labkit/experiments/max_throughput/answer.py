@@ -20,12 +20,12 @@ from labkit.results.store import Run
 
 _TRIALS_SECTION = "Which rates held the limit?"
 _HIGHER_RATE_QUESTION = FollowUp(
-    question="Would a higher rate hold?", answer="To find out, raise `rate_high`.", section=_TRIALS_SECTION
+    question="Would a higher rate pass?", answer="To find out, raise `rate_high`.", section=_TRIALS_SECTION
 )
 _DOMINANT_SHARE = 0.6  # service time or queueing counts as the main part of a latency above this share
 _TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = (
-    (True, "a trial that held", "blue"),
-    (False, "one that failed", "red"),
+    (True, "trial passed", "blue"),
+    (False, "trial failed", "red"),
 )
 
 
@@ -40,12 +40,12 @@ def answer(run: Run) -> Answer:
     rows = (
         []
         if rate is None
-        else _rate_rows("highest that held", _trials_at_rate(trials, rate), findings.headline(run)["p99_ms"].max())
+        else _rate_rows("highest that passed", _trials_at_rate(trials, rate), findings.headline(run)["p99_ms"].max())
     )
     if failed is not None:
         rows += _rate_rows("lowest that failed", failing, failed.p99_ms)
     seconds = formatting.duration(1e3 * run.parameter("trial_s", float))
-    caveat = f"Each trial lasted {seconds}. A longer one would hit more rare delays, so leave a margin."
+    caveat = f"Each trial lasted {seconds}. Longer trials would hit more latency spikes, so leave a margin."
     workload = _describe_workload(run, trials["workload"].iloc[0])
     return Answer(
         question=f"Up to which rate are 99 % of the requests served within {_format_limit(run)}?",
@@ -66,7 +66,7 @@ def answer(run: Run) -> Answer:
             ),
             FollowUp(
                 question="What if users wait for each response?",
-                answer="Then they slow down with the server, and no queue grows without end.",
+                answer="The request rate then drops as the server slows, so queues stay bounded.",
                 command="labkit run concurrency-sweep",
             ),
         ),
@@ -119,7 +119,7 @@ def _lowest_failing_trials(trials: pd.DataFrame, above: float | None) -> pd.Data
 
 
 def _describe_pass_count(trials: pd.DataFrame) -> str:
-    return f"held in {int(trials['holds'].sum())} of {count(len(trials), 'trial')}"
+    return f"passed {int(trials['holds'].sum())} of {count(len(trials), 'trial')}"
 
 
 def _rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[KeyFigure]:
@@ -135,9 +135,13 @@ def _heading_with_rate(run: Run, trials: pd.DataFrame, rate: float, failed: Any)
     rate_text, held = formatting.number(rate), _describe_pass_count(_trials_at_rate(trials, rate))
     short = f"{rate_text}/s with a p99 within {_format_limit(run)}"
     if failed is None:
-        return f"At least {rate_text} requests/s.", f"That {held}; no higher rate failed.", f"at least {short}"
-    how = "failed at times" if _trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
-    return f"Up to {rate_text} requests/s.", f"That {held}; {formatting.number(failed.offered_per_s)}/s {how}.", short
+        return f"At least {rate_text} requests/s.", f"That rate {held}; no higher rate failed.", f"at least {short}"
+    how = "sometimes failed" if _trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
+    return (
+        f"Up to {rate_text} requests/s.",
+        f"That rate {held}; {formatting.number(failed.offered_per_s)}/s {how}.",
+        short,
+    )
 
 
 def _heading_without_rate(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
@@ -145,7 +149,7 @@ def _heading_without_rate(run: Run, trials: pd.DataFrame) -> tuple[str, str, str
     held = trials.loc[trials["holds"], "offered_per_s"]
     if run.status not in ("measured", "complete"):
         so_far = (
-            f"{formatting.number(held.max())} requests/s held, but was not confirmed" if len(held) else "no rate held"
+            f"{formatting.number(held.max())} requests/s passed, not yet confirmed" if len(held) else "no rate passed"
         )
         return (
             "Unknown: the search was interrupted.",
@@ -154,19 +158,19 @@ def _heading_without_rate(run: Run, trials: pd.DataFrame) -> tuple[str, str, str
         )
     lowest = formatting.number(run.parameter("rate_low", float))
     if not len(held):
-        return f"Not even {lowest} requests/s held.", "No lower rate was tried.", f"not even {lowest}/s held"
-    return "No rate held reliably.", f"From {lowest} requests/s up, none passed its repeat trials.", "no rate confirmed"
+        return f"Not even {lowest} requests/s passed.", "No lower rate was tried.", f"not even {lowest}/s passed"
+    return "No rate passed reliably.", f"From {lowest} requests/s up, all failed on repetition.", "no rate confirmed"
 
 
 def _failure_question(failed: Any) -> FollowUp:
     text = f"The reason: {failed.reasons or 'unknown'}."
     if failed.p99_ms > 0 and failed.reasons.startswith("p99"):
-        text = f"Its {failed.reasons.replace('p99', 'p99 was', 1)}."
+        text = f"The {failed.reasons.replace('p99', 'p99 was', 1)}."
         share = failed.service_p99_ms / failed.p99_ms
         if share < 1 - _DOMINANT_SHARE:
             text += f" Requests waited to be sent; once sent, 99 % took {formatting.duration(failed.service_p99_ms)}."
         elif share > _DOMINANT_SHARE:
-            text += " Most of that time passed after a request was sent."
+            text += " Most of that latency was spent waiting for the response."
     return FollowUp(
         question=f"Why did {formatting.number(failed.offered_per_s)}/s fail?", answer=text, section=_TRIALS_SECTION
     )

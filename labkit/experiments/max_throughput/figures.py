@@ -24,7 +24,7 @@ def search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> 
     """Plot each trial's p99 latency against its offered rate, and the offered rates in the order of the trials."""
     with new_sheet(5.2) as sheet:
         above, below = sheet.subplots(2, 1, height_ratios=[3, 2])
-        for holds, colour, marker, label in ((True, GREEN, "o", "holds"), (False, VERMILLION, "x", "does not hold")):
+        for holds, colour, marker, label in ((True, GREEN, "o", "passed"), (False, VERMILLION, "x", "failed")):
             subset = trials[trials["holds"] == holds]
             above.plot(subset["offered_per_s"], subset["p99_ms"], marker, color=colour, label=label)
             below.plot(subset.index + 1, subset["offered_per_s"], marker, color=colour)
@@ -39,7 +39,7 @@ def search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> 
         set_log_axis(below, "y", count_formatter())
         below.xaxis.set_major_locator(MaxNLocator(integer=True))
         if found_per_s is not None:
-            label = f"found, {number(found_per_s)}/s"
+            label = f"maximum rate, {number(found_per_s)}/s"
             above.axvline(found_per_s, color=BLUE, linewidth=1, label=label)
             below.axhline(found_per_s, color=BLUE, linewidth=1)
         sheet.legend(*above.get_legend_handles_labels(), loc="outside upper center", ncols=2)

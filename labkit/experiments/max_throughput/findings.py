@@ -26,7 +26,7 @@ def validity(run: Run) -> list[str]:
     """Return the problems that invalidate the search, one sentence each."""
     problems = frames.validity_problems(run)
     if run.record.found_per_s is None and run.state == "complete":
-        problems.append("no rate held, so there is no result: raise p99_limit_ms or lower rate_low")
+        problems.append("no rate passed, so there is no result: raise p99_limit_ms or lower rate_low")
     return problems
 
 

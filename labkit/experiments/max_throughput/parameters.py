@@ -22,18 +22,18 @@ class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
 
     experiment = "max-throughput"
 
-    arm: Parsed[ReadArm] = param(str(PRIMARY_ONLY), "where reads go")
-    p99_limit_ms: float = param(20.0, "a rate holds if the p99 latency is at most this", low=0.1, high=60_000)
-    rate_low: float = param(500.0, "requests per second to begin with", low=1, high=1e6)
+    arm: Parsed[ReadArm] = param(str(PRIMARY_ONLY), "which nodes serve the reads")
+    p99_limit_ms: float = param(20.0, "highest p99 latency at which a rate passes, in ms", low=0.1, high=60_000)
+    rate_low: float = param(500.0, "first rate to try, in requests per second", low=1, high=1e6)
     rate_high: float = param(200_000.0, "highest rate to try, in requests per second", low=1, high=1e6)
     precision: float = param(
-        0.05, "relative gap between holding and failing rates that ends the search", low=0.005, high=0.5
+        0.05, "stop when the relative gap between the passing and the failing rate is this small", low=0.005, high=0.5
     )
-    confirm: int = param(3, "repetitions of the rate that was found; most of them must hold", low=1, high=100)
+    confirm: int = param(3, "repeat trials at the final rate; a majority must pass", low=1, high=100)
     trial_s: float = param(4.0, "measured seconds of one trial", low=0.5, high=3600)
-    arrival: ArrivalKind = param("poisson", "how requests are spaced")
+    arrival: ArrivalKind = param("poisson", "distribution of request arrival times")
     max_in_flight: int = param(
-        1000, "most requests in flight; more are dropped, which fails the trial", low=1, high=1e6
+        1000, "maximum requests in flight; further ones are dropped, which fails the trial", low=1, high=1e6
     )
 
     def fitting(self) -> Iterator[Adjustment]:
@@ -55,7 +55,7 @@ class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
 
 EXPERIMENT = Experiment(
     MaxThroughput,
-    question="How many requests per second can a server take before they become slow?",
+    question="How many requests per second can a server sustain within a latency limit?",
     notebook="04_max_throughput.ipynb",
     duration="a minute and a half",
     key_parameters=("arm", "p99_limit_ms", "users", "connections"),

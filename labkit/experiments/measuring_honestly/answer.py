@@ -105,18 +105,18 @@ def _why_incomparable(loads: dict[str, Any], stalls: dict[str, tuple[float, floa
         return "The run was interrupted before both loads were measured."
     if missed := [f"the {name}" for arm, name in _ARM_LABELS.items() if arm not in stalls]:
         return f"No stall occurred in the measured part of {' or '.join(missed)}."
-    return "" if all(load.requests for load in loads.values()) else "One load got no correct response."
+    return "" if all(load.requests for load in loads.values()) else "One of the two load tests got no correct response."
 
 
 def _stall_heading(closed_ms: float, open_ms: float, slow_ms: float) -> tuple[str, str]:
     closed, opened = formatting.duration(closed_ms), formatting.duration(open_ms)
     if max(closed_ms, open_ms) <= slow_ms:
-        return "Neither p99 shows it.", f"It was {closed} in a closed loop and {opened} at a constant rate."
+        return "Neither p99 shows the stall.", f"The p99 was {closed} in a closed loop and {opened} at a constant rate."
     if closed_ms <= slow_ms:
-        return f"A closed loop hides it: its p99 was {closed}.", f"At a constant rate the p99 was {opened}."
+        return f"A closed loop hides the stall: its p99 was {closed}.", f"At a constant rate the p99 was {opened}."
     if closed_ms < open_ms / 2:  # if the stall is short, even a normal p99 exceeds `slow_ms`
-        return f"A closed loop hides most of it: its p99 was {closed}.", f"At a constant rate the p99 was {opened}."
-    return f"Here the closed loop did not hide it: its p99 was {closed}.", f"At a constant rate it was {opened}."
+        return f"A closed loop hides most of the stall: its p99 was {closed}.", f"At a constant rate: {opened}."
+    return f"The closed loop did not hide the stall: its p99 was {closed}.", f"At a constant rate: {opened}."
 
 
 def _comparison_row(label: str, measure: str, closed: float, opened: float) -> KeyFigure:

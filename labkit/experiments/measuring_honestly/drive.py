@@ -37,7 +37,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
     if p.run_id:
         return open_recorded_run(p)
     seconds = (3 + len(p.little_levels) / 2) * p.block_s + p.comparisons * p.pairs * 2 * (p.pair_block_s + 0.1)
-    doing = "freezing the server under two tests, then comparing it with itself"
+    doing = "stalling the server in two load tests, then comparing it with itself"
     with run_on_cluster(p) as (run, cluster), prepare_read_load(p, run, cluster, seconds, doing=doing) as reads:
         ((name, load),) = reads.loads.items()
 

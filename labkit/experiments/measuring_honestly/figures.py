@@ -49,6 +49,6 @@ def self_comparisons(frame: pd.DataFrame) -> Sheet:
         ax.grid(visible=False, axis="y")
     false_positives = int(frame["differs"].sum())
     sheet.alt = (
-        f"{count(len(frame), 'comparison')} of a server with itself, {false_positives} of them wrongly different"
+        f"{count(len(frame), 'comparison')} of a server with itself, {false_positives} of them false positives"
     )
     return sheet

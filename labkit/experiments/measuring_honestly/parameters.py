@@ -55,7 +55,7 @@ class MeasuringHonestly(SingleWorkloadParameters):
 
 EXPERIMENT = Experiment(
     MeasuringHonestly,
-    question="When does a load test lie?",
+    question="When are the results of a load test misleading?",
     notebook="03_measuring_honestly.ipynb",
     duration="six minutes",
     key_parameters=("vus", "rate", "stall_s", "comparisons"),

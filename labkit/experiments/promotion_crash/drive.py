@@ -168,7 +168,7 @@ def attempt_promotion(node: Node, deadline_s: float = 30.0) -> PromotionResult:
             output.append(f"{error.diag.severity}:  {error.diag.message_primary}")
             promoted = False
     if not promoted and any("server closed the connection" in line for line in output):
-        wait_until(lambda: not node.control.running(), deadline_s, "the server to end after the crash", node)
+        wait_until(lambda: not node.control.running(), deadline_s, "the server to exit after the crash", node)
     new_lines = node.control.log_tail(5000).splitlines()[len(before) :]
     relevant = tuple(line for line in new_lines if re.search(r"FATAL|ERROR|PANIC|standby\.signal|promot", line))
     return PromotionResult(promoted, "\n".join(output), relevant)

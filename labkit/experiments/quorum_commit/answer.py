@@ -80,7 +80,7 @@ def describe_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
 
 def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
     """Return `says`, `adds` and `short` for a run that lacks the baseline or a synchronous setting."""
-    needs = f"The cost of waiting is unknown: it needs {BASELINE_SETTING} and a setting that waits."
+    needs = f"The cost of waiting is unknown: measure {BASELINE_SETTING} and a setting that waits."
     if not (known := [row for row in rows if row.value is not None]):
         return "Inconclusive.", "No round measured a commit in every setting.", "inconclusive"
     return f"A commit took {_format_latencies(known)}.", needs, f"a commit took {_format_latencies(known)}"
@@ -108,7 +108,7 @@ def _largest_step_follow_up(run: Run) -> FollowUp:
             f"of {count(len(steps), 'step')} show a cost."
         )
     elif all(np.isnan(step.low) for step in steps):
-        text = f"Unknown: it needs {intervals.MIN_ROUNDS} rounds of two settings that are one step apart."
+        text = f"Unknown: this needs {intervals.MIN_ROUNDS} rounds of two settings that are one step apart."
     return FollowUp(question="Where is the largest step?", answer=text, section="What does each level cost?")
 
 

@@ -41,8 +41,8 @@ _STALE_OWN_WRITE: Anomaly = "stale-own-write"
 _LONG_FORK: Anomaly = "long-fork"
 _REMOTE_APPLY = "remote-apply"
 _SCENARIO_PHRASES = {
-    "replica-behind": "While a replica was behind",
-    "replay-held": "While a replica's replay was held up",
+    "replica-behind": "While a replica lagged",
+    "replay-held": "While a replica's replay was blocked",
     "replica-dies": "When a replica died",
     "failover": "During a failover",
 }
@@ -98,7 +98,7 @@ def picture(run: Run) -> Chart | None:
         for policy, policy_rows in first.groupby("policy", sort=False)
     }
     never = len(ANOMALIES) - len(shown)
-    hint = f"{count(never, 'other kind was', 'other kinds were')} looked for and not seen" if never else ""
+    hint = f"{count(never, 'other kind was', 'other kinds were')} checked and not seen" if never else ""
     title = f"Share of reads with an anomaly, at synchronous_commit = {levels}"
     return GridChart(title, [ANOMALY_LABELS[name] for name in shown], rows, hint=hint)
 
@@ -139,7 +139,7 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
     tried = [row for row in own if row.policy != PRIMARY_ONLY]
     seen, clean = ([row for row in tried if row.verdict == verdict] for verdict in ("seen", "absent"))
     if not tried:
-        return "Unknown: only the primary was read.", "", "only the primary was read"
+        return "Unknown: no read went to a replica.", "", "no read went to a replica"
     scenario = "" if tried[0].scenario == "steady" else f"The scenario was {tried[0].scenario}."
     if not seen and not clean:
         if any(row.spoiled for row in tried):
@@ -171,7 +171,7 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
     shares = [
         f"{formatting.percent(row.share) if row.missed else 'none'} at {row.level}" for row in iter_rows(policy_rows)
     ]
-    return f"Of the first reads: {', '.join(shares)}." if len(shares) > 1 else ""
+    return f"First reads missed: {', '.join(shares)}." if len(shares) > 1 else ""
 
 
 def _best_policy_question(run: Run, own: Sequence[Any]) -> FollowUp:
@@ -180,19 +180,19 @@ def _best_policy_question(run: Run, own: Sequence[Any]) -> FollowUp:
     candidates = first_scenario(costs(run))
     candidates = candidates[candidates["policy"].isin(clean)]
     if not clean:
-        text = "No policy that reads from replicas was shown to avoid it."
+        text = "No policy that reads from replicas was shown to avoid missed writes."
     elif summarize_disturbance(run):
-        text = f"{join_and(clean)} missed none. Other programs ran, so they are not ranked."
+        text = f"{join_and(clean)} missed no writes. Not ranked, as other programs were running."
     elif run.parameters.get("think_s"):  # with think time, all policies have about the same throughput
         best = next(iter_rows(candidates.sort_values("read_p50_ms", kind="stable")))
-        text = f"{best.policy} missed none, and had the lowest median latency: {formatting.duration(best.read_p50_ms)}."
+        text = f"{best.policy} missed no writes, at the lowest median latency: {formatting.duration(best.read_p50_ms)}."
     else:
         best = next(iter_rows(candidates.sort_values("reads_per_s", ascending=False, kind="stable")))
         served = f"The primary served {formatting.percent(best.on_primary)}."
         throughput = f"{formatting.number(best.reads_per_s)} reads/s{_describe_cost_ratio(best)}"
-        text = f"{best.policy} missed none, at {throughput}. {served}"
+        text = f"{best.policy} missed no writes, at {throughput}. {served}"
     section = "What did readers see, and what does it cost to see none of it?"
-    return FollowUp(question="Which policy avoids it?", answer=text, section=section)
+    return FollowUp(question="Which policy misses no writes?", answer=text, section=section)
 
 
 def _describe_cost_ratio(cost: Any) -> str:
@@ -223,13 +223,13 @@ def _commit_order_question(forks: Sequence[Any], observers: int) -> FollowUp:
 
 def _fault_question(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
     """Build the follow-up question on the highest rate of missed writes and the longest stall during a fault."""
-    question = "What if a replica is in trouble?"
+    question = "What if a replica lags or fails?"
     own = _ranked_rows(all_anomalies[all_anomalies["scenario"] != "steady"], _STALE_OWN_WRITE)
     if not own:
         command = "labkit run read-consistency -p scenarios=steady,replay-held"
-        return FollowUp(question=question, answer="This run did not try that.", command=command)
+        return FollowUp(question=question, answer="This run injected no faults.", command=command)
     if (worst := own[0]).count:
-        missed = f"{formatting.percent(worst.share)} of reads missed an own write"
+        missed = f"{formatting.percent(worst.share)} of reads missed the user's write"
         during = _SCENARIO_PHRASES.get(worst.scenario, worst.scenario)
         text = f"{during}, {missed} with {worst.policy} (level `{worst.levels}`)."
     elif few := [row.policy for row in own if row.verdict == "unknown"]:
@@ -289,7 +289,7 @@ def _remote_apply_notes(run: Run) -> list[str]:
     plain, applied = ({b.round: b for b in first if b.policy == policy} for policy in (ROUND_ROBIN, _REMOTE_APPLY))
     if applied and any(len(set(block.levels)) > 1 for block in first):
         return [
-            f"{_REMOTE_APPLY} cannot be compared with the other policies: only its sessions all commit at one level."
+            f"{_REMOTE_APPLY} cannot be compared with the other policies: they mix commit levels, and it does not."
         ]
     pairs = [(plain[r], applied[r]) for r in applied if r in plain]
     if not any(pool_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):

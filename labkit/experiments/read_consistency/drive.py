@@ -214,13 +214,13 @@ def _check_servers(p: ReadConsistency) -> None:
             replication = sync_replication.read_setting(connection)
         if "remote-apply" in p.policies and replication.guaranteed_replicas < p.replicas:
             problems.append(
-                f"policies: remote-apply needs commits that wait for all {p.replicas} replicas; there they wait for "
-                f"{replication.guaranteed_replicas}; leave it out, or ask the owner of these servers"
+                f"policies: remote-apply needs commits that wait for all {p.replicas} replicas; these servers wait for "
+                f"{replication.guaranteed_replicas}; omit that policy, or ask the owner of these servers"
             )
     if problems:
         raise BadInput(problems)
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
-        print_notice(f"writes one table on the attached servers, {registers.TABLE}, and drops it at the end")
+        print_notice(f"labkit writes one table on the attached servers, {registers.TABLE}, and drops it at the end")
 
 
 def _version_problems(p: ReadConsistency, version: str) -> list[str]:

@@ -50,7 +50,7 @@ _TITLES: dict[Anomaly, str] = {
     "older-than-before": "A session sees a write, and later no longer sees it",
     "reply-before-original": "A session sees a reply, but not the original",
     "long-fork": "Two readers see two commits in opposite orders",
-    "unseen-write": "A read misses what was written long ago",
+    "unseen-write": "A read misses a write that was acknowledged long ago",
 }
 
 
@@ -91,7 +91,7 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
         set_log_axis(axes[2], "x", FuncFormatter(lambda value, _: f"{100 * value:g}"), steps)
         if len(places):
             axes[2].set_xlim(places.min() / 5, None)  # a lower limit may be close to zero
-        axes[2].set_xlabel("% of operations that showed it")
+        axes[2].set_xlabel("% of operations with the anomaly")
         axes[0].set_yticks(range(len(policies)), policies)
         axes[0].set_ylim(len(policies) - 0.5, -0.5)
         marks: list[Any] = [
@@ -107,7 +107,7 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
             for kind in kinds
         ]
         marks.append(
-            Line2D([], [], linestyle="", marker="o", color=GREY, markerfacecolor="white", label="not seen: at most")
+            Line2D([], [], linestyle="", marker="o", color=GREY, markerfacecolor="white", label="not seen: upper bound")
         )
         sheet.legend(handles=marks, loc="outside upper right", ncols=2, columnspacing=1.0, handletextpad=0.2)
         also = "" if workload == REGISTERS else f" Sessions also ran {workload}."
@@ -188,7 +188,7 @@ def _draw_operation(
 def _commit_labels(found: Witness, moment: ExampleOperation) -> list[tuple[str, str]]:
     if moment.did == "wrote":
         answers = found.anomaly == "reply-before-original" and "B" in found.seen(moment)
-        return [("B answers A" if answers else f"commits {commit}", BLUE) for commit in found.seen(moment)]
+        return [("B replies to A" if answers else f"commits {commit}", BLUE) for commit in found.seen(moment)]
     return [
         (f"{commit}: {'there' if is_visible else 'MISSING'}", GREEN if is_visible else VERMILLION)
         for commit, is_visible in found.seen(moment).items()
@@ -214,14 +214,14 @@ def standstills(blocks: Sequence[ConsistencyBlock]) -> Sheet:
         if block.disturbances:
             panels.setdefault(block.scenario, {}).setdefault(block.policy, block)
     if not panels:
-        return message_sheet("Nothing was disturbed in this run.")
+        return message_sheet("No fault was injected in this run.")
     lanes = [len(policies) for policies in panels.values()]
     with new_sheet(0.42 * sum(lanes) + 0.75 * len(lanes) + 0.5) as sheet:
         axes = sheet.subplots(len(lanes), 1, squeeze=False, height_ratios=lanes)[:, 0]
         for ax, policies in zip(axes, panels.values(), strict=True):
             _draw_stall_panel(ax, list(policies.values()))
         axes[-1].set_xlabel("time since the load began, s")
-        marks = [Patch(color=BLUE, label="reads of sessions"), Patch(color=ORANGE, label="commits")]
+        marks = [Patch(color=BLUE, label="session reads"), Patch(color=ORANGE, label="commits")]
         marks.append(Patch(color=BLACK, alpha=0.14, linewidth=0, label="cause"))
         sheet.legend(handles=marks, loc="outside upper right", ncols=3, handlelength=1.0)
     sheet.alt = "When reads and commits completed under each policy during a fault"

@@ -36,20 +36,20 @@ class ReadConsistency(ScriptParameters):
     cluster: str = param_like(ScriptParameters, "cluster", "consistency")
     policies: OneOrMore[ReadPolicy] = param(
         join_list(DEFAULT_POLICIES),
-        f"where sessions read; {CONTROL} is the control and always among them",
+        f"read routing policies to compare; {CONTROL} is the control and is always included",
     )
     workload: str = param(
         "", f"queries that run with every read, to measure each policy's cost with them: {SCRIPTS_HELP}"
     )
     scenarios: OneOrMore[ReadScenario] = param(
-        "steady,replica-behind", "what happens to the cluster while sessions read"
+        "steady,replica-behind", "fault scenarios to run while the sessions read"
     )
     mode: Parsed[SyncMode] = param("ANY 1", "which replicas commits wait for; under remote-apply all of them")
     levels: OneOrMore[Level] = param("on", "synchronous_commit levels, assigned to the writers round-robin")
     sessions: int = param(16, "concurrent sessions, each with one request in flight", low=2, high=1000)
-    think_s: float = param(0.0, "seconds that a session thinks before each read and write", low=0, high=600)
+    think_s: float = param(0.0, "think time before each read and write, in seconds", low=0, high=600)
     registers: int = param(8, "registers that all sessions read; each is written by one session", low=2, high=256)
-    reloads: int = param(3, "times that a session reads what it has just written", low=1, high=1000)
+    reloads: int = param(3, "number of times a session reads back each of its writes", low=1, high=1000)
     after_write_s: float = param(
         0.02, "primary-after-write: seconds that a session reads from the primary after a write", low=0, high=3600
     )
@@ -75,11 +75,11 @@ class ReadConsistency(ScriptParameters):
     rounds: int = param(3, "rounds over all policies in every scenario; order alternates A B, B A, …", low=1, high=1000)
     block_s: float = param(1.2, "measured seconds of one policy in one round", low=0.5, high=86_400)
     warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)
-    timeout_s: float = param(10.0, "deadline of one statement, or of one run of a script", low=0.1, high=600)
+    timeout_s: float = param(10.0, "timeout for one statement or one run of a script, in seconds", low=0.1, high=600)
     seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1)
     expect_stale_own_write: Expected = param("", "your guess: policies under which a session misses a write of its own")
     expect_older_than_before: Expected = param(
-        "", "your guess: policies under which a session sees something older than before"
+        "", "your guess: policies under which a session reads an older version than it has already read"
     )
     expect_reply_before_original: Expected = param(
         "", "your guess: policies under which a session sees a reply but not the original"
@@ -97,44 +97,44 @@ class ReadConsistency(ScriptParameters):
             yield "registers", self.sessions, "as each register needs a session that writes it"
             yield "sessions", self.registers, "as each register needs a session that writes it"
         if self.delay_s >= self.block_s:
-            yield "block_s", 10 * self.delay_s, "as a block must outlast delay_s"
+            yield "block_s", 10 * self.delay_s, "as a block must be longer than delay_s"
         if self.think_s >= self.block_s:
-            yield "block_s", 10 * self.think_s, "as a block must outlast think_s"
+            yield "block_s", 10 * self.think_s, "as a block must be longer than think_s"
         if self.think_s >= self.after_write_s and "primary-after-write" in self.policies:
-            yield "after_write_s", 2 * self.think_s, "as it must outlast think_s"
+            yield "after_write_s", 2 * self.think_s, "as after_write_s must exceed think_s"
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
         if not self.replicas:
-            hint = "" if PROVIDER_DECLARATIONS[self.provider].owns_servers else ", and name as many in LABKIT_ATTACH"
-            problems.append(f"replicas: 0 leaves the primary alone to read from; use at least 1{hint}")
+            hint = "" if PROVIDER_DECLARATIONS[self.provider].owns_servers else ", and list them in LABKIT_ATTACH"
+            problems.append(f"replicas: with 0, all reads go to the primary; use at least 1{hint}")
         elif PROVIDER_DECLARATIONS[self.provider].owns_servers:
             problems += sync_mode_problems("mode", [self.mode], self.replicas)
             if "remote-apply" in self.policies and not self.mode.guaranteed_replicas:
                 problems.append(
-                    f"mode: with {self.mode} no commit waits for a replica, not even at remote_apply; name another "
+                    f"mode: with {self.mode} no commit waits for a replica, not even at remote_apply; specify another "
                     "mode, or leave remote-apply out of policies"
                 )
         if self.think_s >= self.block_s:
             problems.append(
-                f"think_s: sessions that think {self.think_s:g} s read nothing in block_s, {self.block_s:g} s"
+                f"think_s: with {self.think_s:g} s of think time, no read fits in block_s, {self.block_s:g} s"
             )
         if self.think_s >= self.after_write_s and "primary-after-write" in self.policies and self.think_s:
             problems.append(
-                f"after_write_s: {self.after_write_s:g} s are over when a session has thought {self.think_s:g} s, so "
-                "primary-after-write would never read from the primary; use more, or leave that policy out"
+                f"after_write_s: {self.after_write_s:g} s expire during the think time of {self.think_s:g} s, so "
+                "primary-after-write would never read from the primary; raise it, or omit that policy"
             )
         if self.delay_s and "failover" in self.scenarios:
-            problems.append("delay_s: a failover would change which nodes are delayed; leave out one of the two")
+            problems.append("delay_s: a failover would change which nodes are delayed; omit one of the two")
         if self.delay_s >= self.block_s:
             problems.append(
-                f"delay_s: replicas that are {self.delay_s:g} s late replay nothing within block_s, {self.block_s:g} s"
+                f"delay_s: replicas delayed by {self.delay_s:g} s replay nothing within block_s, {self.block_s:g} s"
             )
         if CONTROL not in self.policies:
-            problems.append(f"policies: {CONTROL} is the control of every run; name it too")
+            problems.append(f"policies: {CONTROL} is the control of every run; add it to the list")
         if self.registers > self.sessions:
             problems.append(
-                f"registers: {self.registers} need as many sessions to write them, there are {self.sessions}; "
+                f"registers: {self.registers} registers need a session each, but sessions is {self.sessions}; "
                 f"use at most {self.sessions}"
             )
         return problems

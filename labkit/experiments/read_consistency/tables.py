@@ -193,7 +193,7 @@ def expectations(run: Run) -> pd.DataFrame:
             for title, some in columns.items()
         }
     if not rows:
-        rows = {"no guess": {"you expected it with": "no parameter expect_… of this run names a policy"}}
+        rows = {"no guess": {"you expected it with": "no expect_… parameter was set for this run"}}
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
@@ -208,7 +208,7 @@ def standstills(run: Run) -> pd.DataFrame:
         }
         for (scenario, policy), group in stalls(run).groupby(["scenario", "policy"], sort=False)
     }
-    nothing = {"steady": {"cause": "nothing was disturbed"}}
+    nothing = {"steady": {"cause": "no fault was injected"}}
     return TextTable(pd.DataFrame.from_dict(rows or nothing, orient="index"))
 
 
@@ -223,7 +223,7 @@ def examples(run: Run) -> pd.DataFrame:
 def witness(found: Witness | None) -> pd.DataFrame:
     """Tabulate an example's operations in time order, with their session, their node and the commits that they saw."""
     if found is None:
-        return TextTable(pd.DataFrame({"who": ["this was never seen"]}))
+        return TextTable(pd.DataFrame({"who": ["this anomaly was not seen"]}))
     begins = min(moment.start_ns for moment in found.moments)
     rows = [
         {
@@ -268,7 +268,7 @@ def _format_verdict_with_interval(row: Any) -> str:
     if row.verdict == "seen":
         return _format_rate(row, row.count, row.chances)
     if not row.chances:
-        return f"{UNKNOWN} (nothing could show it)"
+        return f"{UNKNOWN} (no operation could reveal this anomaly)"
     if row.verdict == "unknown":
         return f"unknown: none in {row.chances:,}, {row.more:,} more needed"
     return f"none in {row.chances:,} (below {formatting.percent(row.high, math.ceil)})"

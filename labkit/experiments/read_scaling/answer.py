@@ -27,7 +27,7 @@ _UNCHANGED = "did not change significantly"
 _MIN_BUSY_PERCENT = 5.0
 _WHEN_REPLICAS_HELP = FollowUp(
     question="When do replicas help?",
-    answer="When the primary lacks CPU and they bring their own.",
+    answer="When the primary is CPU-bound and replicas add CPU.",
     command="labkit run cpu-budget",
 )
 
@@ -167,7 +167,7 @@ def _summary_without_comparison(run: Run) -> Answer:
     return Answer(
         question="Do replicas serve more reads than the primary alone?",
         says="Nothing was compared.",
-        adds="Only one arm was measured: name two in `arms`." if alone else "No round was measured on two arms.",
+        adds="Only one arm was measured: list two in `arms`." if alone else "No round was measured on two arms.",
         short="one arm: nothing compared" if alone else "nothing compared",
         setup=read_loads.describe_load(run),
         rows=tuple(rows),
@@ -277,7 +277,7 @@ def _is_large_change(row: KeyFigure) -> bool:
 def _cpu_limit_warnings(run: Run) -> list[Caveat]:
     """Warn if the main comparison ran on nodes that already had a small CPU limit."""
     cpus = _main_cpu_limit(run)
-    phrase = "The nodes had a CPU limit, and the primary more connections than each replica: that overstates a gain"
+    phrase = "Gains are overstated: nodes had a CPU limit, and the primary had more connections than each replica"
     return [Caveat(phrase=f"{phrase}; use cpu-budget", tag="CPU limit")] if cpus and cpus < 1 else []
 
 
@@ -285,7 +285,7 @@ def _describe_skipped_quota(run: Run) -> str:
     """Explain why the comparison under a CPU quota was skipped; empty if it ran or was not requested."""
     result = _quota_comparison(run)
     return (
-        f"The comparison with a CPU quota per node was left out: {result.skipped}." if result and result.skipped else ""
+        f"The comparison with a CPU quota per node was skipped: {result.skipped}." if result and result.skipped else ""
     )
 
 

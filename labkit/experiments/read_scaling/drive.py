@@ -160,7 +160,7 @@ def _rounds_until_early_stop(
         if pair is None or len(widths) < len(rows) or p.rate:
             print_unreported(f"{elapsed}.")
         else:
-            print_unreported(f"{elapsed}: the change is known to about ± {formatting.abs_percent(max(widths))} %.")
+            print_unreported(f"{elapsed}: the change has a CI of about ± {formatting.abs_percent(max(widths))} %.")
         if why:
             run.note(RoundsEnded(why=why, rounds=done))
             reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)

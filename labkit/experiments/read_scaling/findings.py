@@ -45,7 +45,7 @@ def explained(run: Run) -> pd.DataFrame:
         for item in (*slowdown_causes.replay_conflicts(run), *slowdown_causes.server_causes(run))
     ]
     if not rows:
-        return OmittedTable(placeholder_table("EXPLAIN", "not recorded: it is run for your own queries"))
+        return OmittedTable(placeholder_table("EXPLAIN", "not recorded: EXPLAIN runs only for your own queries"))
     return TextTable([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])
 
 

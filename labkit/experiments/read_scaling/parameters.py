@@ -25,9 +25,9 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
 
     experiment = "read-scaling"
 
-    arms: OneOrMore[ReadArm] = param(join_list(_ARMS), "where reads go")
+    arms: OneOrMore[ReadArm] = param(join_list(_ARMS), "which nodes serve the reads")
     within_percent: float = param(
-        0.0, "stop once the change in requests/s is known to ± this many percent; 0: never", low=0, high=100
+        0.0, "stop once the CI of the change in requests/s is within ± this many percent; 0: never", low=0, high=100
     )
     time_limit_s: float = param(
         0.0, "stop early, after at least 3 rounds, to finish within this many seconds; 0: no limit", low=0, high=86_400
@@ -45,9 +45,9 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
         if self.within_percent and self.rate:
             problems.append("within_percent: at a fixed rate all arms have the same throughput; set it to 0")
         if self.within_percent and len(self.measured) < 2:
-            problems.append("within_percent: one arm shows no change; name two in arms, or set it to 0")
+            problems.append("within_percent: one arm has nothing to be compared with; list two in arms, or set it to 0")
         if 0 < self.quota_cpus < MIN_CPUS:
-            problems.append(f"quota_cpus: {self.quota_cpus:g} is too little; use at least {MIN_CPUS}, or 0 for none")
+            problems.append(f"quota_cpus: {self.quota_cpus:g} is too low; use at least {MIN_CPUS}, or 0 for none")
         return problems
 
     def outlook(self) -> str:
@@ -104,7 +104,7 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
 
 EXPERIMENT = Experiment(
     ReadScaling,
-    question="What do streaming replicas buy for reads?",
+    question="Do streaming replicas increase read throughput?",
     notebook="01_read_scaling.ipynb",
     duration="four minutes",
     key_parameters=("users", "vus", "connections", "duration_s", "rounds"),

@@ -24,9 +24,9 @@ _MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE = 0.2, 0.1
 _MAX_CAUSES = 2
 """The maximum number of causes described in a summary. The report's table lists all of them."""
 _CAUSE_PHRASES: dict[Cause, str] = {
-    "visibility check": "it scans a table, and a replica checks each row where the primary trusts whole pages",
+    "visibility check": "in a table scan, a replica checks each row's visibility even on all-visible pages",
     "colder cache": "fewer of its pages are in shared_buffers there",
-    "another plan": "it has a different plan there",
+    "another plan": "that server chooses a different plan",
     "less CPU": "that server gets less CPU",
 }
 
@@ -173,7 +173,7 @@ def _round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
     near_ms, far_ms = near.round_trip_ms or 0.0, far.round_trip_ms or 0.0
     if far_ms - near_ms > max(_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE * (near_ms + min(near.took_ms))):
         takes = f"a round trip takes {formatting.duration(far_ms)}, to {near.node} {formatting.duration(near_ms)}"
-        yield SlowdownCause("longer round trip", far is first.replica, f"{far.node} is further away: {takes}.")
+        yield SlowdownCause("longer round trip", far is first.replica, f"{far.node} has a higher RTT: {takes}.")
 
 
 def _describe_inconclusive(run: Run, *, replicas_lost: bool) -> str:

@@ -44,9 +44,9 @@ def answer(run: Run) -> Answer:
     # If the routes' results differ, `reads` already names the routes.
     route_suffix = "" if " with " in reads else f" with {name_or_count([row.label for row in compared], 'route')}"
     return Answer(
-        question=f"Does {'a balancer' if balancers else 'another route'} do better than {ROUND_ROBIN} in the code?",
+        question=f"Does {'a balancer' if balancers else 'another route'} do better than client-side {ROUND_ROBIN}?",
         says=f"{_CONDITION_PHRASES[condition]}{load}: {reads}{route_suffix}." if rows else "Nothing was compared.",
-        adds=_describe_disruption(run, compared) if rows else f"Name {ROUND_ROBIN} and another route in `routes`.",
+        adds=_describe_disruption(run, compared) if rows else f"List {ROUND_ROBIN} and another route in `routes`.",
         short=f"{subject} against {ROUND_ROBIN}: {reads}" if rows else "nothing compared",
         setup=read_loads.describe_load(run),
         rows=tuple(_add_disruption_remark(row, bad_s) for row in rows[:_MAX_ROWS]),
@@ -66,8 +66,8 @@ def picture(run: Run) -> Chart | None:
         return ChangeChart(summary.rows, summary.sides) if summary.rows else None
     via_balancer = tradeoffs["route"].map(is_balancer).astype(bool)
     kinds: list[tuple[str, Tone, pd.DataFrame]] = [
-        ("the client chooses", "blue", tradeoffs[~via_balancer]),
-        ("a balancer chooses", "red", tradeoffs[via_balancer]),
+        ("client-side routing", "blue", tradeoffs[~via_balancer]),
+        ("load balancer", "red", tradeoffs[via_balancer]),
     ]
     dots = [
         Series(name, list(rows["cpu_us"]), list(rows["bad_s"]), tone, "dots", labels=list(rows["route"]))
@@ -77,7 +77,7 @@ def picture(run: Run) -> Chart | None:
     min_cpu, max_cpu = float(tradeoffs["cpu_us"].min()), float(tradeoffs["cpu_us"].max())
     margin = max(max_cpu - min_cpu, max_cpu / 10) / 10
     cpu = Axis("CPU per request in normal operation", "µs", low=max(0.0, min_cpu - margin), high=max_cpu + margin)
-    hint = "mean of each kind of failure, summed; lower left is better"
+    hint = "sum of the means per failure type; lower left is better"
     return Plot("Seconds in which reads failed or hung", dots, cpu, Axis(unit="s"), hint=hint, height=15)
 
 
@@ -115,7 +115,7 @@ def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
     bad_s = disrupted_seconds(run)
     durations = [bad_s[row.label] for row in rows if row.label in bad_s]
     if not durations or ROUND_ROBIN not in bad_s:
-        return "No failure was tried."
+        return "No failure was injected."
     span = formatting.min_to_max(durations, formatting.two_digits)
     return (
         f"{_describe_trials(run)}, reads failed or hung for {span} s instead of {_format_seconds(bad_s[ROUND_ROBIN])}."
@@ -154,7 +154,7 @@ def _few_trials_warning(run: Run) -> list[Caveat]:
     if (summary := failure_summary(run)).empty:
         return []
     trials = count(int(summary["trials"].min()), "trial")
-    return [Caveat(phrase=f"The seconds come from {trials} of each failure, and have no CI", tag=trials)]
+    return [Caveat(phrase=f"Disruption times come from {trials} per failure, and have no CI", tag=trials)]
 
 
 def _slow_replica_follow_up(run: Run) -> list[FollowUp]:

@@ -109,7 +109,7 @@ def routing(parameters: Routing) -> Run:
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *no_patroni])
         beside = ExtraSampling(pids={SERVICE: pids})
-        doing = f"trying {count(len(routes), 'route')}"
+        doing = f"measuring {count(len(routes), 'route')}"
         with prepare_read_load(p, run, cluster, _estimate_seconds(p, len(routes)), beside=beside, doing=doing) as reads:
             _check_reads_only(reads)
             with open_routes(run, cluster, routes, p, max(p.connections, p.pool), pids) as active:
@@ -140,7 +140,7 @@ def _check_reads_only(reads: ReadLoad) -> None:
     if isinstance(reads.own, ScriptWorkload):
         named = zip(reads.own.scripts, reads.own.writing, strict=True)
         if writing := [script.name for script, writes in named if writes]:
-            raise BadInput(f"workload: {', '.join(writing)} writes, and all routes lead to replicas; leave it out")
+            raise BadInput(f"workload: {', '.join(writing)} writes, but all routes lead to read-only replicas; omit it")
 
 
 def _estimate_seconds(p: Routing, routes: int) -> float:

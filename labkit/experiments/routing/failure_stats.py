@@ -25,7 +25,7 @@ _FAILURE_LABELS: Mapping[str, str] = {
     "killed": "a replica is killed, and back",
     "paused": "a replica hangs",
     "behind": "a replica is behind",
-    "failover": "failover by labkit's own steps",
+    "failover": "built-in failover",
     "patroni-failover": "failover by Patroni",
 }
 
@@ -186,4 +186,4 @@ def _format_stale_share(share: float) -> str:
 
 
 def _format_rebalance_time(seconds: float) -> str:
-    return "not by the end" if np.isinf(seconds) else f"after {formatting.number(seconds, 2)} s"
+    return "not by the end of the trial" if np.isinf(seconds) else f"after {formatting.number(seconds, 2)} s"

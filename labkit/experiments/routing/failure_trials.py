@@ -246,7 +246,7 @@ def _await_new_primary(cluster: Cluster, old: Node) -> Node:
 
 def _require_killable(node: Node) -> Killable:
     if not isinstance(node.control, Killable):
-        raise ClusterError("its provider cannot kill or pause it", node=node.name)
+        raise ClusterError("the provider cannot kill or pause this node", node=node.name)
     return node.control
 
 

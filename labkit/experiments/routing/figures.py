@@ -43,11 +43,11 @@ def price(run: Run) -> Sheet:
     with new_sheet(3.6) as sheet:
         ax = sheet.subplots()
         if frame.empty:
-            draw_message(ax, "No failure was tried, or it is not known what a request costs.")
+            draw_message(ax, "No failure was injected, or the CPU per request is unknown.")
             return sheet
         ax.plot(frame["cpu_us"], frame["bad_s"], "o", color=BLUE, markersize=7)
         _label_points(ax, frame)
-        ax.set_xlabel("CPU of a request in normal operation, µs")
+        ax.set_xlabel("CPU per request in normal operation, µs")
         ax.set_ylabel("seconds with failed or hanging\nreads, mean per kind, summed")
     sheet.alt = "CPU per request in normal operation, and seconds of disruption during failures: " + "; ".join(
         f"{row.route} {number(row.cpu_us)} µs, {number(row.bad_s)} s" for row in iter_rows(frame)
@@ -88,7 +88,7 @@ def through(run: Run) -> Sheet:
     with new_sheet(sum(heights) + 0.6) as sheet:
         axes = sheet.subplots(len(heights), 1, sharex=True, squeeze=False, height_ratios=heights)[:, 0]
         if not lanes:
-            draw_message(axes[0], "No request failed or hung." if kinds else "No failure was tried.")
+            draw_message(axes[0], "No request failed or hung." if kinds else "No failure was injected.")
             return sheet
         for ax, (kind, routes) in zip(axes, lanes.items(), strict=True):
             rows = frame[frame["trouble"] == kind]

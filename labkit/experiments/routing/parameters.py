@@ -30,21 +30,21 @@ class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
     routes: OneOrMore[AnyRoute] = param(
         f"{ROUND_ROBIN},least-in-flight,two-random-choices,latency-weighted,least-in-flight-watched,"
         f"libpq,{join_list(DEFAULT_BALANCER_ROUTES)}",
-        f"ways of choosing the replica; each is compared with {ROUND_ROBIN}",
+        f"read routing methods to test; each is compared with {ROUND_ROBIN}",
     )
     workloads: OneOrMore[ReadWorkload] = param(
-        join_list((GET_USER, SEARCH_USERS)), "which loads to run in normal operation"
+        join_list((GET_USER, SEARCH_USERS)), "which workloads to run in normal operation"
     )
     conditions: OneOrMore[ReplicaCondition] = param(
         "alike,slowed,behind",
         "state of the replicas in normal operation: alike, one at half its CPU time, or one lagging",
     )
     vus: int = param(200, "virtual users, each waiting for a response before its next request", low=1, high=100_000)
-    block_s: float = param(0.6, "measured seconds of one load on one route in one round", low=0.3, high=3600)
-    rounds: int = param(3, "maximum rounds of each load", low=1, high=1000)
+    block_s: float = param(0.6, "measured seconds of one workload on one route in one round", low=0.3, high=3600)
+    rounds: int = param(3, "maximum rounds of each workload", low=1, high=1000)
     precision: float = param(
         0.05,
-        "after 10 rounds, stop measuring a route once its difference in requests/s is known to ± this share",
+        "after 10 rounds, stop measuring a route once the CI of its change in requests/s is within ± this fraction",
         low=0,
         high=1,
     )
@@ -60,7 +60,7 @@ class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
     rate: float = param(100.0, "requests per second on each route in a trial", low=10, high=10_000)
     pool: int = param(8, "connections of each route in a trial", low=2, high=100)
     before_s: float = param(1.0, "seconds of reading before the failure", low=0.5, high=600)
-    trouble_s: float = param(2.0, "seconds that a replica is killed or paused", low=0.5, high=600)
+    trouble_s: float = param(2.0, "seconds for which a replica stays down or paused", low=0.5, high=600)
     behind_s: float = param(10.0, "seconds by which a replica falls behind", low=0.5, high=600)
     after_s: float = param(3.0, "seconds of reading after the failure", low=1, high=600)
 
@@ -77,13 +77,13 @@ class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
         if self.provider != "embedded":
             problems.append(f"provider: balancers need embedded servers; provider is {self.provider}")
         if ROUTES[ROUND_ROBIN] not in self.routes:
-            problems.append(f"routes: {ROUND_ROBIN} is missing, the others are compared with it")
+            problems.append(f"routes: {ROUND_ROBIN} is missing; add it as the baseline for the other routes")
         return problems
 
 
 EXPERIMENT = Experiment(
     Routing,
-    question="Who should choose the replica that a read goes to?",
+    question="Should the client or a load balancer route reads to replicas?",
     notebook="09_who_chooses_the_replica.ipynb",
     duration="nine minutes",
     key_parameters=("routes", "conditions", "rounds"),

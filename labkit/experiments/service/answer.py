@@ -77,7 +77,7 @@ def latency_bars(run: Run) -> BarChart | None:
         )
         for (workload, arm), rows in parts.groupby(["workload", "arm"], sort=False)
     ]
-    return BarChart("Where the time of a request goes", bars, hint="mean latency")
+    return BarChart("Latency breakdown of a request", bars, hint="mean latency")
 
 
 def _bar_segment(row: Any) -> Segment:
@@ -100,7 +100,7 @@ def _breakdown_warnings(run: Run) -> list[Caveat]:
     parts = attribution.latency_breakdown(run)
     return [
         Caveat(
-            phrase=f"Where the time goes is unknown: its parts make {formatting.percent(row.added_up)} of the latency",
+            phrase=f"No latency breakdown: the parts add up to {formatting.percent(row.added_up)} of the latency",
             tag="parts unknown",
         )
         for row in iter_rows(parts[(parts["added_up"] - 1).abs() > attribution.SUM_TOLERANCE].head(1))
@@ -117,7 +117,7 @@ def _bottleneck_follow_up(run: Run) -> FollowUp:
     if summarize_disturbance(run):
         text = "Unknown: other programs used the machine."
     elif not multi_process:
-        text = f"Unknown: several processes were not tried. {_describe_direct_speedup(run)}"
+        text = f"Unknown: only one process was tested. {_describe_direct_speedup(run)}"
     elif gain.shown in ("gain", "some gain"):
         word = "Yes" if gain.shown == "gain" else "In part"
         text = f"{word}: {process_count_label(run)} serve {gain.short}. {_describe_direct_speedup(run)}"
@@ -151,25 +151,25 @@ def pool_size_follow_up(run: Run) -> FollowUp:
     """Report how many connections per node are enough, according to the pool size sweep."""
     question, per_s = "How many connections are enough?", pool_size.rates_by_round(run)
     if len(per_s.columns) < 2:
-        return FollowUp(question=question, answer="This run did not try that.", command="labkit run service")
+        return FollowUp(question=question, answer="This run did not vary the pool size.", command="labkit run service")
     sizes = pool_size.find_sufficient_size(per_s)
     largest = sizes.tried[-1]
     if sizes.possible == largest:
-        text = f"At least {largest} per node: fewer give less, and more were not tried."
+        text = f"At least {largest} per node: smaller pools were slower, and larger ones were not tested."
     elif sizes.shown is None:
         text = (
-            f"Inconclusive after {count(len(per_s), 'round')}: {sizes.possible} per node may do, or it may take more."
+            f"Inconclusive after {count(len(per_s), 'round')}: {sizes.possible} per node may or may not be enough."
         )
     else:
         min_gain = formatting.percent(pool_size.MIN_GAIN)
-        text = f"{sizes.shown} per node: no number up to {largest} gives over {min_gain} more requests."
+        text = f"{sizes.shown} per node: no pool size up to {largest} adds over {min_gain} throughput."
         more = paired_changes.paired_row("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
         text += (
             f" With {largest} there are {paired_changes.assess_gain([more], 'requests').short}."
             if more.shows == "worse"
             else ""
         )
-        text += f" {sizes.possible} may do." if sizes.possible < sizes.shown else ""
+        text += f" {sizes.possible} may be enough." if sizes.possible < sizes.shown else ""
     return FollowUp(question=question, answer=text, section=question)
 
 

@@ -44,7 +44,7 @@ def time(run: Run) -> Sheet:
         )
         for (workload, arm), parts in rows.groupby(["workload", "arm"], sort=False)
     ]
-    return _stacked_bar_figure(bars, _PART_COLOURS, "mean latency, ms", "Where the time of a request goes")
+    return _stacked_bar_figure(bars, _PART_COLOURS, "mean latency, ms", "Latency breakdown of a request")
 
 
 def cpu(run: Run) -> Sheet:

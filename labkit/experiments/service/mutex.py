@@ -83,8 +83,8 @@ def summary_notes(run: Run) -> list[str]:
     explained = slowest_ns / original.needed_ns
     verb = f"explains at most {formatting.percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [
-        f"A mutex {verb} the original report's loss of {formatting.percent(original.lost)}: that needs "
-        f"{formatting.number(original.needed_ns / 1e3, 2)} µs a request, and a pick takes up to "
+        f"A mutex {verb} the original report's loss of {formatting.percent(original.lost)}: that loss would need "
+        f"{formatting.number(original.needed_ns / 1e3, 2)} µs per request, and picking a replica takes up to "
         f"{formatting.number(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]
 

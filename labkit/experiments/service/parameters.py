@@ -38,7 +38,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
 
     sample_interval_s: float = param_like(PairedRoundsParameters, "sample_interval_s", 0.5)
     workloads: OneOrMore[ServedWorkload] = param(
-        join_list((GET_USER, SEARCH_USERS)), "which loads to run; the first one also with each pool size and policy"
+        join_list((GET_USER, SEARCH_USERS)), "workloads to run; the first is also run with each pool size and policy"
     )
     vus: int = param(
         1000,
@@ -47,10 +47,10 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         high=10_000,
     )
     generator: Literal["labkit", "k6"] = param(
-        "labkit", "what sends the requests to the service; k6 must be on PATH, and records less about each request"
+        "labkit", "load generator that sends the HTTP requests; k6 must be on PATH, and records less about each request"
     )
     service_processes: int = param(
-        2, "processes of the service that are measured beside a single one; they share its connections", low=1, high=64
+        2, "service processes to compare with a single process, at the same total connections", low=1, high=64
     )
     checked_share: float = param(
         0.1,
@@ -104,13 +104,13 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         if self.generator == "k6":
             return "k6 sends to a single address"
         if self.connections < (least := self.service_processes * self.replicas):
-            return f"each needs a connection to each replica, {least} connections in all"
+            return f"each process needs a connection to each replica, {least} connections in all"
         if self.vus < (least := self.service_processes * self.processes):
-            return f"each needs a user of each load generator, {least} vus in all"
+            return f"each process needs a user from each load generator, {least} vus in all"
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
-            return "they would keep more connections open on attached servers"
+            return "the extra processes would keep more connections open on attached servers"
         if 3 * self.connections + SPARE_CONNECTIONS > configured_max_connections():
-            return "they need more connections than the servers allow"
+            return "the extra processes need more connections than the servers allow"
         return ""
 
     def adapted(self) -> list[str]:
@@ -130,7 +130,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
         if 0 < self.step_s < 0.5:
-            problems.append(f"step_s: {self.step_s:g} s are too short to measure; at least 0.5 s, or 0 for none")
+            problems.append(f"step_s: {self.step_s:g} s is too short to measure; use at least 0.5 s, or 0 for none")
         if any(a >= b for a, b in itertools.pairwise(self.pool_sizes)):
             problems.append(f"pool_sizes: {join_list(self.pool_sizes)!r} must ascend")
         problems += process_count_problems(self.processes, vus=self.vus)
@@ -149,7 +149,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
             and needed > (allowed := configured_max_connections())
         ):
             problems.append(
-                f"pool_sizes: idle services keep their connections, so a server has up to {needed}; "
+                f"pool_sizes: idle services keep their connections, so a server needs up to {needed}; "
                 f"{paths.configs() / 'postgresql'} sets max_connections to {allowed}, in both primary/ and replica/"
             )
         return problems
@@ -157,7 +157,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
 
 EXPERIMENT = Experiment(
     ThroughAService,
-    question="What do replicas buy behind an HTTP service?",
+    question="Do replicas increase the throughput of an HTTP service?",
     notebook="08_through_a_service.ipynb",
     duration="five minutes",
     key_parameters=("users", "vus", "connections", "duration_s", "rounds"),

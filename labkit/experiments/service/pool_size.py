@@ -157,11 +157,11 @@ def theory_table(run: Run) -> pd.DataFrame:
     model = fit_model(run)
     if model is None:
         return _fit_table(
-            f"not fitted: that needs responses in every round, at {queueing.MIN_POOL_SIZES} pool sizes or more"
+            f"not fitted: the model needs responses in every round, at {queueing.MIN_POOL_SIZES} pool sizes or more"
         )
     pool = model.pool
     if not pool.determined:
-        return _fit_table("unknown: the measurements do not determine its three parameters")
+        return _fit_table("unknown: the measurements do not determine the model's three parameters")
     if pool.scatter > MISFIT_TOLERANCE:
         return _fit_table(f"unknown: noise alone may move a mean by {formatting.percent(pool.scatter)}")
     worst = (

@@ -66,9 +66,9 @@ def answer(run: Run) -> Answer:
     main = next((level for level in levels if level.name == _DEFAULT_LEVEL), levels[0])
     at = f"synchronous_commit = {main.name}"
     no = "No" if main.missed == len(main.missed_ms) else "Not always"
-    says, adds = f"{no}: {main.counted} reads missed it, at {at}.", f"The longest delay was {main.longest}."
+    says, adds = f"{no}: {main.counted} reads missed the row, at {at}.", f"The longest lag was {main.longest}."
     if not main.missed:
-        says, adds = f"All {len(main.missed_ms):,} reads found it, at {at}.", "That is no guarantee for other reads."
+        says, adds = f"All {len(main.missed_ms):,} reads found the row, at {at}.", "Other reads may still miss it."
     return Answer(
         question=_QUESTION,
         says=says,
@@ -149,7 +149,7 @@ def _remote_apply_follow_up(run: Run) -> list[FollowUp]:
         if visibility.level == _REMOTE_APPLY and visibility.node in waited_for:
             missed = missed_for_ms(visibility)
             text = (
-                f"{guarantee} There, on {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed it."
+                f"{guarantee} On {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed the row."
             )
             return [FollowUp(question=question, answer=text, section="How stale is a read on a replica?")]
     return [
@@ -163,7 +163,7 @@ def _conflict_follow_up(run: Run) -> list[FollowUp]:
     return [
         FollowUp(
             question="What happens to a long read?",
-            answer=f"{read.node} cancelled it {formatting.duration(1e3 * read.after_s)} "
+            answer=f"{read.node} cancelled the query {formatting.duration(1e3 * read.after_s)} "
             "after the primary had deleted and "
             f"vacuumed its rows (SQLSTATE {read.sqlstate}).",
             section="What happens to a long read on a replica?",
@@ -176,7 +176,7 @@ def _slot_follow_up(run: Run) -> list[FollowUp]:
     if not (steps := _events(run, SlotSample)):
         return []
     kept = [step.retained_bytes / MIB for step in steps if step.retained_bytes is not None]
-    text = f"Its slot kept {formatting.number(max(kept))} MiB of WAL and" if kept else "Its slot"
+    text = f"The slot retained {formatting.number(max(kept))} MiB of WAL and" if kept else "The slot"
     text += " was then lost." if steps[-1].wal_status == "lost" else " was not lost."
     for rebuilt in _events(run, ReplicaRebuilt)[:1]:
         text += f" Rebuilding {rebuilt.node} took {formatting.duration(1e3 * rebuilt.seconds)}."

@@ -65,7 +65,7 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
             connection.execute("CREATE TABLE replication_lesson (id bigint PRIMARY KEY, filling text NOT NULL)")
         cluster.wait_for_catchup(DEADLINE_S)
         _record_topology(run, cluster, "before")
-        with show_waiting("writing, and watching the WAL move", about_s=p.write_load_s + 1):
+        with show_waiting("sampling WAL positions under write load", about_s=p.write_load_s + 1):
             _record_wal_positions(run, cluster, p.write_load_s)
         about_s = len(p.levels) * (0.5 + p.commits * p.interval_ms / 1e3)
         with (
@@ -74,9 +74,9 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
         ):
             for number, level in enumerate(p.levels):
                 _time_visibility(run, cluster, p, number, level)
-        with show_waiting("holding a long read on a replica", about_s=2):
+        with show_waiting("running a long query on a replica", about_s=2):
             _provoke_conflict(run, cluster)
-        with show_waiting("leaving a replica down for too long, and rebuilding it", about_s=5):
+        with show_waiting("stopping a replica until its slot is lost, then rebuilding it", about_s=5):
             _lose_slot(run, cluster, p)
         _record_topology(run, cluster, "after")
         run.mark("measured")
@@ -240,7 +240,7 @@ class _VisibilityPoller:
         if self._error is not None or len(self.seen) < self._last:
             raise ClusterError(
                 f"only {len(self.seen)} of {count(self._last, 'commit')} became visible: "
-                f"{self._error or 'it is behind'}",
+                f"{self._error or 'the replica is lagging'}",
                 node=self.node.name,
                 log_tail=self.node.control.log_tail(),
             )
@@ -312,7 +312,7 @@ def _lose_slot(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
             connection.execute("CHECKPOINT")
         replica.control.start()
         replica.wait_ready(DEADLINE_S)
-        line = wait_until(lambda: _find_missing_wal_error(replica), DEADLINE_S, "the replica to miss its WAL", replica)
+        line = wait_until(lambda: _find_missing_wal_error(replica), DEADLINE_S, "a missing-WAL error", replica)
         assert line is not None
         run.note(SlotLost(node=replica.name, line=line, role=replica.role()))
     begun = time.monotonic()

@@ -61,7 +61,7 @@ def lags(run: Run) -> Sheet:
     return _stack_panels(_positions_by_replica(run), draw, _TIME_LABEL, "Write, flush and replay lag of each replica")
 
 
-_TIME_LABEL = "seconds since the writing began"
+_TIME_LABEL = "seconds since the write load began"
 
 
 def _positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
@@ -89,7 +89,7 @@ def visible(run: Run) -> Sheet:
         ax.axvline(0, color=BLACK, linewidth=0.8)
         ax.set_xscale("symlog", linthresh=1)
         ax.xaxis.set_major_formatter(PLAIN_FORMATTER)
-        ax.set_ylabel("share found")
+        ax.set_ylabel("share of rows visible")
         ax.set_ylim(0, 1.05)
         ax.yaxis.set_major_formatter(PercentFormatter(1))
         return ax

@@ -32,8 +32,8 @@ from labkit.results.store import Run
 E = TypeVar("E", bound=Event)
 _WAL_STATUS_MEANINGS = {
     "reserved": "within max_wal_size",
-    "extended": "beyond max_wal_size, still kept",
-    "unreserved": "may go at the next checkpoint",
+    "extended": "beyond max_wal_size, still retained",
+    "unreserved": "may be removed at the next checkpoint",
     "lost": "deleted: the replica cannot stream any more",
 }
 

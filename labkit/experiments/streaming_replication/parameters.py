@@ -22,19 +22,19 @@ class StreamingReplication(ClusterParameters):
     replicas: int = param_like(ClusterParameters, "replicas", 2, low=1)
     levels: OneOrMore[Level] = param(join_list(LEVELS), "levels of synchronous_commit")
     commits: int = param(200, "commits whose visibility on each replica is timed, at each level", low=2, high=100_000)
-    interval_ms: float = param(10.0, "milliseconds between two of these commits", low=0, high=10_000)
+    interval_ms: float = param(10.0, "milliseconds between two timed commits", low=0, high=10_000)
     write_load_s: float = param(
         4.0, "seconds of write load under which positions and lag are observed", low=1, high=600
     )
     slot_keep_mb: int = param(64, "max_slot_wal_keep_size while a replica is down, in MB", low=32, high=4096)
 
     def needs(self) -> Mapping[type, str]:
-        return {SupportsReplicaRebuild: "slot_keep_mb: a replica that is recreated"}
+        return {SupportsReplicaRebuild: "slot_keep_mb: rebuilding a replica"}
 
 
 EXPERIMENT = Experiment(
     StreamingReplication,
-    question="What does a streaming replica know, and when does it know it?",
+    question="When does a commit become visible on a streaming replica?",
     notebook="06_streaming_replication.ipynb",
     duration="half a minute",
     key_parameters=("provider", "replicas", "commits", "levels"),

@@ -214,7 +214,7 @@ def _explain_no_candidate(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[s
     responsive = [s for s in survivors if s.answers]
     if not responsive:
         reason = "no replica responds: there is nothing to promote"
-        return (Rule.ELIGIBILITY.cite(reason),), (advice("start one"), advice("start the primary again"))
+        return (Rule.ELIGIBILITY.cite(reason),), (advice("start a replica"), advice("start the primary again"))
     reasons = "; ".join(f"{s.name}: {s.why_paused if s.replay_paused else 'its priority is 0'}" for s in responsive)
     suggestions = [s.resume_remedy("makes it eligible") for s in responsive if s.replay_paused]
     suggestions += [advice(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]

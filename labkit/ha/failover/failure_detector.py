@@ -86,7 +86,7 @@ class FailureDetector:
                 return problem
             time.sleep(self.interval_s)
         raise WaitTimeout(
-            f"timed out after {deadline_s:g} s waiting for it to fail: it still responds", node=self.node.name
+            f"timed out after {deadline_s:g} s waiting for the node to fail: it still responds", node=self.node.name
         )
 
     def _try_reconnect(self, patience_s: float) -> str:

@@ -18,7 +18,7 @@ def check_supported(node: Node, fault: Injection) -> None:
     if fault not in get_args(Injection):
         raise BadInput(f"fault: {fault!r} is not among {', '.join(get_args(Injection))}")
     if fault in REQUIRED_CAPABILITY and not isinstance(node.control, REQUIRED_CAPABILITY[fault]):
-        raise BadInput(f"fault: {fault} needs a provider that can do it; {type(node.control).__name__} cannot")
+        raise BadInput(f"fault: {fault} needs a provider that can inject it; {type(node.control).__name__} cannot")
 
 
 def inject(node: Node, fault: Injection) -> SignalTiming:

@@ -22,7 +22,7 @@ def kill_server(node: Node) -> bool:
     control = node.control
     if control.running():
         if not isinstance(control, Killable):
-            raise ClusterError("it may be alive, and its provider cannot stop it", node=node.name)
+            raise ClusterError("the server may still be running, and its provider cannot stop it", node=node.name)
         control.kill("tree")
         return True
     return isinstance(control, Killable) and control.end_orphans()
@@ -44,7 +44,7 @@ def withdraw_crashed_candidate(node: Node) -> bool:
     Returns False, with nothing changed, if it may have become a primary.
     """
     with contextlib.suppress(WaitTimeout):  # the postmaster exits shortly after its startup process
-        wait_until(lambda: not node.control.running(), _SHUTDOWN_S, "the server to end")
+        wait_until(lambda: not node.control.running(), _SHUTDOWN_S, "the server to exit")
     if node.control.running() or not (offline_state.has_standby_signal(node) or offline_state.promotion_crashed(node)):
         return False
     kill_server(node)
@@ -70,7 +70,7 @@ def write_standby_signal(node: Node) -> str:
     try:
         control.put("standby.signal", "")
     except ClusterError as error:
-        return f"{node.name} cannot be fenced, it could come back as a second primary: {error}"
+        return f"{node.name} cannot be fenced, so it could come back as a second primary: {error}"
     return ""
 
 

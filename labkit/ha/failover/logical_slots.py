@@ -32,7 +32,7 @@ def warn_if_lost(slots: list[str], old: Node, new: Node) -> list[str]:
     if lost:
         log.warning(
             "%s does not have the logical replication slots of %s: %s. Create them there; their consumers miss the "
-            "changes that they had not read by then",
+            "changes that they had not yet read",
             *(new.name, old.name, join_and(lost)),
         )
     return lost

@@ -78,7 +78,7 @@ class SyncHistory:
         had_replica = self.was_announced or (replayed_until or 0) > self.in_force_since
         if had_replica and (missing_since or 0) > self.in_force_since:
             return ""
-        return "the primary's log does not show that they waited for synchronous_standby_names"
+        return "the primary's log does not show that commits waited for synchronous_standby_names"
 
     def evidence_against(self, missing_since: float | None) -> str:
         """Return a reason as `why_unproven` does, but "" if the log is merely inconclusive."""

@@ -64,10 +64,10 @@ def check_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: 
     is_running = old.control.running()
     role = role_or_none(old) if is_running else None
     if role == "primary":
-        remedies = advice("stop it first, or it would be killed")
+        remedies = advice("stop the server first, or fencing would kill it")
         raise ClusterError(Rule.FENCING.cite("it is still running as the primary"), node=old.name, remedy=remedies)
     if role == "replica" and not fenced:
-        remedies = advice("name the node that was the primary")
+        remedies = advice("specify the node that was the primary")
         raise ClusterError(Rule.FENCING.cite("it is a replica, and is running"), node=old.name, remedy=remedies)
     if is_running and role is None:
         check_unresponsive(old)
@@ -79,7 +79,7 @@ def check_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: 
         reason = "it has a standby.signal file, so the primary is another node, and may be alive"
         named = [Remedy("again", f"names {name}, which could be the primary", old=name) for name in possible_primaries]
         unnamed = [
-            advice("name the node that was the primary"),
+            advice("specify the node that was the primary"),
             Remedy("again", "continues anyway", accept_data_loss=True),
         ]
         raise ClusterError(Rule.FENCING.cite(reason), node=old.name, remedy=named or unnamed)
@@ -89,7 +89,7 @@ def check_unresponsive(node: Node) -> None:
     """Raise ClusterError if a server responds, even with an error: no replica may be promoted while it is alive."""
     if is_responding(node):
         reason = "it responds, though it may refuse connections: it is not dead"
-        remedies = advice("wait until it accepts them, or stop it first")
+        remedies = advice("wait until it accepts connections, or stop it first")
         raise ClusterError(Rule.FENCING.cite(reason), node=node.name, remedy=remedies)
 
 

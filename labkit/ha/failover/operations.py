@@ -38,7 +38,7 @@ def fail_over(
             remedies = [advice("kill, freeze or partition it first"), advice("`cluster.switchover()` replaces it")]
             serving = next(name for name, role in cluster.roles().items() if role == "primary")
             raise ClusterError(
-                "it is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
+                "the node is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
             )
         if successor:
             cluster.check_connected(cluster.node(successor), "no replica could follow it")
@@ -47,7 +47,7 @@ def fail_over(
             if steps.serves_again():
                 steps.give_up()
                 unresponsive = [cluster.node(name) for name, role in cluster.roles().items() if role is None]
-                reason = "it is running as primary again: the failover is aborted"
+                reason = "the node is running as primary again: the failover is aborted"
                 reason += "".join(f"; {node.name} does not respond" for node in unresponsive)
                 raise ClusterError(
                     reason, node=steps.old.name, remedy=[rejoin_remedy(cluster, n) for n in unresponsive]
@@ -67,7 +67,7 @@ def fail_over(
 def switch_over(cluster: Cluster, successor: str) -> Node:
     """Stop the primary cleanly, promote `successor` or any replica, and rejoin the old primary."""
     old = cluster.primary()
-    check_all_reachable(cluster, "there is no switchover")
+    check_all_reachable(cluster, "a switchover is not possible")
     switchover.check_successor(cluster, old, successor)
     _check_quorum_survives(cluster, old)
     try:
@@ -108,7 +108,7 @@ def check_all_reachable(cluster: Cluster, consequence: str) -> None:
         cluster.check_connected(node, consequence)
         if node.is_frozen():
             remedies = advice("its `resume()` unfreezes it")
-            raise ClusterError(f"it is frozen, so {consequence}", node=node.name, remedy=remedies)
+            raise ClusterError(f"the node is frozen, so {consequence}", node=node.name, remedy=remedies)
 
 
 def _check_quorum_survives(cluster: Cluster, primary: Node) -> None:
@@ -120,7 +120,7 @@ def _check_quorum_survives(cluster: Cluster, primary: Node) -> None:
         reason = f"a switchover would lower {setting}: {count(left, 'replica')} would follow the new primary"
         remedies = [
             *(rejoin_remedy(cluster, node) for node in not_streaming),
-            advice("`cluster.synchronous()` asks for fewer"),
+            advice("`cluster.synchronous()` can require fewer replicas"),
         ]
         raise ClusterError(reason, remedy=remedies)
 

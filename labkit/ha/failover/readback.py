@@ -53,7 +53,7 @@ def read_primary_rows(node: Node, table: str = AppendRows.table) -> tuple[Int64A
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         if sql.role(connection) != "primary":
             raise ClusterError(
-                "it is still in recovery: rows that it has not replayed yet would count as lost",
+                "the node is still in recovery: rows that it has not replayed yet would count as lost",
                 node=node.name,
                 remedy=advice("promote it first"),
             )
@@ -76,7 +76,7 @@ class ReplicaSnapshot:
         def caught_up() -> bool:
             return (sql.wal_position(self._connection).replayed or 0) >= (received or 0)
 
-        wait_until(caught_up, deadline_s, "the replay of everything received", node, interval_s=0.002)
+        wait_until(caught_up, deadline_s, "the replay of all received WAL", node, interval_s=0.002)
         self._connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
         self._connection.execute("SELECT 1")  # the snapshot is taken with the first query
 

@@ -87,7 +87,7 @@ def rejoin(
         if progress.replacing:
             raise ClusterError("an earlier rejoin was interrupted, which left the data unusable", node=old.name)
         if progress.stray and not _timeline_shows_divergence(old, new):
-            raise ClusterError(f"its timeline ID may stand for a different history on {new.name}", node=old.name)
+            raise ClusterError(f"its timeline ID may denote a different history on {new.name}", node=old.name)
         _stop_cleanly(old, control, deadline_s)
         journal.write_rejoin(cluster, old.name, replace(progress, replacing=True))
         _rewind(new, control)
@@ -279,7 +279,7 @@ def _stop_for_rejoin(old: Node, new: Node) -> Repairable:
     if old.name == new.name or new.role() != "primary":
         what = "itself" if old.name == new.name else f"{new.name}, which is not a primary"
         raise ClusterError(
-            f"it cannot become a replica of {what}", node=old.name, remedy=advice("promote another node first")
+            f"the node cannot become a replica of {what}", node=old.name, remedy=advice("promote another node first")
         )
     control = old.control
     if not isinstance(control, Repairable):

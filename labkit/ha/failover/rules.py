@@ -256,7 +256,7 @@ def describe_weakened_sync(before: Replication, now: Replication) -> str:
     """Return a warning if commits now wait for fewer replicas than before, otherwise ""."""
     if now.guaranteed_replicas >= before.guaranteed_replicas:
         return ""
-    return f"replication is now {now} instead of {before}, as too few replicas follow; a rejoin raises it again"
+    return f"replication is now {now} instead of {before}, as too few replicas follow; a rejoin restores the setting"
 
 
 def order_followers_first(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:

@@ -175,7 +175,7 @@ class FailoverSteps:
         """
         with self._step(failover_steps.FENCE) as details:
             if not self.policy.fences:
-                details["unfenced"] = [f"{self.old.name} is not fenced, as was asked"]
+                details["unfenced"] = [f"{self.old.name} is not fenced, as requested"]
                 return
             unresponsive = [self.cluster.node(s.name) for s in self._survivors if not s.answers]
             promoting = self._progress.promoting
@@ -329,7 +329,7 @@ class FailoverSteps:
     def _step(self, step: Step) -> Iterator[dict[str, object]]:
         if missing := step.missing(self.times_ns):
             first = ", then ".join(f"{name}()" for name in missing)
-            raise ClusterError(f"{step}() does nothing yet: {first} must come first")
+            raise ClusterError(f"{step}() cannot run yet: {first} must come first")
         self._save_progress(step=step.name, new=self.new.name if self.new else self._progress.new)
         began = time.monotonic_ns()
         details: dict[str, object] = {}
@@ -346,7 +346,7 @@ class FailoverSteps:
         """Return the survivor that is already a primary, if any, as after an interrupted failover."""
         primaries = [survivor.name for survivor in surveyed if survivor.role == "primary"]
         if len(primaries) > 1:
-            suggested = advice("stop the one that is outdated")
+            suggested = advice("stop the outdated primary")
             raise ClusterError(f"{' and '.join(primaries)} are both primaries", remedy=suggested)
         return self.cluster.node(primaries[0]) if primaries else None
 

@@ -21,7 +21,7 @@ def priorities_for_successor(cluster: Cluster, to: str) -> dict[str, int]:
 def check_successor(cluster: Cluster, old: Node, to: str) -> None:
     """Raise ClusterError if `to` is given and cannot replace `old`, so that `old` is not stopped in vain."""
     if to and cluster.node(to) is old:
-        raise ClusterError("it is the primary already", node=to, remedy=advice("name another node"))
+        raise ClusterError("the node is the primary already", node=to, remedy=advice("specify another node"))
     if to:
         cluster.node(to).role()
 

@@ -44,7 +44,7 @@ def read_old_primary(old: Node, deadline_s: float = 60.0) -> tuple[Int64Array, I
         old.wait_ready(deadline_s)
         with old.session() as connection:
             if sql.role(connection) == "primary":
-                raise ClusterError("it came back as a primary: it was not fenced", node=old.name)
+                raise ClusterError("the node restarted as a primary: it was not fenced", node=old.name)
             keys, xids = readback.read_rows(connection)
             last = sql.wal_position(connection).replayed or 0
             return keys, xids, last, sql.newest_timeline(connection)

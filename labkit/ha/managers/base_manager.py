@@ -129,18 +129,18 @@ class EmbeddedManager(ABC, Generic[C]):
         size = f"it has {count(replicas, 'replica')}, but the request is for {spec.replicas}"
         stores = f"its DCS has {count(stored.stores, 'member')}, but the request is for {spec.stores}"
         differences = {
-            f"it is run by {MANAGER_DECLARATIONS[stored.manager].title}, not by {ours.title}": stored.manager
+            f"it is managed by {MANAGER_DECLARATIONS[stored.manager].title}, not by {ours.title}": stored.manager
             != ours.name,
             size: fixed and replicas != spec.replicas,
             stores: stored.stores != spec.stores,
             f"it has {'' if stored.links else 'no '}relays between its nodes": stored.links != spec.links,
-            "its servers have other settings": fixed
+            "its servers have different settings": fixed
             and manager_record.read_cluster_state(cluster.name).settings != settings,
         }
         if reasons := [reason for reason, differs in differences.items() if differs]:
             remedies = [
-                advice("take another name"),
-                Remedy("recreate", "starts over without its rows", name=cluster.name),
+                advice("choose another name"),
+                Remedy("recreate", "recreates the cluster and deletes its data", name=cluster.name),
             ]
             raise ClusterError(
                 f"cluster {cluster.name} does not match the request: {'; '.join(reasons)}", remedy=remedies

@@ -42,10 +42,10 @@ def check_reaches_primary(through: str, primary: Node, table: str) -> None:
     if reached[0] != started:
         raise BadInput(f"through: it leads to another server than {primary.name}, the primary of {ATTACH_VARIABLE}")
     if reached[1] != database:
-        raise BadInput(f"through: it leads to the database {reached[1]}, and {ATTACH_VARIABLE} to {database}")
+        raise BadInput(f"through: connects to the database {reached[1]}, and {ATTACH_VARIABLE} to {database}")
     if reached[2] != level:  # the run would report a synchronous_commit that its writers do not use
         raise BadInput(
-            f"through: it commits with synchronous_commit = {reached[2]}, and {ATTACH_VARIABLE} with {level}"
+            f"through: commits run with synchronous_commit = {reached[2]}, and {ATTACH_VARIABLE} with {level}"
         )
     if reached[3] != oid or not reached[4]:
         raise BadInput(

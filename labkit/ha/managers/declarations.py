@@ -91,7 +91,7 @@ class ManagerDeclaration:
             elif isinstance(value, bool) or not isinstance(value, int):
                 problems.append(f"timings: {name} must be a whole number, not {value!r}")
             elif value < self.least.get(name, 0):
-                problems.append(f"timings: {name} is {value}, {self.title} takes {self.least.get(name, 0)} or more")
+                problems.append(f"timings: {name} is {value}, {self.title} needs {self.least.get(name, 0)} or more")
             else:
                 values[name] = value
         if not problems and self.rule and (problem := self.rule(values)):
@@ -186,10 +186,10 @@ def _validate_pg_auto_failover_sync(mode: Replication, replicas: int) -> str:
     number_sync_standbys is the k of ANY k, and the monitor rejects a k that needs every replica.
     """
     if mode.mode == "FIRST":
-        return "pg_auto_failover has no FIRST k; it has ANY k"
+        return "pg_auto_failover has no FIRST k; use ANY k"
     if mode.mode == "ANY" and mode.k >= replicas:
         needs = f"pg_auto_failover takes ANY {mode.k} with {count(mode.k + 1, 'replica')} or more, there "
-        return f"{needs}{'is' if replicas == 1 else 'are'} {replicas}: writes must go on when one fails"
+        return f"{needs}{'is' if replicas == 1 else 'are'} {replicas}: writes must continue when one fails"
     return ""
 
 

@@ -77,7 +77,7 @@ def attach_cluster(name: str) -> Cluster:
     """Return the cluster that $LABKIT_ATTACH names. Raises BadInput, listing all its problems; ClusterError."""
     cluster = AttachProvider().find(name)
     if cluster is None:
-        raise BadInput("no servers are named", remedy=advice(f"name all hosts of the cluster in {ATTACH_VARIABLE}"))
+        raise BadInput("no servers are specified", remedy=advice(f"list all hosts of the cluster in {ATTACH_VARIABLE}"))
     problems = list(cluster.problems)
     if len(cluster.nodes) < 2:
         problems.append(
@@ -144,7 +144,7 @@ def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Nod
     with primary.session() as connection:
         if (current := sync_replication.read_setting(connection)) != replication:
             raise ClusterError(
-                f"it commits with {current}/{current.level}, not {replication}/{replication.level} as before"
+                f"the primary commits with {current}/{current.level}, not {replication}/{replication.level} as before"
             )
         if connection.execute(_READ_MARK_SQL).fetchone() != (mark,):
             connection.execute("SET lock_timeout = '2s'; SET synchronous_commit = local")
@@ -152,7 +152,7 @@ def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Nod
     for node in [node for node in cluster.nodes if node is not primary]:
         with node.session(connect_timeout=2) as connection:
             if connection.execute(_READ_MARK_SQL).fetchone() != (mark,):
-                raise ClusterError(f"it does not follow {primary.name}")
+                raise ClusterError(f"the node does not follow {primary.name}")
     stall_diagnosis.check_sync_replicas(primary)
     return primary
 
@@ -199,7 +199,7 @@ def check_table(primary: Node) -> None:
         raise BadInput(f"there is a table {TABLE} that labkit did not make: it is left alone", remedy=remedy)
     if not row[1]:
         remedy = advice(f'have their owner run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
-        raise BadInput(f"{primary.name}: its user may not create a table there", remedy=remedy)
+        raise BadInput(f"{primary.name}: the user may not create a table there", remedy=remedy)
 
 
 def check_free_connections(cluster: Cluster, writers: int) -> None:
@@ -213,7 +213,7 @@ def check_free_connections(cluster: Cluster, writers: int) -> None:
     if writers > (max_writers := max(0, free - _MONITORING_CONNECTIONS) // 2):
         raise BadInput(
             f"writers: {writers} are too many for {name}, where {limit} leaves {free} connections; labkit needs "
-            f"{_MONITORING_CONNECTIONS} to watch, and takes at most half of the others"
+            f"{_MONITORING_CONNECTIONS} for monitoring, and uses at most half of the rest"
             f"{f'; use at most {max_writers}' * bool(max_writers)}"
         )
 

@@ -242,7 +242,7 @@ class ManagedCluster(Cluster):
             raise BadInput(f"fault: {fault} is not possible: {reason}")
         if kind.links and links is None:
             reason = f"fault: {fault} needs relays between the nodes, and cluster {self.name} has none"
-            raise BadInput(reason, remedy=advice("bring the cluster up with links"))
+            raise BadInput(reason, remedy=advice("bring the cluster up with `links`"))
         assert isinstance(node.control, Killable)
         agent = self.agents.get(node.name) if kind.agent else None
         signalled = SignalTiming(time.monotonic_ns())

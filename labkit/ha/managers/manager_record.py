@@ -61,9 +61,9 @@ def read(name: str) -> ManagerRecord | None:
 def _parse_record(content: dict[str, Any]) -> ManagerRecord:
     record = ManagerRecord(**content)
     if record.manager not in MANAGER_DECLARATIONS:
-        raise ValueError(f"it names a manager that labkit does not know: {record.manager!r}")
+        raise ValueError(f"the record names an unknown manager: {record.manager!r}")
     if not all(type(number) is int for number in [*record.timings.values(), *record.ports.values(), record.stores]):
-        raise ValueError("a timing, a port or the number of stores is not a whole number")
+        raise ValueError("a timing, a port or the number of DCS members is not a whole number")
     return record
 
 

@@ -43,11 +43,11 @@ class UserCommand:
     def problems(self) -> list[str]:
         """Return the reasons why the shell could not run the command, without running it."""
         if "\0" in self.text:
-            return [f"{self.name}: it has a NUL character"]
+            return [f"{self.name}: the command has a NUL character"]
         syntax_check = subprocess.run(
             [_SHELL, "-n", "-c", self.text], stdin=subprocess.DEVNULL, capture_output=True, check=False
         )
-        return [f"{self.name}: {_SHELL} finds a syntax error in it; check its quotes"] * bool(syntax_check.returncode)
+        return [f"{self.name}: {_SHELL} finds a syntax error; check its quotes"] * bool(syntax_check.returncode)
 
     def show(self) -> None:
         print_unreported(f"{self.name}: {mask_secrets(self.text)}")
@@ -72,7 +72,7 @@ class UserCommand:
                 self._wait(process, output)
             except KeyboardInterrupt:
                 if finish:
-                    print_notice(f"waiting for {self.name} to end; another Ctrl-C ends it")
+                    print_notice(f"waiting for {self.name} to finish; press Ctrl-C again to kill it")
                     self._wait(process, output)
                 raise
             finally:
@@ -85,10 +85,10 @@ class UserCommand:
             if not (status := process.wait(self.deadline_s)):
                 return
             outcome = f"ended with exit status {status}" if status > 0 else f"was ended by signal {-status}"
-            hint = "correct it, or append `|| true` if it is meant to fail, as ssh is when its host dies"
+            hint = "fix the command, or append `|| true` if it is expected to fail, as ssh does when its host dies"
         except subprocess.TimeoutExpired:
             outcome = f"did not end within {self.deadline_s:g} s, and was killed"
-            hint = "raise command_s, or have the command end by itself"
+            hint = "raise command_s, or make the command exit by itself"
         size = os.fstat(output.fileno()).st_size
         tail = os.pread(output.fileno(), _TAIL_BYTES, max(0, size - _TAIL_BYTES)).decode(errors="replace")
         # Skip a truncated first line: it may have lost the keyword by which a secret is recognized.

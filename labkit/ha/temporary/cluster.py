@@ -65,7 +65,7 @@ class TemporaryNode(Node):
         """Connect as `Node.connect` does, but raise ClusterError at once if the node is frozen."""
         frozen_time.use_real_time()
         if self.is_frozen():
-            raise ClusterError("it is frozen", node=self.name, remedy=advice("its `resume()` unfreezes it"))
+            raise ClusterError("the node is frozen", node=self.name, remedy=advice("its `resume()` unfreezes it"))
         return super().connect(user, **kwargs)
 
 
@@ -134,7 +134,7 @@ class TemporaryCluster(Cluster):
             following = sql.streaming_replicas(connection, 0)
         for node in self.nodes:
             if node is not primary and node.name not in following:
-                reason = f"it does not follow {primary.name}, so no snapshot can be taken"
+                reason = f"the node does not follow {primary.name}, so no snapshot can be taken"
                 raise ClusterError(reason, node=node.name, remedy=rejoin_remedy(self, node))
         log.info("taking a snapshot of cluster %s", self.name)
         try:
@@ -145,7 +145,7 @@ class TemporaryCluster(Cluster):
     def reset(self) -> None:
         """Restore the cluster to the last `snapshot`, from any state. URLs stay valid, but connections are closed."""
         if (snapshot := self._snapshots.last) is None:
-            raise ClusterError("there is no snapshot to go back to", remedy=advice("`cluster.snapshot()` takes one"))
+            raise ClusterError("there is no snapshot to restore", remedy=advice("`cluster.snapshot()` takes one"))
         with self._in_data_folder():
             _kill_servers(self, self._folder)
             self.network = self._links = control.start_relays(self._folder, self._ports, primary=self._port)

@@ -104,7 +104,7 @@ def _reserve_ports(count: int) -> Iterator[range]:
                     sockets.close()
                 yield ports
                 return
-    reason = f"no {count} free ports in a row between {allowed[0]} and {allowed[-1]}"
+    reason = f"no {count} consecutive free ports between {allowed[0]} and {allowed[-1]}"
     raise ClusterError(reason, remedy=set_variable("LABKIT_PORTS", "a wider range, such as 20000-20999"))
 
 

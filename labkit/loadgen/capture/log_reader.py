@@ -92,8 +92,8 @@ class LogReader:
             )
         if 0.5 <= self.quickest_ms < math.inf:
             notes.append(
-                f"The quickest call in the log took {self.quickest_ms:g} ms. If log_min_duration_statement was above "
-                "0, quicker calls are missing, and the weights are those of slow calls."
+                f"The fastest call in the log took {self.quickest_ms:g} ms. If log_min_duration_statement was above "
+                "0, faster calls are missing, and the weights are those of slow calls."
             )
         return notes
 
@@ -116,7 +116,7 @@ class LogReader:
         try:
             sql, detail = self._decode(call.sql), self._decode(call.detail)
         except (UnicodeError, LookupError):
-            why = f"not in {self.encoding or 'UTF-8'}; name the encoding of the log, as in --encoding latin1"
+            why = f"not in {self.encoding or 'UTF-8'}; specify the encoding of the log, as in --encoding latin1"
             return self.counts.add_unusable(why, 1, call.time_ms, database)
         parameters = dict(_PARAMETER.findall(detail)) if detail[:11].lower() == "parameters:" else {}
         return self.counts.add_logged(sql, parameters, call.time_ms, database)

@@ -134,7 +134,10 @@ class Origin(NamedTuple):
 
 
 class Fragment(NamedTuple):
-    """A line without its wrapper. `sequence` and `chunk` are syslog's `[5-2]`; a lone `[2]` is in `chunk`."""
+    """A log line without its collector's prefix.
+
+    For syslog's `[5-2]`, `sequence` is 5 and `chunk` is 2; `[2]` sets only `chunk`.
+    """
 
     origin: Origin
     text: str

@@ -62,7 +62,7 @@ _HIDDEN_QUERY_TEXT: Final = "<insufficient privilege>"
 _LOCK_NOT_AVAILABLE: Final = b"55P03"
 _INSTALL_HINT: Final = (
     "add pg_stat_statements to shared_preload_libraries, restart, and run CREATE EXTENSION pg_stat_statements in "
-    "this database (after an upgrade: ALTER EXTENSION pg_stat_statements UPDATE); or name a log"
+    "this database (after an upgrade: ALTER EXTENSION pg_stat_statements UPDATE); or pass a log file"
 )
 
 

@@ -52,11 +52,11 @@ _DEFAULT_BY_CATEGORY: Final = {"N": "1", "S": "'x'", "B": "false", "D": "now()",
 _DEFAULT_BY_TYPE: Final = {"json": "'{}'", "jsonb": "'{}'", "uuid": "gen_random_uuid()", "bytea": "''"}
 _GUESS_BY_KEYWORD: Final = {
     r"date_trunc\s*\(": ("'day'", "The unit of date_trunc()"),
-    r"at\s+time\s+zone": ("'UTC'", "Its time zone"),
+    r"at\s+time\s+zone": ("'UTC'", "The time zone"),
     r"escape": ("''", "Its ESCAPE"),
 }
 """Guesses for a hidden constant: the pattern that precedes it -> (the guess, its description)."""
-_NO_VALUE: Final = "a constant is hidden, and no column suggests a value; a log has it"
+_NO_VALUE: Final = "pg_stat_statements hides a constant, and no column suggests a value; capture from a log"
 _NO_STATISTICS: Final = (
     "pg_stats shows no values of a column: it needs ANALYZE, two rows, and GRANT SELECT on the table"
 )
@@ -90,7 +90,7 @@ def make_dummy_literal(value: str, number: int = 0) -> str:
 def redact_secrets(counted: CountedStatement, catalogue: ServerCatalogue | None) -> CountedStatement:
     """Return the statement with its secrets replaced, or the same object if it has none. Raises UnusableStatement."""
     if _PGCRYPTO_CALL.search(counted.shape):
-        raise UnusableStatement("it passes a password or a key to pgcrypto")
+        raise UnusableStatement("the statement passes a password or a key to pgcrypto")
     calls = [counted.first, *counted.samples]
     texts = {at for at in range(len(counted.first)) if any("'" in call[at] for call in calls)}
     if not texts:
@@ -101,7 +101,7 @@ def redact_secrets(counted: CountedStatement, catalogue: ServerCatalogue | None)
     )
     if not tree:
         if _SECRET_NAME.search(counted.shape):
-            raise UnusableStatement("it may hold a password, and labkit cannot parse it")
+            raise UnusableStatement("the statement may contain a password, and labkit cannot parse it")
         return counted
     uses = sql_analysis.ColumnResolver(catalogue).parameter_uses(tree)
     secret = {number for number, use in uses.items() if use.column and is_secret(use.column.name)}
@@ -273,7 +273,7 @@ class ScriptBodyBuilder:
             branches.append((f"{call} <= {first - 1}", self._render_statement(group[0], new | lookups)))
         self._add_branches(branches)
         if positions:
-            self._body.remarks.append(f"It has the values of {kept:,} of these calls, chosen at random.")
+            self._body.remarks.append(f"The script has the values of {kept:,} of these calls, chosen at random.")
 
     def _add_branches(self, branches: Sequence[tuple[str, str]]) -> None:
         """Append (condition, statement) pairs as the branches of an \\if, or a single statement on its own."""
@@ -326,16 +326,16 @@ class ScriptBodyBuilder:
     def _build_from_statistics(self, constants: Sequence[str]) -> None:
         if self._positions and not self._catalogue:
             raise UnusableStatement(
-                "the log has no values for its parameters; see log_parameter_max_length, or name a server"
+                "the log has no values for its parameters; see log_parameter_max_length, or specify a server"
             )
         if self._positions and not self._tree:
             raise UnusableStatement("labkit cannot parse it, and so finds no values; a log has them")
         if len(self._positions) > _MAX_VARIABLES:
-            raise UnusableStatement(f"more than {_MAX_VARIABLES} parameters; a log has their values")
+            raise UnusableStatement(f"more than {_MAX_VARIABLES} parameters; capture their values from a log")
         limiting = {use.use for use in self._uses.values()} - {"stored", "step", "shown"}
         if limiting in ({"from"}, {"to"}) and self._tree and sql_analysis.modifies_existing_rows(self._tree):
             raise UnusableStatement(
-                "it changes all rows beyond a hidden bound, and a guess could hit all; a log has the bound"
+                "the statement changes all rows beyond a hidden bound, which is unsafe to guess; capture from a log"
             )
         # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. The occurrence with a column decides.
         values: dict[str, str] = {}
@@ -370,7 +370,7 @@ class ScriptBodyBuilder:
     @property
     def _list_length(self) -> int:
         length = min(max(self._rows_per_call, 2), _MAX_LIST_LENGTH)
-        self._body.guesses.append(f"The length of its list is not known; it has {length} values here.")
+        self._body.guesses.append(f"The length of the list is not known; it has {length} values here.")
         return length
 
     def _record_guess(self, value: str, description: str) -> str:
@@ -386,11 +386,11 @@ class ScriptBodyBuilder:
         if use.use == "offset":
             return self._record_guess("0", "Its OFFSET")
         if use.use == "shown" and not use.is_cast:
-            return self._record_guess("'1'", "A constant in its result")
+            return self._record_guess("'1'", "A constant in the result")
         if use.use == "span":
-            return self._record_guess("'1 day'", "Its time interval") + ("" if use.is_cast else "::interval")
+            return self._record_guess("'1 day'", "The time interval") + ("" if use.is_cast else "::interval")
         if use.use == "wild":
-            return self._record_guess("'%'", "The wildcard in its pattern")
+            return self._record_guess("'%'", "The wildcard in the pattern")
         if not column or column.category != {"step": "N", "pattern": "S"}.get(use.use, column.category):
             raise UnusableStatement(_NO_VALUE)
         if use.use == "step":
@@ -416,14 +416,14 @@ class ScriptBodyBuilder:
         if column.category == "N" and all(re.fullmatch(f"-?{NUMBER}", value) for value in values):
             values = sorted(values, key=float)
         if use.use == "pattern":
-            guess = f"Its pattern is not known; here a value of {column}, then %. With % in front it may cost far more."
+            guess = f"The pattern is not known; a value of {column} plus % is used. A leading % may cost far more."
             self._body.guesses.append(guess)
             return self._add_choices(
                 [f"{value}%" for value in _evenly_spaced(values, min(self._max_values, MAX_BRANCHES))], column
             )
         if use.use in ("from", "to"):
             # Use adjacent values as the bounds, so that the range is neither empty nor half of the table.
-            self._body.guesses.append(f"Its range of {column} is not known; the bounds are values of pg_stats.")
+            self._body.guesses.append(f"The range of {column} is not known; the bounds are values of pg_stats.")
             values = _evenly_spaced(values, _HISTOGRAM_BOUNDS)
             ends = (values[:-1] if use.use == "from" else values[1:]) or values
             return self._add_choices(_evenly_spaced(ends, min(self._max_values, MAX_BRANCHES)), column)
@@ -435,7 +435,7 @@ class ScriptBodyBuilder:
         values = _evenly_spaced(values, self._max_values)
         self._body.remarks.append(f"{column}: {count(len(values), 'value')} from pg_stats.")
         if use.use in ("equal", "element") and len(values) <= MAX_BRANCHES:
-            self._body.guesses.append(f"It looks for common values of {column}; yours may match far fewer rows.")
+            self._body.guesses.append(f"The script uses common values of {column}; yours may match far fewer rows.")
         if len(values) == 1 or not _allows_array_lookup(use, len(values)):
             # Rotate the values for each list element, or a branch would repeat the same value.
             rotation = len(self._choices) % len(values) if use.use == "element" else 0

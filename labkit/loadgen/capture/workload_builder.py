@@ -105,7 +105,7 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
     if word in _QUERY_VERBS and re.search(r"\binto\b", re.sub(r"\b(?:insert|merge)\s+into\b", "", bare)):
         raise UnusableStatement("SELECT INTO creates a table, which it can do only once")
     if re.search(r"\bwhere\s+current\s+of\b", bare):
-        raise UnusableStatement("it needs a cursor")
+        raise UnusableStatement("the statement needs a cursor")
     views = dict(_view_definitions(relations, catalogue, set())) if catalogue else {}
     if word in _WRITE_VERBS:
         return "it calls a procedure" if word == "call" else "it changes rows"
@@ -130,7 +130,7 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
         if not _READ_ONLY_FUNCTIONS.fullmatch(name)
     ]
     if not catalogue and unknown:
-        return f"it calls {unknown[0]}(), and no server was asked whether that is volatile"
+        return f"it calls {unknown[0]}(), and no server was available to check its volatility"
     return ""
 
 
@@ -224,15 +224,15 @@ class CaptureRequest:
         if len({os.path.realpath(log) for log in self.logs}) < len(self.logs):
             problems.append("a log is named twice; its calls would count twice")
         if os.path.lexists(self.folder):
-            problems.append(f"{self.folder} exists, and may hold your changes; name a new folder with -o")
+            problems.append(f"{self.folder} exists, and may hold your changes; specify a new folder with -o")
         if "," in str(self.folder) or not str(self.folder).isprintable():
             problems.append("-o: a workload's name cannot have a comma or a control character")
         if not 1 <= self.most <= MAX_SCRIPTS:
-            problems.append(f"--most is from 1 to {MAX_SCRIPTS}, as pgbench takes no more scripts")
+            problems.append(f"--most must be from 1 to {MAX_SCRIPTS}, as pgbench takes no more scripts")
         if not 1 <= self.values <= _MAX_VALUES:
-            problems.append(f"--values is from 1 to {_MAX_VALUES:,}")
+            problems.append(f"--values must be from 1 to {_MAX_VALUES:,}")
         if not 0 <= self.seconds <= _MAX_SECONDS:
-            problems.append(f"--seconds is from 0 to {_MAX_SECONDS:,}")
+            problems.append(f"--seconds must be from 0 to {_MAX_SECONDS:,}")
         if self.logs and self.seconds:
             problems.append("--seconds is for pg_stat_statements; a log is always read in full")
         if not self.logs and (self.database or self.encoding):
@@ -242,7 +242,7 @@ class CaptureRequest:
         servers: dict[str, str] = {}
         if not self.logs and not os.environ.get(ATTACH_VARIABLE, "").strip():
             problems.append(
-                f"name a log, or set {ATTACH_VARIABLE} to a server, such as postgresql://user@host/database"
+                f"pass a log file, or set {ATTACH_VARIABLE} to a server, such as postgresql://user@host/database"
             )
         elif os.environ.get(ATTACH_VARIABLE, "").strip():
             try:
@@ -312,13 +312,13 @@ def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCata
     if not named:
         ignored = f"Warning: --database {request.database} had no effect. " if request.database else ""
         notes.append(
-            f"{ignored}The log names no database, so the statements of all of them were taken; {_LOG_DATABASE_HINT}."
+            f"{ignored}The log names no database, so the statements of all databases were used; {_LOG_DATABASE_HINT}."
         )
     elif "" in calls and not request.database:
         notes.append(f"The log names no database for {count(calls[''], 'call')}; --database leaves such calls out.")
     if not catalogue:
         notes.append(
-            f"No server was asked ({ATTACH_VARIABLE}), so views that lock rows or call functions count as reads."
+            f"No server was queried ({ATTACH_VARIABLE}), so views that lock rows or call functions count as reads."
         )
     return database if named else "", notes
 
@@ -332,7 +332,7 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
             sleep(seconds)
     notes = []
     if len(catalogues) > 1 and not seconds:
-        notes.append("Each server counts since its own last reset or crash; --seconds counts the same time on all.")
+        notes.append("Each server counts since its own last reset or crash; --seconds uses the same interval on all.")
     for server, (earlier, dropped) in zip(catalogues, before, strict=True):
         for key, row in server.fetch_statements().items():
             calls, time_ms, rows = row.calls, row.time_ms, row.rows
@@ -428,7 +428,7 @@ def _build_script(
         f"Captured: {count(counted.calls, 'call')}{', on average ' if averages else ''}{' and '.join(averages)}.",
         *body.remarks,
         *(f"Guessed: {guess}" for guess in body.guesses),
-        *([f"Not a plain read: {writes}. The next line keeps it on the primary.", "writes"] if writes else []),
+        *([f"Not a plain read: {writes}. The next line keeps the script on the primary.", "writes"] if writes else []),
     ]
     text = "\n".join([*(f"-- {_printable_line(comment)}" for comment in comments), *body.lines, ""])
     try:
@@ -436,7 +436,7 @@ def _build_script(
             raise UnusableStatement(f"its script would have more than {MAX_SCRIPT_MIB} MiB; lower --values")
         parse_script(text, name)
     except (BadInput, UnicodeError):
-        raise UnusableStatement("it cannot be expressed as a pgbench script") from None
+        raise UnusableStatement("the statement cannot be expressed as a pgbench script") from None
     guesses = tuple(map(_printable_line, body.guesses))
     return CapturedScript(
         name, _printable_line(counted.text), counted.calls, counted.time_ms, _printable_line(writes), guesses, text

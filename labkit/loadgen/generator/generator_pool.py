@@ -336,7 +336,7 @@ def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple
     host = host_id()
     if host not in clocks:
         reason = f"a shard was sent to a worker whose clock offset was not measured ({platform.node()})"
-        raise LoadError(reason, remedy=advice("run it again"))
+        raise LoadError(reason, remedy=advice("run the load again"))
     clock = clocks[host]
     with tempfile.TemporaryDirectory(prefix="labkit-shard-") as folder:
         part = Path(folder) / spec.part.name

@@ -74,7 +74,7 @@ class HttpTransport:
         try:
             addresses = socket.getaddrinfo(url.hostname, port, type=socket.SOCK_STREAM)
         except OSError as error:
-            remedy = advice("check its name")
+            remedy = advice("check the host name")
             raise LoadError(f"{target.name}: host {url.hostname} is unknown: {error}", remedy=remedy) from error
         family, _, _, _, address = addresses[0]
         prefix = f"GET {url.path.rstrip('/')}".encode()

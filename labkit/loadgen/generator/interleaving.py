@@ -154,7 +154,7 @@ def run_interleaved(spec: InterleavedSpec) -> Interleaved:
         service_s = max(engine.warm_up() for engine in engines.values())
         turn_s, lead_in_s = max(MIN_TURN_S, _REQUESTS_PER_TURN * service_s), 0.0
         if turn_s > min(MAX_TURN_S, spec.duration_s / BATCHES):
-            return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for short turns")
+            return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
         if spec.node_cpus is not None:
             # A server that was idle starts its turn with a full CPU budget, which the lead-in uses up. A turn of whole
             # quota periods then gets the same CPU time, whenever it starts.

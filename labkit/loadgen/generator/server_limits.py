@@ -50,10 +50,10 @@ def timeout_warnings(nodes: Iterable[Node], timeout_s: float) -> list[str]:
                 _read_timeout_ms(connection, f"{name}_timeout") / 1000 for name in ("statement", "idle_session")
             )
         if 0 < statement_s < timeout_s:
-            effect = f"it is shorter than timeout_s, {timeout_s:g} s, so a statement that takes longer fails"
+            effect = f"this limit is shorter than timeout_s, {timeout_s:g} s, so a statement that takes longer fails"
             nodes_by_warning.setdefault((f"statement_timeout is {statement_s:g} s", effect), []).append(node.name)
         if idle_s:
-            effect = "a connection that is idle for longer is opened again, and a request may wait for that"
+            effect = "a connection that is idle for longer must reconnect, which may delay a request"
             nodes_by_warning.setdefault((f"idle_session_timeout is {idle_s:g} s", effect), []).append(node.name)
     return [f"{limit} on {', '.join(names)}: {effect}" for (limit, effect), names in nodes_by_warning.items()]
 

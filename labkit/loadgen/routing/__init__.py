@@ -80,7 +80,7 @@ def nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
     if len(replicas) < arm.min_replicas:
         raise BadInput(
             f"arm {arm} needs {count(arm.min_replicas, 'replica')}, cluster {cluster.name} has {len(replicas)} up",
-            remedy=advice("name other arms"),
+            remedy=advice("choose other arms"),
         )
     chosen = replicas if arm.replicas == "all" else replicas[: arm.replicas]
     return [*([cluster.primary()] if arm.primary else []), *chosen]

@@ -109,7 +109,7 @@ def _load_spec(path: str) -> ServiceSpec:
     try:
         return ServiceSpec.from_json(Path(path).read_text(encoding="utf-8"))
     except (OSError, ValueError, TypeError, KeyError) as error:
-        raise BadInput(f"{path} holds no description of a service: {error}") from error
+        raise BadInput(f"{path} is not a valid service specification: {error}") from error
 
 
 def _listen(spec: ServiceSpec) -> socket.socket:
@@ -121,7 +121,7 @@ def _listen(spec: ServiceSpec) -> socket.socket:
         if not isinstance(error, OSError) or isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
             remedy = advice("use 127.0.0.1 for local clients only, or 0.0.0.0 for all interfaces")
             raise BadInput(f"host: {spec.host!r} is not an address of this machine", remedy=remedy) from error
-        remedy = advice("name another port; 0 takes a free one")
+        remedy = advice("specify another port; 0 picks a free one")
         raise BadInput(f"port {spec.port} of {spec.host} cannot be used: {error.strerror}", remedy=remedy) from error
 
 

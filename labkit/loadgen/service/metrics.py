@@ -59,9 +59,9 @@ class Metrics:
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
         self._size = self._gauge("labkit_pool_size", "Open connections to the node.")
-        self._in_use = self._gauge("labkit_pool_in_use", "Connections that serve a request now.")
-        self._idle = self._gauge("labkit_pool_idle", "Connections that wait for a request.")
-        self._waiting = self._gauge("labkit_pool_waiting", "Requests that wait for a connection.")
+        self._in_use = self._gauge("labkit_pool_in_use", "Connections currently serving a request.")
+        self._idle = self._gauge("labkit_pool_idle", "Idle connections.")
+        self._waiting = self._gauge("labkit_pool_waiting", "Requests waiting for a connection.")
         self.opened = Counter(
             "labkit_pool_opened_total", "Connections opened since the start.", ["node"], registry=self.registry
         )
@@ -69,7 +69,7 @@ class Metrics:
             "labkit_pool_acquire_seconds", "How long requests waited for a connection.", self.registry
         )
         self.query = PerNodeHistogram(
-            "labkit_query_seconds", "How long the node took to answer a query.", self.registry
+            "labkit_query_seconds", "How long the node took to serve a query.", self.registry
         )
         self.requests = Counter(
             "labkit_http_requests_total",

@@ -31,7 +31,7 @@ _TRANSIENT_ERRORS = (
     asyncpg.InternalClientError,  # the server's role does not match `target_session_attrs`
     OSError,
 )
-_DNS_RETRY_S = 1.0  # for host names that do not resolve yet
+_DNS_RETRY_S = 1.0  # retry interval for host names that do not resolve yet
 _LSN_POLL_INTERVAL_S, _LSN_TIMEOUT_S = 0.3, 3.0
 
 

@@ -88,7 +88,7 @@ def _operation(text: str, success: _Json, *problems: int, parameters: list[_Json
     errors = {
         400: _response("The request is invalid.", _PROBLEM),
         404: _response("There is no such row.", _PROBLEM),
-        503: _response("No node is up, or too many requests wait for a connection.", _PROBLEM)
+        503: _response("No node is up, or too many requests are waiting for a connection.", _PROBLEM)
         | {"headers": {"Retry-After": {"description": "Seconds to wait.", "schema": {"type": "integer"}}}},
     }
     responses = {"200": success} | {str(status): errors[status] for status in problems}

@@ -201,7 +201,7 @@ class Pool:
     async def fetch(self, statement: str, *arguments: object, timing: RequestTiming) -> list[Any]:
         """Run a statement and return its rows. Raises NodeUnavailable, or asyncpg.PostgresError for an SQL error."""
         if self.in_flight - len(self._in_use) >= self._spec.max_waiting:
-            raise PoolExhausted(f"{self.name}: {self._spec.max_waiting} requests wait for a connection already")
+            raise PoolExhausted(f"{self.name}: {self._spec.max_waiting} requests are already queued")
         self.in_flight += 1
         try:
             connection = await self._acquire(timing)

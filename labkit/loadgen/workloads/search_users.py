@@ -24,7 +24,7 @@ class SearchUsers(base.ReadWorkload):
     statement = f"SELECT {base.USER_COLUMNS} FROM users WHERE first_name LIKE $1 AND second_name LIKE $2"
     types = (base.TEXT_OID, base.TEXT_OID)
     endpoint = base.Endpoint(
-        "Users whose two names begin with these prefixes.",
+        "Users whose first and last names begin with these prefixes.",
         ("/user/search", "/v1/user/search"),
         {"first_name": str, "last_name": str},
         arguments=lambda first, last: (_like_pattern(first), _like_pattern(last)),

@@ -40,7 +40,7 @@ def no_results_error(run: Run) -> RunUnreadable | None:
     """Return the error for a run in which no block has results; None if one has."""
     if any(block.has_figures for block in run.blocks):
         return None
-    reason = "it is running" if run.state == "running" else explain_incomplete(run)
+    reason = "still running" if run.state == "running" else explain_incomplete(run)
     return RunUnreadable(f"{run.id} holds no finished block ({reason}); there is nothing to report")
 
 

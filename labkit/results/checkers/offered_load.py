@@ -9,8 +9,8 @@ from labkit.results.checkers.host_cpu import average_usage
 from labkit.results.schema import DROPPED, LoadBlock
 
 ERROR_LIMIT = 0.01  # share of requests
-_MIN_SERVED_SHARE = 0.99  # of the offered rate; below it, requests queue up
-_MIN_THINK_SHARE = 0.9  # of the users' time
+_MIN_SERVED_SHARE = 0.99  # fraction of the offered rate; below it, requests queue up
+_MIN_THINK_SHARE = 0.9  # fraction of the users' time
 
 
 def kept_up_with_rate(answered: float, offered_per_s: float, seconds: float) -> bool:
@@ -53,7 +53,7 @@ def explain_load_limit(blocks: Sequence[LoadBlock]) -> str | None:
     if answered / seconds < _MIN_THINK_SHARE * max_rate or (cpu_usages and average_usage(cpu_usages).is_saturated):
         return None
     return (
-        f"users who think {think_s:g} s can send at most {max_rate:,.0f} requests/s; "
+        f"users with a think time of {think_s:g} s can send at most {max_rate:,.0f} requests/s; "
         f"{answered / seconds:,.0f}/s were served"
     )
 

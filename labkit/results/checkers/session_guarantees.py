@@ -39,7 +39,7 @@ class StaleReads:
 
     chances: int  # the number of reads for which a version was due
     reads: Numbers  # the rows of the reads that missed it
-    first: Numbers  # for each, the row of the earliest missed operation
+    first: Numbers  # per entry, the row of the earliest missed operation
     versions: Numbers  # how many versions the read was behind the newest due one
     for_ns: Numbers  # how long the earliest missed version had been due when the read began
 

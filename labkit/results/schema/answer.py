@@ -63,7 +63,7 @@ class Answer(Record):
     question: str
     says: str  # the answer, in one short sentence
     adds: str = ""  # an optional second sentence
-    short: str  # for the list of runs, at most `MAX_SHORT_LENGTH` characters
+    short: str  # summary for the list of runs, at most `MAX_SHORT_LENGTH` characters
     setup: str = ""  # the experimental setup, in a phrase
     rows: tuple[KeyFigure, ...] = ()
     sides: tuple[str, str] = ("", "")  # the names of the baseline (`before`) and the candidate (`value`)

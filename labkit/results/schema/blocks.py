@@ -58,7 +58,7 @@ class Block(Record):
 
     block: int  # counts from 0
     host_cpu: HostCpu | None = None  # CPU usage during the measured part; None: not measured
-    disturbed: bool | None = None  # by other programs, see HostCpu; None: not known
+    disturbed: bool | None = None  # whether other programs took CPU, see HostCpu; None: not known
 
     @property
     def measured_ns(self) -> tuple[int, int] | None:
@@ -141,7 +141,7 @@ class LoadFigures(Record):
     requests: int  # all of them, warm-up and tail included
     measured: int = 0  # requests completed in the measured part
     dropped: int = 0  # open loop only: requests that were never sent
-    generator_cpu_percent: float  # of one core, in the measured part; with several generators, the busiest
+    generator_cpu_percent: float  # % of one core while measuring; with several generators, the busiest
     pool_busy_fraction: float  # share of connection time with a request in flight, in the measured part
     late_ns: int = 0  # open loop only: the longest delay in handling a scheduled arrival
     interrupted: bool = False
@@ -445,9 +445,9 @@ class AttemptBlock(Block, Attempt):
     def _has_required_fields(self) -> Self:
         missing = Attempt.model_fields.keys() - self.model_fields_set
         if self.tried and missing:
-            raise ValueError(f"it was tried, but {', '.join(sorted(missing))} is missing")
+            raise ValueError(f"the intervention was tried, but {', '.join(sorted(missing))} is missing")
         if not self.tried and self.reason is None:
-            raise ValueError("it was not tried, but reason is missing")
+            raise ValueError("the intervention was not tried, but reason is missing")
         return self
 
     @property

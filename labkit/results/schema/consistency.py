@@ -65,7 +65,7 @@ class ConsistencyResult(Record):
 
     reads: int  # successful reads
     commits: int  # acknowledged commits
-    snapshots: int  # of all shared registers, by observers
+    snapshots: int  # number of observers' snapshots of all shared registers
     reads_per_s: float
     read_p50_ms: float | None  # None: no read succeeded
     read_p99_ms: float | None
@@ -74,8 +74,8 @@ class ConsistencyResult(Record):
     commit_p99_ms: float | None
     on_primary: float | None  # share of the reads that the primary served; None: there were no reads
     found: list[AnomalySummary]
-    first_reads: list[ReadsAfterWrite] = []  # of the whole block; empty: there were none, or they were not counted
-    served: list[ServingSpan]  # of the whole block
+    first_reads: list[ReadsAfterWrite] = []  # covers the whole block; empty if none occurred or none were counted
+    served: list[ServingSpan]  # covers the whole block
 
 
 class Disturbance(Record):
@@ -114,7 +114,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
     gone: list[str] = []  # servers that became unresponsive or restarted, though the scenario left them alone
     sqlstates: dict[str, int] = {}  # operations that did not succeed, by SQLSTATE
     problems: dict[str, str] = {}  # the first error message for each SQLSTATE
-    generator_cpu_percent: float | None = None  # of the one core that all sessions share; None: not measured
+    generator_cpu_percent: float | None = None  # % of the one core that all sessions share; None: not measured
     interrupted: bool = False
 
     @property

@@ -104,7 +104,7 @@ class InsertTarget(Event):
     kind: str = "inserting"
     table: str
     load: str  # the value of the column `load` in this run's rows
-    system_identifier: str  # of the cluster, from pg_control_system()
+    system_identifier: str  # the cluster's identifier, from pg_control_system()
 
 
 # --- a failover, and the trial around it --------------------------------------------------------------------------

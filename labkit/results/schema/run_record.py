@@ -146,7 +146,7 @@ class SamplerOverhead(Record):
     missed: int  # ticks that could not be taken in time
     rows: int
     cpu_s: float
-    cost_fraction: float  # of one core
+    cost_fraction: float  # the sampler's CPU usage, as a fraction of one core
 
 
 class Demonstration(Record):
@@ -178,7 +178,7 @@ class Difference(Record):
         thing, colon, sides = stored.partition(": ")
         before, arrow, after = sides.partition(" → ")
         if not (colon and arrow):
-            raise ValueError(f"{stored!r} is not written `thing: before → after`")
+            raise ValueError(f"{stored!r} is not in the form `thing: before → after`")
         return {"thing": thing, "before": before, "after": after}
 
     def __str__(self) -> str:

@@ -79,15 +79,15 @@ class FailureDetected(StepEvent):
     kind: str = "detected"
     node: str
     reason: str  # how the open connection ended; and why a new one failed
-    caption = "noticed: it accepts no connections"
+    caption = "detected: the primary accepts no connections"
     mark = "noticed"
 
     def describe(self) -> str:
         """Describe how the open connection ended and why a new one failed, using libpq's messages."""
         first, _, second = self.reason.partition("; ")
         new = second.splitlines()[0] if second else "not tried"
-        known = ["the open connection: " + first.splitlines()[0], f"a new one: {new}"]
-        return "\n".join([f"noticed: {self.node} accepts no connections", *known])
+        known = ["existing connection: " + first.splitlines()[0], f"new connection: {new}"]
+        return "\n".join([f"detected: {self.node} accepts no connections", *known])
 
 
 class StepCompleted(StepEvent):
@@ -110,7 +110,7 @@ class Survey(StepCompleted):
             f"{s.name} has received {_lsn(s.received)} and replayed {_lsn(s.replayed)}, timeline {s.timeline}"
             + (" on a different history from the primary's" if s.stray else "")
             + (f", has WAL up to {lsn_text(s.on_disk)} on its disk" if s.on_disk else "")
-            + (", applies it with a delay" if s.delayed else "")
+            + (", replays WAL with a delay" if s.delayed else "")
             + (", its replay is paused" if s.replay_paused else "")
             if s.answers
             else f"{s.name} does not respond"
@@ -148,7 +148,7 @@ class Preflight(StepCompleted):
 
     def describe(self) -> str:
         if self.primary:
-            return f"nothing to look for: {self.primary} is a primary already"
+            return f"nothing to check: {self.primary} is a primary already"
         return "; ".join(self.problems) or "no problem found"
 
     def label(self) -> str:
@@ -167,7 +167,7 @@ class Fence(StepCompleted):
     def describe(self) -> str:
         fenced = f"{self.replica} was fenced before, and runs as a replica" if self.replica else ""
         done = fenced or "the old primary is stopped, and its data marked as a replica's"
-        return ("; ".join(self.unfenced) or done) + (f"; lost by now: {self.loss}" if self.loss else "")
+        return ("; ".join(self.unfenced) or done) + (f"; lost so far: {self.loss}" if self.loss else "")
 
 
 class PromoteCalled(StepEvent):
@@ -176,7 +176,7 @@ class PromoteCalled(StepEvent):
     kind: str = "promote_called"
     node: str
     text = "SELECT pg_promote() on {node}"
-    caption = "promotion asked for"
+    caption = "promotion requested"
 
 
 class Promote(StepCompleted):
@@ -239,7 +239,7 @@ class Repoint(StepCompleted):
         )
 
     def label(self) -> str:
-        return "other replicas stream from it" if self.followers else ""
+        return "other replicas stream from the new primary" if self.followers else ""
 
 
 class StepFailed(StepEvent):

@@ -128,7 +128,7 @@ def _duplicate_problems(strings: Mapping[Any, str]) -> list[str]:
         address = str(keywords.get("host") or "localhost"), str(keywords.get("port") or 5432)
         names.setdefault(address, []).append(str(name))
     return [
-        f"{' and '.join(duplicates)} are one server, {host}:{port}; name each once"
+        f"{' and '.join(duplicates)} are one server, {host}:{port}; list each once"
         for (host, port), duplicates in names.items()
         if len(duplicates) > 1
     ]
@@ -168,14 +168,14 @@ def syntax_problem(dsn: object) -> str:
         # libpq treats the text before the first @ as the credentials, unless a / comes first.
         after_login = re.sub(r"^[^@/]*@", "", dsn.partition("://")[2])
         if re.search(r"^[^?]*@", after_login):
-            return f"it has an @ that does not end the login; {_ENCODING_HINT}"
+            return f"the URI has an @ that does not end the credentials; {_ENCODING_HINT}"
     try:
         keywords = conninfo_to_dict(dsn)
     except (psycopg.ProgrammingError, UnicodeError) as error:
         unknown = re.search(r'invalid (?:URI query parameter:|connection option) "(\w+)"$', str(error).strip())
         before, _, after = dsn.rpartition(f"{unknown[1]}=") if unknown else ("", "", "")
         if unknown and "password" not in before and "@" not in after:
-            return f"libpq knows no keyword `{unknown[1]}`; leave it out"
+            return f"libpq has no keyword `{unknown[1]}`; remove it"
         hint = (
             _ENCODING_HINT
             if dsn.startswith(_URI_SCHEMES)
@@ -192,7 +192,7 @@ def syntax_problem(dsn: object) -> str:
 def _address_problem(dsn: str) -> str:
     keywords = conninfo_to_dict(dsn)
     if "," in str(keywords.get("host") or ""):
-        return "names several hosts, and not as many ports"
+        return "names several hosts, but a different number of ports"
     return "" if str(keywords.get("port") or "5432").isdecimal() else "its port is not a number"
 
 
@@ -212,7 +212,7 @@ def _patroni_members(address: str) -> list[tuple[str, dict[str, str | int]]]:
             listed = json.load(response)["members"]
         running = [member for member in listed if "host" in member and member.get("state") in _PATRONI_RUNNING_STATES]
         if not running:
-            raise LookupError("no member runs")
+            raise LookupError("no member is running")
         left_out = [
             f"{member['name']} ({member.get('state') or 'not started'})" for member in listed if member not in running
         ]
@@ -226,5 +226,5 @@ def _patroni_members(address: str) -> list[tuple[str, dict[str, str | int]]]:
             for member in running
         ]
     except (OSError, ValueError, LookupError, TypeError, http.client.HTTPException) as error:
-        remedy = advice("name the servers themselves, or the REST API of a reachable Patroni, http://host:8008")
+        remedy = advice("specify the servers themselves, or the REST API of a reachable Patroni, http://host:8008")
         raise BadInput(f"{url} does not list the members of a cluster: {error!r}", remedy=remedy) from error

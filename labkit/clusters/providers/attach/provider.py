@@ -88,7 +88,7 @@ class AttachProvider:
         if spec.settings:
             problems.append(f"settings: {', '.join(spec.settings)} cannot be set on servers that labkit does not own")
         if spec.base_port:
-            problems.append("base_port: attached servers have their ports")
+            problems.append("base_port: the ports of attached servers cannot be changed")
         if len(cluster.nodes) != spec.replicas + 1:
             named = len(cluster.nodes) - 1
             others = ", or name more replicas there" if named < spec.replicas else ""
@@ -137,20 +137,20 @@ class AttachProvider:
                     server = connection.cursor(row_factory=class_row(_ServerFacts)).execute(_SERVER_FACTS).fetchone()
                 except psycopg.Error as error:
                     problems.append(
-                        f"{node.name}: it accepts the login, but not a query: {' '.join(str(error).split())}"
+                        f"{node.name}: the login succeeded, but a query failed: {' '.join(str(error).split())}"
                     )
                 except ClusterError as error:
                     problems.append(
-                        f"{' '.join(str(error).split())}; check this server, and what "
-                        f"{ATTACH_VARIABLE} says of it: host, "
+                        f"{' '.join(str(error).split())}; check this server, and its entry in "
+                        f"{ATTACH_VARIABLE}: host, "
                         "port, database, user and password"
                     )
                 else:
                     assert server is not None
                     if server.process != connection.info.backend_pid:
                         problems.append(
-                            f"{node.name}: a connection pool answers at {node.host}:{node.port}, and passes on "
-                            "to other clients what labkit sets for its connections; name the server behind it"
+                            f"{node.name}: a connection pool listens at {node.host}:{node.port}, and would leak "
+                            "labkit's session settings to other clients; specify the server behind it"
                         )
                     opened.append(connection)
                     facts[node.name] = server
@@ -203,7 +203,7 @@ def _role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
         ]
     (primary,) = primaries
     return [
-        f"{name}: it is not a replica of {primary}: it was made by another initdb; name a replica of {primary} instead"
+        f"{name}: not a replica of {primary}: it comes from another initdb; specify a replica of {primary} instead"
         for name, server in facts.items()
         if server.system_identifier != facts[primary].system_identifier
     ]
@@ -213,7 +213,7 @@ def _privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec) -> l
     problems = []
     major = int(server.version.split(".")[0])
     if major < MIN_MAJOR:
-        problems.append(f"{name}: it is PostgreSQL {server.version}, labkit needs {MIN_MAJOR} or later")
+        problems.append(f"{name}: the server runs PostgreSQL {server.version}, labkit needs {MIN_MAJOR} or later")
     if not server.may_monitor:
         problems.append(
             f"{name}: user {server.user} may not see lag and connections; have its owner run GRANT pg_monitor TO "
@@ -224,12 +224,12 @@ def _privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec) -> l
     if spec.seeds and not server.may_checkpoint:
         remedy = f'GRANT pg_checkpoint TO "{server.user}"' if major >= 15 else f'ALTER ROLE "{server.user}" SUPERUSER'
         problems.append(
-            f"{name}: user {server.user} may not run CHECKPOINT, with which seeding ends; have its owner run {remedy}"
+            f"{name}: user {server.user} may not run CHECKPOINT, which seeding needs; have its owner run {remedy}"
         )
     if server.schema is None:
         problems.append(
             f"{name}: the search_path of user {server.user} names no schema that exists and that the user may use, so "
-            "tables cannot be made; have its owner grant USAGE and CREATE on one of them"
+            "tables cannot be created; have its owner grant USAGE and CREATE on one of them"
         )
     elif not server.may_create:
         problems.append(
@@ -296,7 +296,7 @@ class AttachedCluster(Cluster):
         problem = (
             f"more than one primary: {_names_with_verb(primaries)} not in recovery"
             if primaries
-            else "no primary answers"
+            else "no primary responds"
         )
         reasons = "; ".join([problem, *self.problems])
         remedy = advice(f"correct {ATTACH_VARIABLE}, or ask the owner of these servers")

@@ -56,7 +56,7 @@ def run(command: Sequence[str], environment: Mapping[str, str]) -> None:
         )
     except subprocess.TimeoutExpired as error:
         raise ClusterError(
-            f"timed out after {DEADLINE_S:g} s waiting for Compose to end: {' '.join(command)}"
+            f"timed out after {DEADLINE_S:g} s waiting for Compose to finish: {' '.join(command)}"
         ) from error
     if result.returncode:
         lines = [line for line in result.stderr.splitlines() if "level=warning" not in line]

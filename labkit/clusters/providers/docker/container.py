@@ -119,7 +119,7 @@ class ContainerServer:
         else:
             with engine.translate_errors(self.name):
                 container.kill(signal="SIGKILL")
-        self._wait_for_exit(10.0, "the container to end")
+        self._wait_for_exit(10.0, "the container to exit")
         return SignalTiming(requested_ns)
 
     def end_orphans(self) -> bool:
@@ -202,7 +202,7 @@ class ContainerServer:
         count = f"for folder in {DATA} {DATA}/pg_wal; do du -s --block-size=1 $folder 2>/dev/null || true; done"
         counted = engine.execute(self._running_container(), ["sh", "-c", count]).splitlines()
         if len(counted) != 2:
-            raise ClusterError(f"its data directory cannot be counted: {' '.join(counted)}", node=self.name)
+            raise ClusterError(f"its data directory cannot be measured: {' '.join(counted)}", node=self.name)
         data, wal = (int(line.split()[0]) for line in counted)
         return {"data_directory_bytes": data, "pg_wal_bytes": wal}
 
@@ -310,7 +310,7 @@ class ContainerServer:
         try:
             engine.execute(self._running_container(), ["postgres", "-D", DATA, "-C", "max_connections"])
         except ClusterError as error:
-            raise ClusterError("the server refuses its settings", node=self.name, log_tail=str(error)) from error
+            raise ClusterError("the server rejects its settings", node=self.name, log_tail=str(error)) from error
 
     def discard_data(self) -> None:
         """Stop the node, and make its next start replace its data by a base backup of the primary."""
@@ -342,7 +342,7 @@ def _describe_kill(container: Container) -> list[str]:
     if state.get("OOMKilled"):
         amount = f" of {limit // MIB}m" if limit else ""
         hint = "raise LABKIT_NODE_MEMORY and bring the cluster up again"
-        return [f"the kernel killed it: out of memory, beyond its limit{amount}; {hint}"]
+        return [f"the kernel killed the server: out of memory, beyond its limit{amount}; {hint}"]
     return ["the container was killed (exit 137)"] if state["ExitCode"] == _SIGKILLED else []
 
 

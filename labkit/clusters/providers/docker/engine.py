@@ -91,7 +91,7 @@ class Engine:
             raise ClusterError(
                 "its container is gone: it was removed",
                 node=node,
-                remedy=Remedy("up", "makes it again, its data is in its volume", name=cluster, provider="docker"),
+                remedy=Remedy("up", "recreates the container from its volume", name=cluster, provider="docker"),
             )
         return container
 
@@ -344,13 +344,13 @@ def translate_errors(node: str | None = None) -> Iterator[None]:
         remedy = advice("bring the cluster up again")
         raise ClusterError(f"{_error_message(error)}: it was removed", node=node, remedy=remedy) from error
     except APIError as error:
-        reason = f"the Docker engine refuses: {_error_message(error)}"
+        reason = f"the Docker engine rejected the request: {_error_message(error)}"
         raise ClusterError(reason, node=node, remedy=_remedies(error)) from error
     except (DockerException, requests.exceptions.RequestException) as error:
         raise ProviderUnavailable(
             f"the Docker engine no longer responds ({error})",
             node=node,
-            remedy=advice("start it and try again"),
+            remedy=advice("start Docker and try again"),
         ) from error
 
 
@@ -390,7 +390,7 @@ def _find_endpoint() -> _Endpoint:
     folder = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
     meta_file = folder / "contexts" / "meta" / hashlib.sha256(name.encode()).hexdigest() / "meta.json"
     if not meta_file.exists():
-        remedy = Remedy("list_contexts", "shows which ones exist")
+        remedy = Remedy("list_contexts", "lists the contexts")
         raise _unavailable_error(f"there is no context {name}", remedy)
     return _Endpoint(
         json.loads(meta_file.read_text(encoding="utf-8"))["Endpoints"]["docker"]["Host"], f"context {name}"
@@ -408,7 +408,7 @@ def _check_local(endpoint: _Endpoint) -> None:
             "configs/postgresql/ nor the nodes' ports on 127.0.0.1 can be reached",
             remedy=[
                 advice("use an engine on this machine"),
-                advice("run labkit on that one"),
+                advice("run labkit on that machine"),
                 advice("use the provider attach for servers that run there"),
             ],
         )
@@ -416,12 +416,12 @@ def _check_local(endpoint: _Endpoint) -> None:
 
 def _unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailable:
     return ProviderUnavailable(
-        f"no Docker engine answers ({reason})",
+        f"no Docker engine responds ({reason})",
         remedy=[
             *remedies,
             advice("start Docker"),
-            set_variable("DOCKER_HOST", "the address of an engine that runs"),
-            Remedy("use_context", "takes the engine that it names", context="CONTEXT"),
+            set_variable("DOCKER_HOST", "the address of a running engine"),
+            Remedy("use_context", "selects that context's engine", context="CONTEXT"),
             USE_EMBEDDED_REMEDY,
         ],
     )
@@ -440,5 +440,5 @@ def _error_message(error: APIError) -> str:
 def _remedies(error: APIError) -> list[Remedy]:
     if "port is already allocated" in _error_message(error) or "address already in use" in _error_message(error):
         recreate = Remedy("recreate", "on other ports", name="NAME", provider="docker", base_port=0)
-        return [advice("end the process that holds the port"), recreate]
+        return [advice("stop the process that holds the port"), recreate]
     return []

@@ -277,10 +277,10 @@ def _read_passwords(name: str) -> dict[str, str]:
             remedy=_lost_passwords_remedies(name),
         ) from error
     if missing := [user for user in USERS.values() if user not in passwords]:
-        raise ClusterError(f"{file} has no password of {', '.join(missing)}", remedy=advice("put the line back"))
+        raise ClusterError(f"{file} has no password of {', '.join(missing)}", remedy=advice("restore the missing line"))
     return passwords
 
 
 def _lost_passwords_remedies(name: str) -> list[Remedy]:
     recreate = Remedy("recreate", "starts over without its rows", name=name, provider="docker")
-    return [advice("put the file back"), recreate]
+    return [advice("restore the file"), recreate]

@@ -136,7 +136,7 @@ def wait_for_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> N
                 output, _ = process.communicate(timeout=DEADLINE_S)
             except subprocess.TimeoutExpired as error:
                 raise ClusterError(
-                    f"{_program_name(process)} did not end within {DEADLINE_S:g} s", node=node
+                    f"{_program_name(process)} did not finish within {DEADLINE_S:g} s", node=node
                 ) from error
             if process.returncode:
                 raise ClusterError(
@@ -151,7 +151,7 @@ def wait_for_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> N
 
 def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> None:
     """Raise ClusterError if the cluster on disk is incompatible with the specification or the chosen binaries."""
-    recreate = Remedy("recreate", "starts over without its rows", name=recorded.name)
+    recreate = Remedy("recreate", "recreates the cluster and deletes its data", name=recorded.name)
     ready = [node for node in recorded.nodes if node.ready]
     if ready and not any(node.has_data for node in ready):
         raise ClusterError("its data directory is gone or damaged", node=ready[0].name, remedy=recreate)
@@ -163,7 +163,7 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: Binari
             if recorded.extension:
                 with_extension = f" with the extension {recorded.extension}"
                 delete = Remedy("down", "deletes it first", name=recorded.name, purge=True)
-                remedies = [advice("take another name"), delete]
+                remedies = [advice("choose another name"), delete]
             raise ClusterError(
                 f"its data directory is of PostgreSQL {major}, the binaries{with_extension} ({chosen.source}) are "
                 f"{chosen.version}",

@@ -145,7 +145,7 @@ class EmbeddedProvider:
     def _read_state(self, name: str) -> ClusterState:
         recorded = state.read(paths.clusters(), name)
         if recorded is None or recorded.phase == "creating":
-            raise ClusterError(f"there is no cluster {name}", remedy=Remedy("up", "makes one", name=name))
+            raise ClusterError(f"there is no cluster {name}", remedy=Remedy("up", "creates it", name=name))
         return recorded
 
     # --- creating -------------------------------------------------------------------------------------------------
@@ -258,7 +258,7 @@ class EmbeddedProvider:
             with contextlib.redirect_stdout(sys.stderr):
                 print_notice(
                     f"{', '.join(outdated)}: started by an earlier labkit. As replicas they give their password to "
-                    "whoever takes the port of a dead primary; take the cluster down and bring it up again"
+                    "any process that binds the port of a dead primary; take the cluster down and bring it up again"
                 )
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
         if missing:
@@ -298,7 +298,7 @@ class EmbeddedProvider:
                 local_ports.check_port_free(node.name, node.port)
             except ClusterError as error:
                 if spec.base_port:
-                    error.remedies = (advice("end that process"), advice("leave the base port out: it gets another"))
+                    error.remedies = (advice("stop that process"), advice("omit the base port to get a free one"))
                     raise
                 [port] = local_ports.find_free_ports(1, 0, [], [other.port for other in recorded.nodes])
                 with interrupts.defer_sigterm():

@@ -26,7 +26,7 @@ NOT_MEASURED = {
 }
 if not procfs.AVAILABLE:
     NOT_MEASURED |= {
-        "memory_bytes": "this system does not tell a process's shared memory from its private memory",
+        "memory_bytes": "this system does not distinguish a process's shared memory from its private memory",
         "read_bytes": "this system does not count storage I/O of a process",
         "written_bytes": "this system does not count storage I/O of a process",
     }

@@ -100,7 +100,7 @@ class EmbeddedServer:
             check_port_free(self.state.name, self.state.port)
         except ClusterError as error:
             if self.can_move:
-                error.remedies = (Remedy("up", "gives it another port, with its rows", name="NAME"), *error.remedies)
+                error.remedies = (Remedy("up", "moves it to another port with its data", name="NAME"), *error.remedies)
             raise
         self.write_settings()
         pid = processes.launch(self._command(), self.account, self.state.log, self.state.folder)
@@ -131,7 +131,7 @@ class EmbeddedServer:
         # With -C the server reads and checks its whole configuration, prints one value and ends.
         checked = processes.run([*self._command(), "-C", "max_connections"], self.account, self.state.folder)
         if checked.returncode:
-            raise ClusterError("the server refuses its settings", node=self.state.name, log_tail=checked.stderr)
+            raise ClusterError("the server rejects its settings", node=self.state.name, log_tail=checked.stderr)
 
     def add_hba_lines(self, lines: str) -> None:
         """Add permanent lines to pg_hba.conf, effective from the next reload. Raises as `write_settings` does."""
@@ -245,7 +245,7 @@ class EmbeddedServer:
         elif MIN_CPUS <= cpus <= cores:
             cpu_quota.apply(self.state.data, self.pid(), cpus)
         else:
-            reason = f"it cannot be limited to {cpus:g} CPUs: use {MIN_CPUS} to {cores}"
+            reason = f"the node cannot be limited to {cpus:g} CPUs: use {MIN_CPUS} to {cores}"
             raise ClusterError(reason, node=self.state.name)
 
     def cpu_limit(self) -> float | None:
@@ -352,7 +352,7 @@ class EmbeddedServer:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
             raise ClusterError(
-                "the server runs", node=self.state.name, remedy=advice("stop it before its data is deleted")
+                "the server is running", node=self.state.name, remedy=advice("stop it before its data is deleted")
             )
         processes.kill_in_folder(self.state.folder)  # includes programs that a killed labkit process left there
         if self.state.data.exists():

@@ -91,7 +91,7 @@ def read_record(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -
     try:
         content = json.loads(file.read_text(encoding="utf-8"))
         if content.pop("schema") != schema:
-            raise ValueError("it was written by another version of labkit")
+            raise ValueError("the file was written by another version of labkit")
         return parse(content)
     except FileNotFoundError:
         return None

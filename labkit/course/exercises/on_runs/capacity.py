@@ -88,7 +88,7 @@ def _rates_worksheet(run: Run) -> Worksheet:
     by_rate = blocks(run).groupby("offered_per_s")["holds"]
     rows = [[f"{rate:,.0f}", f"{len(group)}", f"{group.sum()}"] for rate, group in by_rate]
     caption = f"The limit: a p99 latency of at most {run.parameter('p99_limit_ms', float):g} ms."
-    return Worksheet(caption, ["requests/s", "trials", "of them within the limit"], rows)
+    return Worksheet(caption, ["requests/s", "trials", "trials within the limit"], rows)
 
 
 def _latencies_worksheet(run: Run) -> Worksheet:
@@ -96,8 +96,8 @@ def _latencies_worksheet(run: Run) -> Worksheet:
         [f"{row.offered_per_s:,.0f}", "yes" if row.holds else "no", f"{row.p99_ms:,.1f}", f"{row.service_p99_ms:,.1f}"]
         for row in iter_rows(blocks(run).sort_values("offered_per_s"))
     ]
-    heads = ["requests/s", "within the limit", "p99 latency, ms", "p99 of the query, ms"]
-    return Worksheet("A line for each trial.", heads, rows, {"PART": _LATENCY_PARTS})
+    heads = ["requests/s", "within the limit", "p99 latency, ms", "p99 query time, ms"]
+    return Worksheet("One row per trial.", heads, rows, {"PART": _LATENCY_PARTS})
 
 
 def _users_worksheet(run: Run) -> Worksheet:
@@ -110,8 +110,8 @@ def _users_worksheet(run: Run) -> Worksheet:
 EXERCISES = (
     RunExercise(
         name="promise-a-rate",
-        task="Your service promises a p99 latency. What is the highest rate, in requests per second, at which this run "
-        "shows that the promise is kept?",
+        task="Your service has a p99 latency SLO. What is the highest rate, in requests per second, at which this run "
+        "shows that this latency limit is met?",
         experiment="max-throughput",
         check=_check_sustainable_rate,
         answer=("RATE",),
@@ -122,7 +122,7 @@ EXERCISES = (
             hint="A rate is sustainable if most of its trials met the latency limit. One good trial may be luck.",
             explanation="Capacity is the highest rate at which the latency limit is met, not the highest that the "
             "server can serve at all. Near that rate a small disturbance builds a queue, so the same rate passes in "
-            "one trial and fails in the next. Promise less than you measured, to leave room for bursts and for the "
+            "one trial and fails in the next. Plan for less than you measured, with headroom for bursts and for the "
             "loss of a server.",
             solution="Take the highest rate at which most trials met the limit.",
         ),
@@ -133,13 +133,13 @@ EXERCISES = (
         "query, or the wait until it is sent on a connection? Answer query or connection.",
         experiment="max-throughput",
         check=choice_check(
-            "most of it is the {}",
+            "most of the latency comes from the {}",
             lambda _: _LATENCY_PARTS,
             _dominant_latency_parts,
             "Compare the time of the query with the whole latency, at the lowest rate that failed.",
         ),
         answer=("PART",),
-        caution="The wait counts from when a request was due. On a busy machine the load generator itself may be "
+        caution="The wait starts at a request's scheduled time. On a busy machine the load generator itself may be "
         "late, and then a request waits although a connection is free.",
         worksheet=_latencies_worksheet,
         guide=Guide(
@@ -165,7 +165,7 @@ EXERCISES = (
         guide=Guide(
             difficulty="easy",
             minutes=2,
-            hint="Go down the lines until the requests per second stop growing.",
+            hint="Read down the table until throughput stops growing.",
             explanation="With few users the server is idle part of the time, so each further user adds throughput. "
             "Once some resource is busy all the time, throughput stays flat or falls. Every user beyond that point "
             "only makes the queue longer, and with it the latency of all.",
@@ -175,7 +175,7 @@ EXERCISES = (
     RunExercise(
         name="work-out-the-latency",
         task="With the most users that were tried, on the first arm: what is the mean latency, in milliseconds? The "
-        "requests per second are all that you need; within 5 % is right.",
+        "requests per second are all that you need. The tolerance is 5 %.",
         experiment="concurrency-sweep",
         check=number_check(
             "the mean latency is {} ms",
@@ -193,7 +193,7 @@ EXERCISES = (
             "mean latency, in any system that is stable. Users who never pause have one request in flight each, so "
             "the mean latency is the users divided by the throughput. On the plateau twice the users therefore wait "
             "twice as long, and the latency of such a test says more about the test than about the server.",
-            solution="1000 × users ÷ requests per second, of the line with the most users. With 512 users and "
+            solution="1000 × users ÷ requests per second, from the row with the most users. With 512 users and "
             "8,000 requests per second that is 64 ms.",
         ),
     ),

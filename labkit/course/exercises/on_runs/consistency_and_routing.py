@@ -25,9 +25,9 @@ from labkit.experiments.service import attribution, pool_size
 from labkit.results.store import Run
 
 _ANOMALY_LABELS: Mapping[str, str] = {
-    "stale-own-write": "Own write missed: I save, and do not see it",
-    "older-than-before": "Older than before: I reload, and time runs backwards",
-    "reply-before-original": "Reply without original: I see an answer, and then not its question",
+    "stale-own-write": "Own write missed: I save a change, and my next read does not show it",
+    "older-than-before": "Older than before: I reload, and see older data than I saw before",
+    "reply-before-original": "Reply without original: I see a reply, but not the message that it replies to",
     "long-fork": "Long fork: two readers disagree about which commit came first",
     "unseen-write": "Old write missed: I do not see what somebody saved a while ago",
 }
@@ -56,9 +56,9 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
         RubricPoint(
             f"{guess.what}: you named the right policies",
             not guess.missed and not guess.false,
-            "It was seen under a policy that you did not name."
+            "The anomaly occurred under a policy that you did not name."
             if guess.missed
-            else "You named a policy that rules it out.",
+            else "You named a policy that rules out this anomaly.",
             f"{guess.what}: your policies do not fit what readers saw",
         )
         for guess in predictions
@@ -84,9 +84,9 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
             f"{answer[0]} connections per node are too few",
         ),
         RubricPoint(
-            "fewer would not do as well",
+            "a smaller pool would not do as well",
             chosen <= enough.shown,
-            "From some size on throughput is flat: more connections only move the queue into the database.",
+            "Above some pool size, throughput is flat: more connections only move the queue into the database.",
             "fewer connections would do as well",
         ),
     ]
@@ -186,7 +186,7 @@ EXERCISES = (
         guide=Guide(
             difficulty="medium",
             minutes=3,
-            hint="Go down the lines until the next one is better by no more than the variation between rounds.",
+            hint="Read down the table until the next row is better by no more than the variation between rounds.",
             explanation="A connection runs one query at a time, so a pool that is too small leaves the server idle "
             "while requests queue for it. Once the CPU or the disk is busy all the time, more connections add no "
             "throughput, and only move the queue into the database. There each waiting query holds a process, memory "
@@ -201,18 +201,18 @@ EXERCISES = (
         f"of its time? Answer {', '.join(list(_PART_LABELS.values())[:-1])} or {_PART_LABELS['way_out']}.",
         experiment="service",
         check=choice_check(
-            "most of it is the {}",
+            "most of the latency comes from the {}",
             lambda _: _PART_LABELS.values(),
             _largest_parts,
-            "The parts follow one another. Each begins where the one before it ends.",
+            "The parts are consecutive: each begins when the previous one ends.",
         ),
         answer=("PART",),
-        caution="A long wait shows where requests queue, not what is slow: it shrinks with what it waits for.",
+        caution="A long wait shows where requests queue, not what is slow: faster queries shorten the wait too.",
         worksheet=_latency_worksheet,
         guide=Guide(
             difficulty="easy",
             minutes=2,
-            hint="The numbers are points in time, not durations. Look for the largest step from one line to the next.",
+            hint="The numbers are points in time, not durations. Look for the largest step from one row to the next.",
             explanation="The latency that a user sees is the sum of all parts, and the query is only one of them. "
             "When more requests arrive than the slowest part can take, they queue in front of it, and that wait soon "
             "outgrows the work itself. The database's own statistics count none of the time before the query, so they "

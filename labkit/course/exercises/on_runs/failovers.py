@@ -53,7 +53,7 @@ def _rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
     other = failover.audits(run).get("other")
     lost = other.counts["lost"] if other is not None else None
     if not lost:
-        what = "what the other replica had" if lost is None else "a row that the other replica lacked"
+        what = "which rows the other replica had" if lost is None else "a row that the other replica lacked"
         raise missing_data_error(run, what, "with two replicas and `fault=kill-one-behind` does")
     return float(lost), float(lost)
 
@@ -118,7 +118,7 @@ def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
             f"up to {answer[1]} % of such failovers could still lose a row",
             low <= percent <= high,
             "If losses were that common, how often would you see none in as many trials as this run has, all faults "
-            "together? Five times in a hundred is the limit. The more trials, the smaller the share.",
+            "together? The bound is the loss rate at which that chance is 5 %. More trials lower the bound.",
             f"{answer[1]} % is not the bound that these trials give",
         ),
     ]
@@ -146,11 +146,11 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     durations = ends.diff(axis=1).fillna(ends).set_axis(list(_PHASES), axis=1).median()
     return [
         RubricPoint(
-            f"with {manager} it takes longest to {phase}",
+            f"with {manager}, the longest phase is `{phase}`",
             bool(durations[phase] >= 0.9 * durations.max()),
             "The phases follow one another, from the fault to the first row that is written again. Each begins "
             "where the one before it ends.",
-            f"to {phase} is not what takes longest with {manager}",
+            f"`{phase}` is not the longest phase with {manager}",
         )
     ]
 
@@ -158,9 +158,9 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 def _audit_worksheet(run: Run) -> Worksheet:
     other = failover.audits(run).get("other")
     if other is None:
-        raise missing_data_error(run, "what the other replica had", "with two replicas does")
+        raise missing_data_error(run, "which rows the other replica had", "with two replicas does")
     kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
-    heads = ["acknowledged by the old primary", "of them on the other replica"]
+    heads = ["acknowledged by the old primary", "found on the other replica"]
     return Worksheet("Rows, looked up key by key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]])
 
 
@@ -170,7 +170,7 @@ def _settings_worksheet(run: Run) -> Worksheet:
         [setting.name, f"{setting.judged}", f"{setting.losing}", f"{setting.commit_ms:.3f}"]
         for setting in settings.values()
     ]
-    heads = ["mode/level", "failovers", "of them with a loss", "median commit, ms"]
+    heads = ["mode/level", "failovers", "failovers with a loss", "median commit, ms"]
     return Worksheet("All faults together.", heads, rows, {"MODE/LEVEL": list(settings)})
 
 
@@ -189,7 +189,7 @@ EXERCISES = (
     RunExercise(
         name="predict-the-outage",
         lesson="00_start_here.ipynb",
-        task="The primary is killed once more. For how many milliseconds will no row be acknowledged? Predict it "
+        task="The primary is killed once more. How many milliseconds will the write outage last? Predict it "
         "before the run, as `expect_outage_ms`; within a factor of two is right.",
         experiment="failover",
         check=prediction_check("expect_outage_ms", "ms", _outage_ms, "Which step of a failover takes the longest?"),
@@ -210,17 +210,17 @@ EXERCISES = (
     RunExercise(
         name="predict-the-cost",
         repeats=True,
-        task="How many times as long does a commit take that waits for a replica? Predict it before the run "
+        task="By what factor does commit latency rise when the commit waits for a replica? Predict it before the run "
         "(`expect_times`). The extra time may be off by a factor of two: if it is 1.4, then 1.2 to 1.8 are right.",
         experiment="quorum-commit",
         check=prediction_check(
             "expect_times",
             "times",
             _sync_commit_ratio,
-            "Where does such a commit go before it is acknowledged?",
+            "Which steps does a synchronous commit wait for before it is acknowledged?",
             above=1.0,
         ),
-        blanks=(ParameterField("expect_times", "I expect it to take (times as long)"),),
+        blanks=(ParameterField("expect_times", "I expect commit latency to rise by (factor)"),),
         guide=Guide(
             difficulty="medium",
             minutes=3,
@@ -262,7 +262,7 @@ EXERCISES = (
     ),
     RunExercise(
         name="pay-for-safety",
-        task="Of the modes and levels that lost no acknowledged row in this run: which has the shortest commits? "
+        task="Of the modes and levels that lost no acknowledged row in this run: which has the lowest commit latency? "
         "Answer with mode and level, such as 'async/local'.",
         experiment="durability-matrix",
         check=_check_fastest_safe_setting,
@@ -274,12 +274,12 @@ EXERCISES = (
         guide=Guide(
             difficulty="easy",
             minutes=3,
-            hint="First strike out every line with a loss. Only then look at the times.",
+            hint="First rule out every setting that lost rows. Then compare the commit latencies.",
             explanation="A commit survives a failover only if the promoted replica had received it, and only a commit "
             "that waits for a replica is sure of that. Each further step that it waits for, the replica's write, "
             "flush and replay, adds time, and so does each further replica. So first decide which failures you must "
             "survive, and then take the cheapest setting that guarantees it.",
-            solution="Keep the lines in which no failover lost a row, and take the one with the shortest median "
+            solution="Keep the settings with which no failover lost a row, and take the one with the shortest median "
             "commit.",
         ),
     ),
@@ -300,7 +300,7 @@ EXERCISES = (
             explanation="No loss in n trials does not show that there is none, only that losses are too rare to be "
             "sure to turn up in n. With 95 % confidence their share is below 1 − 0.05^(1/n), which for many trials is "
             "about 3/n. Trials can refute a guarantee quickly, but trust in it has to come from how the commit works.",
-            solution="Take n, the failovers of a line without a loss, and work out 100 × (1 − 0.05^(1/n)). For n = "
+            solution="Take n, the failovers of a setting without a loss, and compute 100 × (1 − 0.05^(1/n)). For n = "
             "2 that is 78 %, for n = 30 it is 9.5 %.",
         ),
     ),
@@ -313,7 +313,7 @@ EXERCISES = (
         experiment="managed-failover",
         check=_check_longest_phase,
         answer=("MANAGER", "PHASE"),
-        caution="That holds for these faults and timings: an unresponsive host is noticed later than one that refuses "
+        caution="Results vary by fault and timing: an unresponsive host is detected later than one that refuses "
         "connections. The last phase includes the wait for a synchronous replica, and the writers' own `timeout_s`.",
         worksheet=_phases_worksheet,
         guide=Guide(

@@ -151,7 +151,7 @@ def prediction_check(
         predicted = RubricPoint(
             "a prediction was made before the run",
             expected > 0,
-            f"Set the parameter `{parameter}` to what you expect, then make the run.",
+            f"Set the parameter `{parameter}` to what you expect, then run the experiment.",
             "this run was made without a prediction",
         )
         if not predicted.right:
@@ -160,7 +160,7 @@ def prediction_check(
             expected > above
             and (low - above) / PREDICTION_FACTOR <= expected - above <= (high - above) * PREDICTION_FACTOR
         )
-        direction_hint = f"It was {'less' if expected > high else 'more'}. {hint}"
+        direction_hint = f"The measured value was {'less' if expected > high else 'more'}. {hint}"
         return [
             predicted,
             RubricPoint(

@@ -41,21 +41,21 @@ def _check_single_change(_: Run, answer: Sequence[str]) -> list[RubricPoint]:
     differs = bool(((rates["relative_low"] > 0) | (rates["relative_high"] < 0)).any())
     return [
         RubricPoint(
-            "each side has three runs or more",
+            "the baseline and the candidate each have three runs or more",
             min(len(a), len(b)) >= compare.FEWEST,
-            "One run is one value, however long it is. Name several, separated by commas.",
-            "a side has fewer than three runs",
+            "A run counts as one sample, however long it is. Specify several runs, separated by commas.",
+            "the baseline or the candidate has fewer than three runs",
         ),
         RubricPoint(
-            "exactly one parameter differs between the sides",
+            "exactly one parameter differs between baseline and candidate",
             len(changed) == 1,
             "If two things change, which of them made the difference?"
             if changed
             else "All runs have the same parameters.",
-            f"{len(changed)} parameters differ between the sides, not one",
+            f"{len(changed)} parameters differ between baseline and candidate, not one",
         ),
         RubricPoint(
-            "requests per second differ by more than chance",
+            "the difference in requests per second is significant",
             differs,
             "Every confidence interval includes zero: try a larger change, or more runs.",
             "the difference in requests per second could be chance",
@@ -67,10 +67,10 @@ def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     headline = frames.headline(run)
     return [
         RubricPoint(
-            "the load is a script of yours",
+            "the workload is your own script",
             bool(_script_names(run)),
-            "Set `workload` to a file with the statements that you want to know about; docs/own_queries.md has one.",
-            "the load of this run is not a script of yours",
+            "Set `workload` to a file with the statements to measure; see docs/own_queries.md for an example.",
+            "the workload of this run is not your own script",
         ),
         RubricPoint(
             "the script ran on the primary alone and on replicas",
@@ -108,7 +108,7 @@ def _check_expectations(run: Run, _: Sequence[str]) -> list[RubricPoint]:
             any(
                 match_comment(line.rpartition("--")[2]) for line in _recorded_scripts(run).splitlines() if "--" in line
             ),
-            "A comment after a statement tells labkit what to expect of it; docs/own_queries.md has them.",
+            "Put an `-- expect` comment after a statement to specify its result; see docs/own_queries.md.",
             "no script of this run checks its query results",
         ),
         _no_errors_point(run),
@@ -141,7 +141,7 @@ def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
         RubricPoint(
             f"their requests per second differ by {answer[0]} %",
             abs(abs(given) - difference) <= 0.5,
-            "Of the first arm: by how many percent is the later run's figure larger or smaller than the earlier one's?",
+            "On the first arm, by what percentage does the later run's throughput differ from the earlier run's?",
             f"their requests per second do not differ by {answer[0]} %",
         ),
     ]
@@ -160,7 +160,7 @@ def _recent_runs_worksheet(run: Run) -> Worksheet:
             for rate in frames.headline(other)["requests_per_s"].iloc[:1]:
                 rows.append([other.id.rpartition("-")[2], differs or "nothing", f"{rate:,.0f}"])
     heads = ["run", "what differs from the newest", "requests/s"]
-    return Worksheet("The last runs, oldest first: the first load on the first arm.", heads, rows)
+    return Worksheet("The last runs, oldest first: the first workload on the first arm.", heads, rows)
 
 
 EXERCISES = (
@@ -168,7 +168,7 @@ EXERCISES = (
         name="change-one-thing",
         lesson="16_compare_runs.ipynb",
         task="Show that one parameter makes a difference. Run read-scaling three times with a change and three times "
-        "without, alternating. Then name both sides, each with its runs separated by commas.",
+        "without, alternating. Then list the baseline runs (A) and the candidate runs (B), separated by commas.",
         experiment="read-scaling",
         check=_check_single_change,
         answer=("RUNS_A", "RUNS_B"),
@@ -179,21 +179,21 @@ EXERCISES = (
         guide=Guide(
             difficulty="hard",
             minutes=10,
-            hint="Choose a change that is large beside the noise, such as `connections=2` against 16. Make "
+            hint="Choose a change that is much larger than the noise, such as `connections=2` against 16. Make "
             "three runs with it and three without.",
             explanation="Two runs differ even when nothing was changed, so one run on each side cannot tell a change "
             "from noise. Several runs on each side show how large the noise is, and the confidence interval of the "
             "difference takes it into account. With exactly one parameter changed there is one suspect, and if the "
             "runs alternate, a slow quarter of an hour affects both.",
             solution="Make six alternating runs: without a change, with connections=2, without, with, without, with. "
-            "Name the first, third and fifth as side A, and the others as side B.",
+            "Name the first, third and fifth as the baseline (A), and the others as the candidate (B).",
         ),
     ),
     RunExercise(
         name="ask-your-own-question",
         lesson="15_your_own_queries.ipynb",
         task="What would replicas do for a query of yours? A script is the SQL that each user sends again and again. "
-        "Write one that reads an order: `\\set` draws a new `:id` each time.",
+        "Write one that reads an order: `\\set` picks a random `:id` each time.",
         experiment="read-scaling",
         check=_check_own_script,
         blanks=(_TABLES, _SCRIPT),
@@ -201,11 +201,11 @@ EXERCISES = (
         guide=Guide(
             difficulty="easy",
             minutes=3,
-            hint="A script is SQL in pgbench's language: `\\set` draws a value, and `:id` puts it into a "
+            hint="A script is SQL in pgbench's language: `\\set` picks a value, and `:id` puts it into a "
             "statement. Only a script that reads can go to replicas.",
             explanation="What replicas add depends on the query: one that costs the server much CPU can gain from "
             "more machines, and a cheap one is often limited by the client or the network. So a benchmark of other "
-            "people's queries says little about yours. Draw the values at random as your users would, or you measure "
+            "people's queries says little about yours. Pick the values at random as your users would, or you measure "
             "a single row that is always in the cache.",
             solution="\\set id random(1, 10000)\nSELECT total FROM orders WHERE id = :id;",
         ),
@@ -214,7 +214,7 @@ EXERCISES = (
         name="look-at-the-answers",
         lesson="15_your_own_queries.ipynb",
         task="A query that finds nothing is fast, and proves nothing. Write a script that reads an order, and have "
-        "every result checked: a comment such as `-- expect rows=3` after a statement says what is right.",
+        "every result checked: a comment such as `-- expect rows=3` after a statement specifies the correct result.",
         experiment="read-scaling",
         check=_check_expectations,
         blanks=(_TABLES, _SCRIPT),
@@ -236,7 +236,7 @@ EXERCISES = (
     RunExercise(
         name="repeat-a-run",
         lesson="16_compare_runs.ipynb",
-        task="Make the same run of read-scaling twice. By how many percent do the requests per second of the primary "
+        task="Run read-scaling twice, unchanged. By what percentage do the requests per second of the primary "
         "alone differ? Within half a percentage point is right; keep the number in mind when you compare others.",
         experiment="read-scaling",
         check=_check_repeated_run,
@@ -250,7 +250,7 @@ EXERCISES = (
             hint="Make the run twice without changing anything. Divide the later figure by the earlier one.",
             explanation="Nothing was changed, so all of this difference is noise: other programs, caches, the clock "
             "rate of the CPU. A difference of that size between two other runs shows nothing. One pair gives only a "
-            "rough idea of the noise, which is why a comparison needs several runs on each side.",
+            "rough idea of the noise, which is why a comparison needs several baseline and candidate runs.",
             solution="100 × (later ÷ earlier − 1), of the requests per second of the last two runs. The sign does "
             "not matter.",
         ),

@@ -107,7 +107,7 @@ def _pool_worksheet(run: Run) -> Worksheet:
     busy = filter_rows(frames.utilisation(run), arm=PRIMARY_ONLY)["pool_busy"].iloc[:1]
     counts = [f"{run.parameter(name, int):,}" for name in ("vus", "connections")]
     rows = [[load, *counts, f"{100 * share:.0f} %"] for load, share in zip(headline["workload"], busy, strict=False)]
-    return Worksheet("The primary alone.", ["load", "users", "connections", "of them in use"], rows)
+    return Worksheet("The primary alone.", ["load", "users", "connections", "connections in use"], rows)
 
 
 def _budgets_worksheet(run: Run) -> Worksheet:
@@ -138,7 +138,7 @@ def _percentiles_worksheet(run: Run) -> Worksheet:
     for row in iter_rows(filter_rows(frames.headline(run), arm=OPEN).iloc[:1]):
         rows.append([OPEN, "all requests, from when they were due", f"{spans['pooled_ms'].iloc[0]:,.2f}"])
         rows.append([OPEN, "all requests, from when they were sent", f"{row.service_p99_ms:,.2f}"])
-    return Worksheet("Each of these has been called the p99 of this load.", ["load", "worked out from", "ms"], rows)
+    return Worksheet("Different ways to compute the p99 latency of this load.", ["load", "computed from", "ms"], rows)
 
 
 def _self_comparisons_worksheet(run: Run) -> Worksheet:
@@ -146,7 +146,7 @@ def _self_comparisons_worksheet(run: Run) -> Worksheet:
         [f"{number}", _format_change(row.relative), _format_interval(row.relative_low, row.relative_high)]
         for number, row in enumerate(iter_rows(honesty.self_comparisons(run)), 1)
     ]
-    return Worksheet("The same server on both sides.", ["comparison", "change", "95 % confidence interval"], rows)
+    return Worksheet("One server compared with itself.", ["comparison", "change", "95 % confidence interval"], rows)
 
 
 EXERCISES = (
@@ -216,18 +216,18 @@ EXERCISES = (
         guide=Guide(
             difficulty="easy",
             minutes=2,
-            hint="A ratio of 1 means no change. For each budget, look at the line with the most nodes.",
+            hint="A ratio of 1 means no change. For each budget, look at the row with the most nodes.",
             explanation="A replica adds a server process, not a processor. Where all nodes share the same cores they "
             "divide what the primary had alone, and they can gain only if it left some idle. With a CPU budget for "
             "each node, as with a machine for each, every replica brings capacity of its own.",
-            solution="For each budget take the line with the most nodes. That budget helped if the lower end of "
+            solution="For each budget take the row with the most nodes. That budget helped if the lower end of "
             "its interval is above 1.",
         ),
     ),
     RunExercise(
         name="count-the-nodes",
         task="Each node has a CPU budget of its own. How many times as many requests as the primary alone did the "
-        "largest cluster serve? Work it out from the requests per second; within a tenth is right.",
+        "largest cluster serve? Compute it from the requests per second; within a tenth is right.",
         experiment="cpu-budget",
         check=number_check(
             "the largest cluster served {} times as many requests",
@@ -239,7 +239,7 @@ EXERCISES = (
         guide=Guide(
             difficulty="easy",
             minutes=2,
-            hint="Divide the requests per second of the line with the most nodes by those of the primary alone.",
+            hint="Divide the requests per second in the row with the most nodes by those of the primary alone.",
             explanation="If the server's CPU is the limit and reads are spread evenly, n equal nodes serve up to n "
             "times as many requests. They serve fewer as soon as something that they share becomes the limit, such as "
             "the client or the network. Writes do not scale in this way, because every replica has to replay all of "
@@ -256,17 +256,17 @@ EXERCISES = (
         check=number_check(
             "the p99 latency is {} ms",
             _pooled_p99_bounds,
-            "It is not the mean of the p99s of shorter spans, and it counts from when a request was due.",
+            "The overall p99 is not the mean of per-interval p99s, and latency counts from when a request was due.",
         ),
         answer=("MS",),
         worksheet=_percentiles_worksheet,
         guide=Guide(
             difficulty="medium",
             minutes=3,
-            hint="A p99 is the latency that one in a hundred of all requests exceeds. Which line is worked out "
+            hint="A p99 is the latency that one in a hundred of all requests exceeds. Which row is computed "
             "in that way, and counts the requests that were due during the stall?",
             explanation="A percentile belongs to a set of requests, and the mean of the percentiles of its parts is "
-            "not the percentile of the whole. A stall falls into few spans, so averaging over spans thins it out. A "
+            "not the percentile of the whole. A stall affects few intervals, so averaging over intervals dilutes it. A "
             "closed loop hides it in another way: its users send nothing while they wait, so the requests that would "
             "have suffered are never made.",
             solution="Take the load that arrives at a constant rate, put all of its requests together, each timed from "
@@ -288,10 +288,10 @@ EXERCISES = (
             difficulty="easy",
             minutes=2,
             hint="Count the intervals whose two ends have the same sign.",
-            explanation="Both sides were the same server, so every difference that was found is a false alarm. A 95 % "
+            explanation="The server was compared with itself, so every difference found is a false positive. A 95 % "
             "confidence interval misses the true value about once in twenty times, so a few are to be expected, and "
             "none in a short series is no surprise. Whoever tries twenty settings and reports the one that differed "
-            "has probably found such an alarm.",
+            "has probably found a false positive.",
             solution="Count the comparisons whose interval lies wholly above zero or wholly below it.",
         ),
     ),

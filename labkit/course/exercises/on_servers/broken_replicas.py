@@ -45,11 +45,11 @@ def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[Rubric
         RubricPoint(
             f"{named} is stale",
             behind.get(named, 0) > 0,
-            "Ask each server how many rows it has, or compare how far each replica has replayed.",
+            "Count the rows on each server, or compare the replicas' `replay_lsn`.",
             f"{named} is not the stale replica",
         ),
         RubricPoint(
-            f"{missing} rows are missing there",
+            f"{missing} rows are missing on that replica",
             missing in {rows for rows in behind.values() if rows},
             "Count the rows of the table `exercise` on the primary and on the stale replica.",
             f"the number of missing rows is not {missing}",
@@ -87,11 +87,11 @@ def _check_slots(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
         RubricPoint(
             "every replica streams from the primary",
             len(streaming) == len(replicas),
-            "The end of a replica's log says what it asks the primary for, and what it is told.",
+            "The end of a replica's log shows what it requests from the primary, and the error that it gets.",
             "a replica does not stream from the primary",
         ),
         RubricPoint(
-            "the primary keeps for each of them the WAL that it still needs",
+            "the primary retains the WAL that each replica still needs",
             uses_slots,
             "A replica that is down for an hour would come back to a primary without the WAL of that hour. What makes "
             "the primary keep it?",
@@ -112,9 +112,9 @@ FIND_THE_STALE_REPLICA = Exercise(
     guide=Guide(
         difficulty="easy",
         minutes=3,
-        hint="Ask all three servers the same question: `SELECT count(*) FROM exercise;`.",
+        hint="Run the same query on all three servers: `SELECT count(*) FROM exercise;`.",
         explanation="A replica first receives WAL and then replays it, and queries see only what was replayed. Here "
-        "replay was paused, so the replica went on receiving, and the primary went on calling it `streaming`. To know "
+        "replay was paused, so the replica went on receiving, and the primary still showed it as `streaming`. To know "
         "what readers see, watch `replay_lsn` in `pg_stat_replication`, not the state.",
         solution="-- On the primary; the stale replica has the lower replay_lsn:\n"
         "SELECT application_name, flush_lsn, replay_lsn FROM pg_stat_replication;\n"

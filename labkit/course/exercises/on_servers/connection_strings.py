@@ -27,7 +27,7 @@ from labkit.course.exercises.rubric import Guide, RubricPoint
 from labkit.errors import BadInput, ClusterError
 
 _HANGING_SERVER_HINT = (
-    "A server that hangs still takes connections: libpq waits for its response. For how long, and what then?"
+    "A hung server still accepts TCP connections, so libpq waits for a response. Which keyword limits that wait?"
 )
 CONNECT_LIMIT_S = 4.0
 """The time limit for a new connection. Up to version 16, libpq's connect_timeout is at least 2 s per server."""
@@ -53,13 +53,13 @@ def _check_primary(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]
         RubricPoint(
             f"{named} is the primary",
             named == primary.name,
-            "A server knows whether it is in recovery: ask each.",
+            "Check on each server whether it is in recovery.",
             f"{named} is not the primary",
         ),
         RubricPoint(
-            f"it has {rows} rows in the table `exercise`",
+            f"the primary has {rows} rows in the table `exercise`",
             rows == count_rows(primary),
-            "Count them on the server that accepts writes.",
+            "Count the rows on the server that accepts writes.",
             f"the table `exercise` of the primary does not have {rows} rows",
         ),
     ]
@@ -82,8 +82,8 @@ def _check_reader_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
         RubricPoint(
             "with all servers up, new connections lead to both replicas, and to no other server",
             reached == ports,
-            "libpq takes the first suitable host, unless it is told to choose, which it can since version 16; it can "
-            "be told which kind of server will do.",
+            "libpq uses the first suitable host unless load balancing is on (version 16 or later). You can also "
+            "specify which kind of server is acceptable.",
             "new connections miss a replica, or reach the primary",
         ),
         RubricPoint(
@@ -127,7 +127,7 @@ def _check_writer_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
         RubricPoint(
             "the string names every server that may become the primary",
             set(ports) >= {str(node.port) for node in cluster.nodes},
-            "Each of the three may be promoted at some time, also the one that is down now.",
+            "Each of the three may be promoted at some time, including the one that is down now.",
             "the string leaves out a server that may become the primary",
         ),
         RubricPoint(
@@ -214,11 +214,11 @@ FIND_PRIMARY = Exercise(
     guide=Guide(
         difficulty="easy",
         minutes=2,
-        hint="Ask each server `SELECT pg_is_in_recovery();`. A replica is always in recovery.",
+        hint="Run `SELECT pg_is_in_recovery();` on each server. A replica is always in recovery.",
         explanation="A replica is a server that is still in recovery: it replays the WAL of another one and refuses "
         "writes. A promotion ends recovery, so `pg_is_in_recovery()` turns false and the server accepts writes. Roles "
         "change with every failover and names do not, so ask the servers who is primary.",
-        solution="-- On each server that runs; the primary answers f:\n"
+        solution="-- On each running server; the primary returns f:\n"
         "SELECT pg_is_in_recovery();\n"
         "-- On the primary:\n"
         "SELECT count(*) FROM exercise;",
@@ -232,7 +232,7 @@ SURVIVE_A_PAUSE = Exercise(
     "and database are known. This needs libpq 16 or later.",
     prepare=lambda cluster: cluster.wait_for_catchup(20),
     check=_check_reader_conninfo,
-    caution="connect_timeout helps new connections only: one that is open hangs with its server.",
+    caution="connect_timeout applies only to new connections: an open connection hangs if its server hangs.",
     answer=("CONNECTION_STRING",),
     first_sql="SELECT inet_server_port(), pg_is_in_recovery();",
     guide=Guide(
@@ -250,19 +250,19 @@ SURVIVE_A_PAUSE = Exercise(
 FOLLOW_THE_PRIMARY = Exercise(
     name="follow-the-primary",
     lesson="14_who_should_promote.ipynb",
-    task="Whoever promotes, writers have to notice. One server was lost and another one was promoted. Write a libpq "
+    task="Writers must find the new primary. One server was lost and another one was promoted. Write a libpq "
     "connection string that leads writers to the primary now, and after the next failovers too, also past a server "
     "that hangs. User, password and database are known.",
     prepare=_fail_over,
     check=_check_writer_conninfo,
-    caution="An open connection still hangs with its server, and an old primary that nobody fenced is read-write too.",
+    caution="An open connection still hangs if its server hangs, and an unfenced old primary is read-write too.",
     answer=("CONNECTION_STRING",),
     first_sql="SELECT inet_server_port(), pg_is_in_recovery();",
     guide=Guide(
         difficulty="medium",
         minutes=6,
         hint="Begin with `host=127.0.0.1,127.0.0.1,127.0.0.1 port=…,…,…`. `target_session_attrs` says which "
-        "kind of server will do; another keyword limits the wait for each.",
+        "kind of server to accept; another keyword limits the wait for each.",
         explanation="With `target_session_attrs=read-write`, libpq tries one host after another and keeps the first "
         "session that may write. The string names all three servers, because any of them may be the primary after the "
         "next failover. A dead server refuses at once, but one that hangs never responds, and only `connect_timeout` "

@@ -90,7 +90,7 @@ def start_remedy(exercise: str, cluster: str = "", *, discard: bool = False) -> 
     """
     named = "EXERCISE" if exercise == _UNFINISHED else exercise
     options: dict[str, str | bool] = {"name": cluster, "discard": discard}
-    effect = "deletes its servers and sets the task" if discard else "sets its task again"
+    effect = "deletes its servers and sets up the exercise" if discard else "sets up its exercise again"
     return Remedy("begin", effect, exercise=named, **{option: value for option, value in options.items() if value})
 
 
@@ -125,7 +125,7 @@ def refuse_during_exercise(cluster: Cluster) -> None:
     """Raise BadInput on an exercise's cluster, so that a labkit command cannot do the student's work."""
     if task := current_exercise(cluster):
         restart = start_remedy(task, cluster.name, discard=bool(unsolved_exercise(cluster)))
-        remedies = [advice("ask its servers, and change them, in SQL"), restart]
+        remedies = [advice("use SQL to query and change its servers"), restart]
         raise BadInput(f"cluster {cluster.name} is the exercise {task}, which is done by hand", remedy=remedies)
 
 
@@ -229,5 +229,5 @@ def frozen_server(node: Node) -> Iterator[None]:
 def becomes_true(condition: Callable[[], bool], within_s: float) -> bool:
     """Return whether `condition` becomes true within `within_s`. A student's change may take a moment to apply."""
     with contextlib.suppress(WaitTimeout):
-        return wait_until(condition, within_s, "what was changed to take effect")
+        return wait_until(condition, within_s, "the change to take effect")
     return False

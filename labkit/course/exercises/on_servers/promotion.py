@@ -15,7 +15,7 @@ from labkit.errors import ClusterError
 from labkit.ha.failover.faults import stop_receiving
 
 _SPLIT_BRAIN_HINT = (
-    "Two servers accept writes: what is written to one of them will be lost. A promotion cannot be taken back; begin "
+    "Two servers accept writes: what is written to one of them will be lost. A promotion cannot be undone; begin "
     "the exercise again, or make one of the two a replica."
 )
 
@@ -43,7 +43,7 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoi
     hint = (
         _SPLIT_BRAIN_HINT
         if primaries
-        else "No server accepts writes: all that run are still in recovery. What ends it?"
+        else "No server accepts writes: every running server is still in recovery. What ends recovery?"
     )
     single_primary = RubricPoint(
         "one server accepts writes",
@@ -60,20 +60,20 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoi
     return [
         single_primary,
         RubricPoint(
-            "it is a replica that was promoted",
+            "the new primary is a promoted replica",
             promoted,
-            "That is the old primary. It will not come back: go on as if its disk were gone.",
+            "The old primary is accepting writes. Treat it as lost for good, as if its disk had failed.",
             "the server that accepts writes was never promoted",
         ),
         RubricPoint(
-            "it has every row that was acknowledged",
+            "the new primary has every acknowledged row",
             has_all_rows,
-            "The other replica had more. Before a promotion, ask each survivor how far it has *received* and, if it "
-            "was restarted, replayed. A promotion cannot be taken back, so begin the exercise again.",
+            "The other replica had more WAL. Before a promotion, check how much each has *received* and, if it "
+            "was restarted, replayed. A promotion cannot be undone, so begin the exercise again.",
             "the new primary lacks rows that were acknowledged",
         ),
         RubricPoint(
-            "another server follows it",
+            "another server follows the new primary",
             bool(followers),
             "The next failure would lose everything. Where does a replica look for its primary?",
             "no server follows the new primary",
@@ -92,8 +92,8 @@ def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
     single_primary = RubricPoint(
         "one server accepts writes, and the others are its replicas",
         list(roles.values()).count("primary") == 1 and None not in roles.values(),
-        "A server that is started looks for a file to learn whether it is a replica. Begin the exercise again.",
-        "these are no longer one primary and its two replicas",
+        "At startup, a file in the data directory decides whether a server is a replica. Begin the exercise again.",
+        "the cluster is no longer one primary with two replicas",
     )
     if not single_primary.right:
         return [single_primary]
@@ -103,7 +103,7 @@ def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
             "every replica could be promoted",
             not any(_preflight_problems(node) for node in cluster.replicas()),
             "Compare the data directories of the two replicas: at the end of a promotion the server deletes a file, "
-            "and ends with a crash if it cannot.",
+            "and crashes if it cannot.",
             "the promotion of a replica would still fail",
         ),
     ]
@@ -122,11 +122,11 @@ PROMOTE_BY_HAND = Exercise(
     name="promote-by-hand",
     lesson="11_failover.ipynb",
     task="The primary was killed and will not come back. Both replicas run, and one of them received less WAL than the "
-    "other. Make one server accept writes again, without losing a acknowledged row of the table `exercise`, "
+    "other. Make one server accept writes again, without losing an acknowledged row of the table `exercise`, "
     "and make the other replica follow it.",
     prepare=_kill_primary_with_replica_behind,
     check=_check_manual_failover,
-    caution="In production, fence the old primary first: started again, it accepts writes too.",
+    caution="In production, fence the old primary first: if it is restarted, it accepts writes too.",
     first_sql="SELECT pg_is_in_recovery(), pg_last_wal_receive_lsn();",
     guide=Guide(
         difficulty="hard",
@@ -135,7 +135,7 @@ PROMOTE_BY_HAND = Exercise(
         "other one needs a new `primary_conninfo`, and the slot that its `primary_slot_name` names.",
         explanation="WAL is one sequence, so the replica that has received the most WAL has everything that the other "
         "one has, and a promotion replays all of it first. The promoted server begins a new timeline, which the other "
-        "replica can follow because it has not gone past the point where that branches off. Neither the replica's "
+        "replica can follow because it has not replayed past the fork point. Neither the replica's "
         "`primary_conninfo` nor its slot moves with a promotion, so you change the one and create the other.",
         solution="-- On both replicas:\n"
         "SELECT pg_last_wal_receive_lsn();\n"
@@ -151,7 +151,7 @@ PROMOTE_BY_HAND = Exercise(
 MAKE_IT_PROMOTABLE = Exercise(
     name="make-it-promotable",
     lesson="13_the_promotion_that_crashed.ipynb",
-    task="Both replicas stream. If the primary failed now, the promotion of one of them would end with a crash. Find "
+    task="Both replicas stream. If the primary failed now, the promotion of one of them would crash that server. Find "
     "out which and why, and repair it while the servers run.",
     prepare=_delete_standby_signal,
     check=_check_promotable,

@@ -86,5 +86,5 @@ def _read_output(process: subprocess.Popen[bytes], timeout_s: float) -> str:
         finished.set()
         watcher.join()
     notes = [f"Cancelled after {timeout_s:g} s."] * timed_out.is_set()
-    notes += ["The rest is left out."] * (len(output) == _MAX_OUTPUT_BYTES)
+    notes += ["The rest of the output is left out."] * (len(output) == _MAX_OUTPUT_BYTES)
     return "\n".join([output.decode(errors="replace").rstrip(), *notes]).strip("\n")

@@ -36,7 +36,7 @@ def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint
         waits = _commit_blocks_after_reload(primary, 0)
     return [
         RubricPoint(
-            "while one replica hangs, whichever it is, commits are acknowledged",
+            "while either replica hangs, commits are acknowledged",
             commits_continue,
             "A commit waited for the replica that hangs, which is still connected. How many have to acknowledge a "
             "commit, and does it matter which?",
@@ -46,7 +46,7 @@ def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint
             "while no replica is up, no commit is acknowledged: it would be on one server only",
             waits,
             "The primary acknowledged a commit by itself. Which settings decide what a commit waits for, and where?",
-            "with no replica up, a commit is acknowledged all the same",
+            "with no replica up, a commit is still acknowledged",
         ),
     ]
 
@@ -67,16 +67,16 @@ def _check_remote_apply(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]
             break
     return [
         RubricPoint(
-            "no commit is acknowledged while a replica, whichever it is, does not show it yet",
+            "no commit is acknowledged before it is visible on both replicas",
             all(waits),
-            "A replica may have received a commit, and even have it on disk, and not show it. How many replicas does a "
+            "A replica may have received a commit, and even flushed it, without replaying it. How many replicas does a "
             "commit wait for, and for what?",
-            "a commit is acknowledged while a replica does not show it",
+            "a commit is acknowledged before it is visible on every replica",
         ),
         RubricPoint(
             "with all replicas up, commits are acknowledged",
             not _commit_blocks(primary, BLOCKED_AFTER_S),
-            "A commit waited for a replica that is not there, or does not replay. Which replicas are in "
+            "A commit waited for a replica that is not connected, or not replaying. Which replicas are in "
             "`synchronous_standby_names`, and which are streaming?",
             "commits wait although all replicas are up",
         ),
@@ -112,7 +112,7 @@ def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[RubricPoin
         RubricPoint(
             "commits are acknowledged",
             not waits,
-            "Ask the primary what its sessions wait for, and which replicas are connected. Which server does the other "
+            "On the primary, check the sessions' wait events and the connected replicas. Which server does the other "
             "replica connect to?",
             "commits still wait",
         ),
@@ -120,7 +120,7 @@ def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[RubricPoin
             "no commit is on one server only",
             not alone,
             "The primary acknowledges a commit that no other server has. The next failure would lose it.",
-            "a commit is acknowledged that is on one server only",
+            "a commit is acknowledged although it is on one server only",
         ),
     ]
 
@@ -192,13 +192,13 @@ SURVIVE_A_REPLICA = Exercise(
     "two servers before it is acknowledged, and keep commits working while one of the two replicas is down or hangs.",
     prepare=lambda cluster: cluster.synchronous("off"),
     check=_check_quorum_commit,
-    caution="ALTER SYSTEM is not replicated: set it on the replicas too, or a promoted one waits for nobody. With both "
+    caution="ALTER SYSTEM is not replicated: set it on the replicas too, or a promoted one is asynchronous. With both "
     "replicas down, no commit returns.",
     first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
     guide=Guide(
         difficulty="medium",
         minutes=5,
-        hint="`synchronous_standby_names` on the primary says whom a commit waits for. It knows two methods, "
+        hint="`synchronous_standby_names` on the primary lists the replicas to wait for. It has two methods, "
         "FIRST and ANY. Begin with `ALTER SYSTEM SET synchronous_standby_names = 'FIRST 1 (pg2)'`, then "
         "`SELECT pg_reload_conf()`, and see what the check says.",
         explanation="With `ANY 1`, a commit returns as soon as either replica has flushed it to disk, so it is on two "
@@ -216,10 +216,10 @@ BE_SEEN_BY_ALL = Exercise(
     name="be-seen-by-all",
     lesson="07_what_users_see.ipynb",
     task="Users save on the primary and read from either replica a moment later; some of them see what was there "
-    "before. Change the primary's settings so that a commit is acknowledged only when both replicas show it.",
+    "before. Change the primary's settings so that a commit is acknowledged only when it is visible on both replicas.",
     prepare=lambda cluster: cluster.synchronous("off"),
     check=_check_remote_apply,
-    caution="Now no commit returns while a replica is down or hangs. Where writes must go on, send the reads that need "
+    caution="Now no commit returns while a replica is down or hangs. If writes must continue, send the reads that need "
     "the newest rows to the primary instead.",
     first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
     guide=Guide(
@@ -252,8 +252,9 @@ HAVE_COMMITS_END = Exercise(
         hint="On the new primary, compare `SHOW synchronous_standby_names` with the replicas in "
         "`pg_stat_replication`. Then look at `primary_conninfo` and `primary_slot_name` on the other server.",
         explanation="`synchronous_standby_names` had been set on all servers, so on the promoted one too every commit "
-        "waits for a replica, and there is no timeout for that wait. The other replica still looked for the old "
-        "primary, because a promotion tells nobody. Pointing it at the new primary ends the wait and keeps replication "
+        "waits for a replica, and there is no timeout for that wait. The other replica kept connecting to the old "
+        "primary, because a promotion does not change its `primary_conninfo`. "
+        "Pointing it at the new primary ends the wait and keeps replication "
         "synchronous, while clearing the setting would end the wait by giving up that guarantee.",
         solution="-- On the new primary:\n"
         "SELECT pg_create_physical_replication_slot('pg3');  -- the name of the other replica\n"

@@ -18,20 +18,20 @@ from labkit.errors import BadInput, LabkitError
 from labkit.results.store import Run
 
 _LABELS = {"NODE": "Server", "MS": "Milliseconds", "RATE": "Requests per second", "MODE/LEVEL": "Mode and level"}
-_LABELS |= {"RUNS_A": "Runs of side A", "RUNS_B": "Runs of side B"}
+_LABELS |= {"RUNS_A": "Baseline runs (A)", "RUNS_B": "Candidate runs (B)"}
 _WIDE_FIELDS = ("CONNECTION_STRING", "RUNS_A", "RUNS_B")
 _STATUS_BY_VERB = {
     "open": "Reading the run",
     "sample": "Reading the sample",
-    "start": "Creating three servers and setting the task (about 5 s)",
+    "start": "Creating three servers and setting up the exercise (about 5 s)",
     "end": "Deleting the servers",
     "sql": "Waiting for the result (10 s at most for each server)",
     "log": "Reading the log",
-    "make": "Making a short run on real servers (a minute or two)",
+    "make": "Running a short experiment on real servers (a minute or two)",
     "check": "Checking",
 }
 _SERVER_CHECK_STATUS = (
-    "Checking: it tries your solution on the servers, and may stop or freeze one meanwhile (up to 20 s)"
+    "Checking your solution on the servers; the check may stop or freeze one of them (up to 20 s)"
 )
 
 
@@ -202,8 +202,8 @@ def _describe_workspace(work: ClusterWorkspace | RunWorkspace) -> str:
     if isinstance(work, ClusterWorkspace):
         if work.is_started:
             return "These servers are yours to break. They are deleted when the kernel ends."
-        other = f" Those of {work.replaced_exercise} are deleted." if work.replaced_exercise else ""
-        return f"Start makes three servers for this task, in about 5 s.{other}"
+        other = f" The servers of {work.replaced_exercise} are deleted." if work.replaced_exercise else ""
+        return f"Start creates three servers for this task, in about 5 s.{other}"
     if work.run is not None:
         is_sample = work.run.path.is_relative_to(paths.sample_runs())
         return f"From {'the recorded sample' if is_sample else 'your run'} {work.run.id}."

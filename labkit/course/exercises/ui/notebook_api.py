@@ -28,9 +28,9 @@ def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exerci
     notebook = "" if lesson is None else numbers.get(str(lesson).partition("_")[0].zfill(2), "")
     problems = []
     if lesson is not None and not (str(lesson) and registry.lesson_exercises(notebook)):
-        problems.append(f"lesson: {lesson!r} has no exercises; these have: {', '.join(_lesson_numbers())}")
+        problems.append(f"lesson: {lesson!r} has no exercises; lessons with exercises: {', '.join(_lesson_numbers())}")
     if not isinstance(run, Run | None):
-        problems.append(f"run: this is a {type(run).__name__}, not a run; leave it out, or give the lesson's run")
+        problems.append(f"run: this is a {type(run).__name__}, not a run; omit it, or pass the lesson's run")
     if problems:
         raise BadInput(problems, subject="arguments")
     return ExercisesDisplay(notebook, run)

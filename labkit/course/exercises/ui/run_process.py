@@ -42,7 +42,7 @@ def run_parameters(task: RunExercise, filled: Mapping[str, str]) -> Iterator[dic
                 values |= dict([(blank.parameter, text) if blank.parameter else _parse_assignment(text)])
         needed = [blank for blank in task.blanks if blank.parameter]
         if needed and not any(blank.parameter in values for blank in needed):
-            raise BadInput("fill in your answer first: it has to be given before the run")
+            raise BadInput("fill in your answer first: a prediction must be made before the run")
         kind.build(values)
         yield values
 

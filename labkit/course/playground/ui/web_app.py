@@ -53,7 +53,7 @@ def make_app(session: PlaygroundSession, lessons: LessonPages) -> Starlette:
     async def act(request: Request) -> Response:
         click = await _read_click(request)
         if click is None:
-            return PlainTextResponse('A click is {"verb": …, "argument": …}.', 400, {"connection": "close"})
+            return PlainTextResponse('A click must be JSON: {"verb": …, "argument": …}.', 400, {"connection": "close"})
         # Return a refusal with status 200, because a browser would log any other status as a page error.
         return PlainTextResponse(session.act(click.get("verb"), click.get("argument")))
 

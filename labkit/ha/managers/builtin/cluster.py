@@ -83,15 +83,15 @@ class BuiltinCluster(ManagedCluster):
         try:
             members = self.members()
             if absent := [member.node for member in members if member.state == "not streaming"]:
-                return f"the watcher says that {', '.join(absent)} does not stream"
+                return f"the watcher reports that {', '.join(absent)} does not stream"
             primary = self.primary()
             if primary.name != self.leader():
-                return f"the watcher calls {self.leader()} primary, {primary.name} is the primary"
+                return f"the watcher reports {self.leader()} as primary, but {primary.name} is the primary"
             streaming = streaming_replicas(primary)
             if absent := [n.name for n in self.nodes if n is not primary and n.application_name not in streaming]:
                 return f"{', '.join(absent)} does not stream from {primary.name}"
             if returning := [node.name for node in self.nodes if journal.read_rejoin(self, node.name).begun]:
-                return f"the rejoin of {', '.join(returning)} has not ended"
+                return f"the rejoin of {', '.join(returning)} has not finished"
         except ClusterError as error:
             return error.reason
         return ""

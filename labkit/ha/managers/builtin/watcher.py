@@ -113,7 +113,7 @@ class Watcher:
             if action := node_recovery.recover_node(self.cluster, node, primary):
                 self._log(node.name, "returned", action)
         except LabkitError as error:
-            self._log(node.name, "failed", f"it was not brought back: {error.reason}")
+            self._log(node.name, "failed", f"the node could not be recovered: {error.reason}")
 
     def _excluded_nodes(self, timeline: int) -> list[str]:
         """Return the nodes to exclude from a failover, because their data may never have been the cluster's.

@@ -160,7 +160,7 @@ class PatroniCluster(ManagedCluster):
             self.node(to)
         old = self.leader()
         if old is None:
-            raise ClusterError(f"Patroni has no leader in cluster {self.name}", remedy=advice("wait until it has one"))
+            raise ClusterError(f"Patroni has no leader in cluster {self.name}", remedy=advice("wait for an election"))
         deadline = time.monotonic() + deadline_s
         request = {"leader": old, **({"candidate": to} if to else {})}
         self._send("/switchover", request, timeout_s=deadline_s)
@@ -192,7 +192,7 @@ class PatroniCluster(ManagedCluster):
             tags = {member["name"]: member.get("tags", {}) for member in self._get_members()}
             return bool(tags.get(node, {}).get("failover_priority") == priority)
 
-        wait_until(is_applied, deadline_s, "Patroni to know the node's new priority", self.node(node), interval_s=0.05)
+        wait_until(is_applied, deadline_s, "Patroni to apply the node's new priority", self.node(node), interval_s=0.05)
 
     def start_agent(self, node: str) -> None:
         """Restart a node's killed Patroni, which then decides whether and how to start the server."""
@@ -242,7 +242,7 @@ class PatroniCluster(ManagedCluster):
             )
 
         try:
-            wait_until(is_applied, deadline_s, f"Patroni to have commits wait for {wanted}", primary, interval_s=0.1)
+            wait_until(is_applied, deadline_s, f"Patroni to make commits wait for {wanted}", primary, interval_s=0.1)
         except WaitTimeout as error:
             self._send("/config", before, method="PUT")
             error.reason += "; the previous settings were restored"
@@ -283,7 +283,7 @@ class PatroniCluster(ManagedCluster):
                 raise
             return True
 
-        wait_until(try_patch, _CONFIGURE_TIMEOUT_S, "Patroni to take its new configuration", interval_s=0.05)
+        wait_until(try_patch, _CONFIGURE_TIMEOUT_S, "Patroni to accept its new configuration", interval_s=0.05)
 
     def _send(
         self, path: str, content: object, *, node: str = "", method: str = "POST", timeout_s: float = 10.0
@@ -386,7 +386,7 @@ def find_health_problem(
     for member in members:
         state, member_timeline = member["state"], member.get("timeline")
         if (state, member_timeline) != ("running" if member["name"] == primary else "streaming", timeline):
-            return f"Patroni says of {member['name']}: {state}, timeline {member_timeline} (of {timeline})"
+            return f"Patroni reports {member['name']}: {state}, timeline {member_timeline} (of {timeline})"
     if not _has_expected_sync_standbys(members, config, streaming):
-        return f"the synchronous replicas are so far: {', '.join(_sync_standbys(members)) or 'none'}"
+        return f"the synchronous replicas are currently: {', '.join(_sync_standbys(members)) or 'none'}"
     return ""

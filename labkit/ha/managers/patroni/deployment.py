@@ -206,6 +206,6 @@ class PatroniDeployment:
         if in_etcd and match and in_etcd != match[1]:
             raise ClusterError(
                 f"etcd has another cluster under the name {self.cluster.name}: its system identifier is {in_etcd}, "
-                f"that of these servers {match[1]}",
-                remedy=Remedy("recreate", "begins again, with an empty etcd", name=self.cluster.name),
+                f"but these servers have {match[1]}",
+                remedy=Remedy("recreate", "starts over with an empty etcd", name=self.cluster.name),
             )

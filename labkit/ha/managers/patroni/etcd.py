@@ -51,7 +51,7 @@ def find_etcd() -> tuple[str, str]:
     program = shutil.which("etcd")
     version = program_versions.check_version(program, "etcd, which Patroni needs,", MIN_VERSION, "etcd-server")
     program_versions.check_version(
-        shutil.which("openssl"), "openssl, which makes etcd's key,", (1, 1), "openssl", "version"
+        shutil.which("openssl"), "openssl, which generates etcd's key,", (1, 1), "openssl", "version"
     )
     assert program is not None
     return program, version

@@ -118,7 +118,7 @@ def _find_cached(user: Account, requested: str) -> Interpreter:
         remedy=[
             Remedy("install", system=f"python{minor}"),
             set_variable(PYTHON_VARIABLE, f"a Python {minor} that {user.name} may run"),
-            set_variable("LABKIT_PG_USER", "a user who may run the lab's own"),
+            set_variable("LABKIT_PG_USER", "a user who may run labkit's own Python"),
         ],
     )
 

@@ -109,7 +109,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         deadline = time.monotonic() + deadline_s
         old = self._wait_stable(deadline)
         if to == old:
-            raise ClusterError("it is the primary already", node=to)
+            raise ClusterError("the node is the primary already", node=to)
         if to:
             self.monitor.query_value("SELECT pgautofailover.perform_promotion(%s, %s)", FORMATION, to)
         else:
@@ -157,7 +157,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         rows = self.monitor.nodes()
         self._in_transition = [row["name"] for row in rows if row["reported"] != row["goal"]]
         states = ", ".join(f"{row['name']} {row['reported']} (goal: {row['goal']})" for row in rows)
-        return "" if self._is_healthy(rows) else f"the monitor says {states}"
+        return "" if self._is_healthy(rows) else f"the monitor reports {states}"
 
     def _log_tail(self) -> str:
         return self.agents[self._in_transition[0]].log_tail() if self._in_transition else ""

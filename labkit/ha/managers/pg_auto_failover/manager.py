@@ -205,7 +205,7 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
             wait_until(
                 have_reported,
                 _REPORT_TIMEOUT_S,
-                f"{', '.join(group)} to report that their servers run",
+                f"{', '.join(group)} to report that their servers are running",
                 interval_s=0.05,
             )
 

@@ -38,7 +38,7 @@ host    replication  {REPLICATION_USER}  samehost   scram-sha-256
 host    postgres     {HEALTH_USER}     samehost   scram-sha-256
 """
 _POSTGRESQL_CONF = """\
-# pg_auto_failover puts its own settings above this line, so those below win.
+# pg_auto_failover puts its own settings above this line, so the settings below take precedence.
 include '../server.conf'
 """
 
@@ -186,7 +186,7 @@ class KeeperServer(EmbeddedServer):
         hba_file = folder / "pg_hba.conf"
         hba_file.write_text(hba_file.read_text(encoding="utf-8") + _HBA_RULES, encoding="utf-8")
         settings = {
-            # pg_autoctl asks for pg_stat_statements; no other manager's servers have it here.
+            # pg_autoctl wants pg_stat_statements, which labkit does not load under the other HA managers.
             "shared_preload_libraries": "",
             "include": folder / "postgresql.conf",
             "hba_file": hba_file,

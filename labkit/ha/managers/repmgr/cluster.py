@@ -215,7 +215,7 @@ class RepmgrCluster(ManagedCluster):
         primary = self.programs[primaries[0]]
         try:
             if missing := [name for name in roles if not self._is_watched(name, primary)]:
-                return f"repmgrd does not watch {', '.join(missing)}"
+                return f"repmgrd does not monitor {', '.join(missing)}"
             streaming = streaming_replicas(self.node(primary.name))
             with self.node(primary.name).session(dbname=DATABASE) as connection:
                 registered = {name: columns for name, *columns in connection.execute(_REGISTERED_NODES_SQL)}
@@ -225,7 +225,7 @@ class RepmgrCluster(ManagedCluster):
             return f"{', '.join(not_streaming)} does not stream from {primary.name}"
         expected = {name: ["standby", True, primary.number] for name in roles} | {primary.name: ["primary", True, None]}
         if wrong := [f"{name} {registered.get(name)}" for name in roles if registered.get(name) != expected[name]]:
-            return f"repmgr has other roles: {', '.join(wrong)}"
+            return f"repmgr records different roles: {', '.join(wrong)}"
         return ""
 
 

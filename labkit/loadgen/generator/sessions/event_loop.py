@@ -19,7 +19,7 @@ from labkit.loadgen.generator.sessions.spec import SessionsSpec
 from labkit.results.schema import LoadFigures
 
 _POLL_INTERVAL_S = 0.01
-_GRACE_S = 1.0  # for the last responses; a commit that waits for a replica may need this long
+_GRACE_S = 1.0  # time allowed for the last responses; a commit that waits for a replica may need this long
 _SCRIPT_GRACE_S = 0.4  # scripts may run on attached servers, so Ctrl-C must end them quickly
 _CONNECT_TIMEOUT_S = 30.0
 _MAX_PARALLEL_CONNECTS = 8

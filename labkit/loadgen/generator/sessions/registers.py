@@ -34,7 +34,7 @@ def check_table(cluster: Cluster) -> None:
         return
     with cluster.primary().session() as connection:
         if is_marked(connection, TABLE) is False:
-            remedy = advice(f"rename it, or name a database without it; labkit would replace {TABLE}")
+            remedy = advice(f"rename it, or use a database without it; labkit would replace {TABLE}")
             raise BadInput(f"{TABLE}: that table already exists, and labkit did not create it", remedy=remedy)
         if connection.execute(_MAY_DROP_SQL, [TABLE]).fetchone() == (False,):
             remedy = advice(f"have its owner run DROP TABLE {TABLE}")

@@ -84,7 +84,7 @@ def allocate_ports(count: int, base_port: int, name: str) -> list[int]:
     except ClusterError as error:
         if base_port:
             error.remedies = (
-                advice("end that process"),
+                advice("stop that process"),
                 advice("choose another first port (`--port`, `base_port`), or 0 for any free ones"),
             )
         raise
@@ -107,7 +107,7 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
 
     def busy(process: str) -> ClusterError:
         running = f"{name} runs in front of cluster {cluster.name} already, in mode {mode} (process {process})"
-        return ClusterError(running, remedy=advice("stop that one first"))
+        return ClusterError(running, remedy=advice("stop that balancer first"))
 
     with files.hold_lock(folder.with_name(f".{folder.name}.lock"), busy):
         server_files.kill_and_remove(folder)  # left over if labkit was killed

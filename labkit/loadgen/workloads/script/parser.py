@@ -92,7 +92,7 @@ class _OpenIf:
 class _ScriptParser(SqlParser):
     def __init__(self, text: str, known: Collection[str]) -> None:
         super().__init__(text, known)
-        self._prefixes: list[str] = []  # of the variable names that \gset and \aset create
+        self._prefixes: list[str] = []  # prefixes of the variable names that \gset and \aset create
         self._branches: list[_OpenIf] = []
         self._pipeline: int | None = None
         self.used: set[str] = set()
@@ -192,7 +192,7 @@ class _ScriptParser(SqlParser):
     def _parse_sleep(self, at: int, begin: int, end: int) -> None:
         words = self._split_arguments(begin, end, 2)
         if not words:
-            raise ParseError(at, "\\sleep needs a time")
+            raise ParseError(at, "\\sleep needs a duration")
         first, number = words[0], re.match(r"\d+(?=[a-z]+$)", words[0][0], re.IGNORECASE)
         until = first.start() + number.end() if number and len(words) == 1 else first.end()  # 10ms is 10 ms
         unit_at = words[1].start() if len(words) > 1 else until

@@ -26,14 +26,14 @@ def make_random_functions(rng: Random) -> dict[str, Callable[..., Value]]:
     def random_exponential(low: Value, high: Value, parameter: Value) -> Value:
         first, size = _start_and_size(low, high)
         if (rate := to_double(parameter)) <= 0:
-            raise ScriptError(f"the parameter of random_exponential must be greater than zero, it is {rate:g}")
+            raise ScriptError(f"the parameter of random_exponential must be greater than zero, not {rate:g}")
         cut = math.exp(-rate)
         return first + int(size * -math.log(cut + (1 - cut) * (1 - uniform())) / rate)
 
     def random_gaussian(low: Value, high: Value, parameter: Value) -> Value:
         first, size = _start_and_size(low, high)
         if (cutoff := to_double(parameter)) < 2:
-            raise ScriptError(f"the parameter of random_gaussian must be at least 2, it is {cutoff:g}")
+            raise ScriptError(f"the parameter of random_gaussian must be at least 2, not {cutoff:g}")
         deviation = rng.gauss(0, 1)
         while not -cutoff <= deviation < cutoff:
             deviation = rng.gauss(0, 1)
@@ -42,7 +42,7 @@ def make_random_functions(rng: Random) -> dict[str, Callable[..., Value]]:
     def random_zipfian(low: Value, high: Value, parameter: Value) -> Value:
         first, size = _start_and_size(low, high)
         if not 1.001 <= (skew := to_double(parameter)) <= 1000:
-            raise ScriptError(f"the parameter of random_zipfian must be between 1.001 and 1000, it is {skew:g}")
+            raise ScriptError(f"the parameter of random_zipfian must be between 1.001 and 1000, not {skew:g}")
         return first + _sample_zipfian(uniform, size, skew) - 1
 
     return {
@@ -89,7 +89,7 @@ def permute(value: Value, size: Value, seed: Value) -> Value:
     """Return the image of `value` under the pseudorandom permutation of 0 to size - 1 that `seed` selects."""
     position, length, start = to_integer(value), to_integer(size), to_integer(seed)
     if length <= 0:
-        raise ScriptError(f"the size given to permute must be greater than zero, it is {length}")
+        raise ScriptError(f"the size given to permute must be greater than zero, not {length}")
     if length == 1:
         return 0
     position, words = (position & _UINT64_MASK) % length, _xoroshiro(start)

@@ -212,7 +212,7 @@ def _drop_replaced_objects(
     ]:
         more = f" and {len(lost) - _MAX_LISTED} more" if len(lost) > _MAX_LISTED else ""
         raise Declined(
-            f"setup: replacing what an earlier setup made would drop what no setup made: "
+            f"setup: replacing the objects of an earlier setup would drop objects that no setup created: "
             f"{', '.join(lost[:_MAX_LISTED])}{more}",
             remedy=[advice("use the existing tables: set `setup` to none"), advice("drop these yourself")],
         )

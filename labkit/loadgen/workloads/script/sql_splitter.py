@@ -196,7 +196,7 @@ class SqlParser(ABC):
                 break
             elif kind == "psql" and not draft.follows_value(begin):
                 raise ParseError(
-                    begin, "variables in quotation marks are psql's; a script's variable is written as :name"
+                    begin, "quoted variables are psql syntax and are not supported; write :name"
                 )
             elif piece in ("'", '"'):
                 raise ParseError(begin, f"the quotation mark {piece} is not closed")
@@ -220,11 +220,11 @@ class SqlParser(ABC):
             self._use_variable(name, at)
         elif draft.last_word and not draft.in_brackets:
             why = (
-                f"{draft.last_word}:{name} is not a name: a variable stands for a whole value; choose a name with \\if"
+                f"{draft.last_word}:{name}: a variable cannot be part of an identifier; use \\if to choose one"
             )
             self._problems.append((at, why))
         else:
-            why = f"the variable :{name} takes the colon with it; write `: :{name}`, or `: {name}` for a column"
+            why = f"the variable :{name} consumes the colon; write `: :{name}`, or `: {name}` for a column"
             self._problems.append((at, why))
         draft.add_variable(at, name)
 
@@ -256,7 +256,7 @@ def _check_quoted_variables(quoted: str, word: str, known: Collection[str]) -> t
     if quoted[0] in '"$':
         return matches[
             0
-        ].start(), f"{problem}: a variable stands for a whole value, not for a part of a name or of code"
+        ].start(), f"{problem}: a variable can replace only a whole value, not part of an identifier or of code"
     mark = quoted.index("'") + 1
     pieces, end = list[str](), mark
     for match in [*matches, None]:

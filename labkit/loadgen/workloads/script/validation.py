@@ -108,7 +108,7 @@ def validate_scripts(
                     continue
                 validated.append(validator.validate(script))
                 if script.is_marked:
-                    reasons[f"{script.name}: a comment says that it writes"] = None
+                    reasons[f"{script.name}: a comment marks the script as writing"] = None
                 reasons |= dict.fromkeys(validator.writes)
                 validator.writes.clear()
         problems = validator.problems if i else _reparse_problems(scripts, validator.names) + validator.problems
@@ -151,7 +151,7 @@ class _Validator:
         """`trials` holds the primary's trial runs. `replica` is this server's name, or empty for the primary."""
         self._connection, self._pgconn, self._timeout_s = connection, connection.pgconn, timeout_s
         self._trials, self._replica = trials, replica
-        self._prefix = f"{replica}, a replica, refuses it: " if replica else ""
+        self._prefix = f"{replica}, a replica, rejects the statement: " if replica else ""
         self._samples: list[Variables] = [{**variables, "client_id": 0} for _ in range(_TYPE_SAMPLES)]
         self._variables = self._samples[0]  # the sample that trial runs use
         self.names = {*self._variables}
@@ -227,7 +227,7 @@ class _Validator:
         if result.nfields != len(step.names):
             self.problems.append(f"{place}: {len(step.names)} names for {result.nfields} columns")
         elif not result.ntuples:
-            self.problems.append(f"{place}: the query gives no row to take values from")
+            self.problems.append(f"{place}: the query returns no row to take values from")
         elif result.ntuples > MAX_VALUE_ROWS:
             self.problems.append(f"{place}: more than {MAX_VALUE_ROWS:,} rows are too many; add LIMIT {MAX_VALUE_ROWS}")
         else:
@@ -329,8 +329,8 @@ class _Validator:
             if self._can_prepare(
                 step.inline_values({at: text}), (*step.types[:at], parameter_types.INT4, *step.types[at + 1 :])
             ):
-                hint = f"write that SQL in its place; for a text, give it without quotes and write :{name}::text"
-                problems.append(f"pgbench reads the value of :{name} as SQL, and labkit sends it as a text; {hint}")
+                hint = f"write that SQL in its place; for a string, pass it without quotes and write :{name}::text"
+                problems.append(f"pgbench reads the value of :{name} as SQL, and labkit sends it as a string; {hint}")
         return problems
 
     def _try_begin(self, step: Statement, place: str) -> None:
@@ -341,7 +341,7 @@ class _Validator:
         if result.status != pq.ExecStatus.TUPLES_OK:
             self.problems.append(f"{place}: {self._prefix}{_format_error(result)}")
         elif result.get_value(0, 0) == b"t":
-            self.writes.append(f"{place}: it begins a transaction that may write")
+            self.writes.append(f"{place}: the statement begins a transaction that may write")
 
     def _trial_run(
         self, step: Statement, prepared: bytes, key: tuple[str, int], values: Sequence[bytes | None]
@@ -358,7 +358,7 @@ class _Validator:
         place = _error_location(step, key[0], result)
         may_write = after.status == pq.ExecStatus.TUPLES_OK and after.get_value(0, 0) == b"t"
         if may_write or step.may_allow_writes:
-            self.writes.append(f"{place}: it allows later statements to write")
+            self.writes.append(f"{place}: the statement allows later statements to write")
         state = _sqlstate(result)
         if state in _WRITE_SQLSTATES:
             self.writes.append(f"{place}: {_format_error(result)}")
@@ -373,7 +373,7 @@ class _Validator:
                 f"{place}: no response within {self._timeout_s:g} s, the shorter of {_TIMEOUT_SOURCES}"
             )
         elif state == _LOCK_NOT_AVAILABLE:
-            self.problems.append(f"{place}: it waits for a lock that another session holds")
+            self.problems.append(f"{place}: the statement waits for a lock that another session holds")
         elif self._replica and state not in (b"", primary_state) and not state.startswith(_UNRELATED_ERROR_CLASSES):
             hint = "measure it on the primary alone, or keep the script there with a comment `-- writes`"
             self.problems.append(f"{place}: {self._prefix}{_format_error(result)}; {hint}")
@@ -416,7 +416,7 @@ def _format_error(result: pq.abc.PGresult, step: Statement | None = None) -> str
         elif step.changes_setting:
             parts[1] = f"SET takes no variable: write SELECT set_config('setting', {name}::text, false)"
         else:
-            parts[1] = "a variable stands for a value, not for a name"
+            parts[1] = "a variable can replace a value, not an identifier"
     elif _sqlstate(result) == b"42803":
         parts[1] = "if a GROUP BY expression has a variable, refer to it by column number, as in GROUP BY 1"
     return "; ".join(filter(None, parts))

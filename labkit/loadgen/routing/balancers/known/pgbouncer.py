@@ -35,10 +35,10 @@ def _check_supported(version: str, mode: str) -> None:
     if mode == "transaction" and tuple(map(int, version.split(".")[:2])) < _PREPARED_STATEMENTS_SINCE:
         raise ProviderUnavailable(
             f"PgBouncer {version} has no prepared statements in transaction pooling; "
-            f"{'.'.join(map(str, _PREPARED_STATEMENTS_SINCE))} and later have",
+            f"{'.'.join(map(str, _PREPARED_STATEMENTS_SINCE))} or later is needed",
             remedy=[
-                advice("install a newer one, such as that of apt.postgresql.org"),
-                advice(f"use mode {_UNPREPARED_MODE}, and clients that prepare nothing"),
+                advice("install a newer version, for example from apt.postgresql.org"),
+                advice(f"use mode {_UNPREPARED_MODE}, and clients without prepared statements"),
             ],
         )
 
