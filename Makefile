@@ -65,7 +65,7 @@ site: $(VENV)/.installed-site
 	$(BIN)/labkit site -o build/site
 
 unit: install-dev
-	$(PYTEST) -q -m 'not long and not needs' tests/unit tests/notebooks/test_rules.py
+	$(PYTEST) -q -m 'not long and not needs' tests/unit tests/notebooks/test_notebook_conventions.py
 
 # Naming the files spares every worker the import of all others.
 test: install-dev $(ALONE)
@@ -94,7 +94,7 @@ check: install-dev
 	$(BIN)/mypy
 	$(BIN)/python -m generate --check
 	$(BIN)/lint-imports
-	$(BIN)/python -m pytest -q tests/notebooks/test_rules.py
+	$(BIN)/python -m pytest -q tests/notebooks/test_notebook_conventions.py
 
 generated: install-dev
 	$(BIN)/python -m generate

@@ -35,14 +35,14 @@ FIGURES: dict[str, dict[str, Callable[[Run], Sheet]]] = {
             with_workload_labels(run, labkit.tables.original_differences(run)),
         )
     },
-    "service": {"service": service.cpu},
-    "durability-matrix": {"durability": lambda run: matrix.durability(losses.cells(run), losses.trials(run))},
+    "service": {"service": service.plot_cpu_per_request},
+    "durability-matrix": {"durability": lambda run: matrix.plot_durability(losses.cells(run), losses.trials(run))},
     "read-consistency": {
         "what_users_see": lambda run: consistency.anomalies_against_cost(readers.costs(run), readers.anomalies(run)),
-        "long_fork": lambda run: consistency.witness(readers.witness(run, "long-fork")),
+        "long_fork": lambda run: consistency.plot_anomaly_example(readers.find_worst_example(run, "long-fork")),
     },
-    "managed-failover": {"managers": lambda run: managers.outages(outages.trials(run), outages.cells(run))},
-    "routing": {"routing": routes.price},
+    "managed-failover": {"managers": lambda run: managers.plot_outages(outages.trials(run), outages.cells(run))},
+    "routing": {"routing": routes.plot_cpu_against_disruption},
 }
 """Experiment -> name of the figure in docs/ -> what draws it."""
 REPORT = "report"

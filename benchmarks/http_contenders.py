@@ -33,7 +33,7 @@ from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.results.parquet import Tables
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 PERCENTS = (50, 90, 99)
 
@@ -69,7 +69,7 @@ def _latencies(values_ms: npt.ArrayLike) -> Found:
     return {f"p{q}_ms": float(value) for q, value in zip(PERCENTS, percentiles(values_ms, *PERCENTS), strict=True)}
 
 
-def _used(result: LoadFigures) -> Found:
+def _used(result: LoadStats) -> Found:
     if result.sqlstates:
         raise SystemExit(f"requests failed: {result.problems}")
     seconds = (result.to_ns - result.warm_until_ns) / 1e9

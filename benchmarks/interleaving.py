@@ -20,8 +20,8 @@ import click
 
 import labkit
 from labkit.analysis.statistics import intervals
-from labkit.clusters.capabilities import Measurable
-from labkit.clusters.providers.declarations import ProviderName
+from labkit.clusters.capabilities import SupportsUsageMetrics
+from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.arrivals import ClosedLoop
@@ -72,7 +72,7 @@ def in_rounds(arms: Mapping[str, ServingNodes], rounds: int) -> Rates:
 
 
 def _cpu_us(node: labkit.Node) -> float:
-    assert isinstance(node.control, Measurable)
+    assert isinstance(node.control, SupportsUsageMetrics)
     before = node.control.usage().cpu_s or 0.0
     with tempfile.TemporaryDirectory() as folder:
         figures = run_load(replace(_load(ServingNodes([node], 4)), duration_s=10, part=Path(folder) / "ops.parquet"))

@@ -18,7 +18,7 @@ import pandas as pd
 import scipy
 
 from labkit.analysis.statistics import intervals
-from labkit.experiments.imported import segmentation
+from labkit.experiments.imported import run_writer
 from labkit.experiments.imported.recording import SECOND_NS, Recording, request_rows
 
 Vector = npt.NDArray[np.float64]
@@ -53,7 +53,7 @@ def _pieces(rng: np.random.Generator, noise: Noise) -> tuple[Vector, float]:
     step = np.repeat(np.arange(STEPS), rng.poisson(PER_S * SECONDS / STEPS / slowness))
     end_ns = (step + rng.random(len(step))) * SECONDS / STEPS * SECOND_NS
     latency_ns = 5e6 * slowness[step] * rng.lognormal(0, 0.5, len(step))
-    cut = segmentation.split_into_segments({"": {0: Recording(request_rows(end_ns, latency_ns))}})
+    cut = run_writer.split_into_segments({"": {0: Recording(request_rows(end_ns, latency_ns))}})
     figures = [
         [len(each.rows) * SECOND_NS / (each.to_ns - each.from_ns), *np.percentile(each.rows["latency_ns"], [50, 99])]
         for each in cut

@@ -17,7 +17,7 @@ import pandas as pd
 
 from labkit._internal import paths
 from labkit.analysis.frames.row_helpers import filter_rows
-from labkit.analysis.plots.style import BLACK, BLUE, GREEN, VERMILLION, Sheet, new_sheet, style_context
+from labkit.analysis.plots.style import BLACK, BLUE, GREEN, VERMILLION, Sheet, new_figure, style_context
 from labkit.analysis.statistics import intervals
 
 SEQUENTIAL = "Seq Scan"
@@ -97,7 +97,7 @@ def tables(every: pd.DataFrame) -> list[str]:
 
 def picture(every: pd.DataFrame) -> Sheet:
     """The first table: a bar for each version, from the primary's time to the replica's."""
-    with new_sheet(4.2) as sheet:
+    with new_figure(4.2) as sheet:
         ax = sheet.subplots()
         for place, (version, colour) in enumerate(zip(every["version"].unique(), cycle((BLUE, VERMILLION, GREEN)))):
             rows = pd.concat(case(every, {**differences, "version": version}) for differences in CAUSES.values())

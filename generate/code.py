@@ -8,7 +8,7 @@ from pathlib import Path
 from generate.declared import experiments, folder, lessons
 from generate.marks import Texts
 from labkit.clusters.system.binaries import WHEEL_REQUIREMENT
-from labkit.loadgen.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 FILES = (
     ".ci/packages",

@@ -10,7 +10,7 @@ from generate.declared import experiments, lessons, presets
 from generate.marks import Texts, filled
 from labkit.experiments.load_parameters import WorkloadOrScriptParameters
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.loadgen.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers.supported import BALANCERS
 from labkit.results import schema
 
 
@@ -45,9 +45,9 @@ _A_BLOCK_IS = {
     schema.TrialBlock: "a trial",
     schema.ManagedBlock: "a trial of a managed cluster",
     schema.ConsistencyBlock: "sessions under one read policy in one scenario",
-    schema.CostBlock: "the cost of one mode and level",
-    schema.LessonBlock: "the commits of one level; what was seen of them stands in the events",
-    schema.AttemptBlock: "an attempt",
+    schema.QuorumCommitBlock: "the cost of one mode and level",
+    schema.StreamingReplicationBlock: "the commits of one level; what was seen of them stands in the events",
+    schema.PromotionAttemptBlock: "an attempt",
 }
 
 

@@ -21,14 +21,14 @@ from labkit._internal import (
 # isort: split
 import lazy_loader
 
-from labkit import _wiring
+from labkit import _layer_hooks
 from labkit._internal import frozen_time as _frozen_time  # `labkit.frozen_time` is a deprecated alias
 
 # isort: split
 from labkit._compat import audit as audit  # these two were modules, and are now also functions
 from labkit._compat import compare as compare
 
-_wiring.connect()
+_layer_hooks.register_layer_hooks()
 
 __getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 

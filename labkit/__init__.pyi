@@ -18,7 +18,7 @@ from .analysis.report import sentences as sentences
 from .analysis.report import tables as tables
 from .analysis.statistics.bottleneck import bottleneck as bottleneck
 from .analysis.statistics.bottleneck import interventions as interventions
-from .cli.from_python import command as command
+from .cli.python_api import command as command
 from .clusters.cluster import Cluster as Cluster
 from .clusters.node import Node as Node
 from .course.exercises.ui.notebook_api import exercises as exercises

@@ -10,9 +10,9 @@ import fix_programs
 import hypothesis
 import pytest
 
-from labkit.cli import lazy_iri_grammar
+from labkit.cli import nbformat_import_speedup
 
-lazy_iri_grammar.defer_grammar_import()  # before a test imports nbformat, which then takes a tenth of the time
+nbformat_import_speedup.defer_grammar_import()  # before a test imports nbformat, which then takes a tenth of the time
 
 pytest_plugins = ["fix_cluster", "fix_consistency", "fix_driven", "fix_http", "fix_load", "fix_managed"]
 pytest_plugins += ["fix_managers", "fix_providers", "fix_runs", "fix_service", "fix_browser", "fix_neighbours"]

@@ -21,7 +21,7 @@ from psycopg.sql import SQL, Identifier
 
 from labkit._internal import paths
 from labkit.clusters import sql
-from labkit.clusters.capabilities import Repairable
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import creation, state
@@ -180,7 +180,7 @@ def prepare(
         made.wait_for_catchup(20)
     stopped = ClusterTemplate(name, replicas, settings)
     for node in made.nodes:
-        assert isinstance(node.control, Repairable)
+        assert isinstance(node.control, SupportsOfflineFileAccess)
         for segment in Path(node.control.data).glob("pg_wal/0*"):
             if segment.name < needed:
                 segment.unlink()
@@ -340,7 +340,7 @@ def restart(node: Node) -> None:
 
 
 def lose_disk(node: Node) -> None:
-    assert isinstance(node.control, Repairable)
+    assert isinstance(node.control, SupportsOfflineFileAccess)
     shutil.rmtree(node.control.data)
     Path(node.control.data).mkdir()
 

@@ -26,7 +26,7 @@ from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.routing import ServiceEndpoint
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.results.parquet import Tables
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 DATA = dataset.DatasetSpec(5_000, "ru_RU")
 
@@ -112,18 +112,18 @@ def with_connections(spec: LoadSpec, connections: int) -> tuple[Target, ...]:
     return tuple(replace(target, connections=connections) for target in spec.targets)
 
 
-def drive(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> tuple[LoadFigures, pd.DataFrame]:
+def drive(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> tuple[LoadStats, pd.DataFrame]:
     """Run a load in this process and read its records. Once it is connected, `meet` returns the start time."""
     result = run_load(spec, meet)
     return result, Tables(spec.part.parent.parent).table("ops")
 
 
-def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadFigures, pd.DataFrame]]:
+def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadStats, pd.DataFrame]]:
     """Start a load in a thread and wait until it is connected.
 
     Return a function that waits for the result, and fails if the load has not ended after a minute.
     """
-    done: list[tuple[LoadFigures, pd.DataFrame]] = []
+    done: list[tuple[LoadStats, pd.DataFrame]] = []
     begun = threading.Event()
 
     def meet() -> int:
@@ -134,7 +134,7 @@ def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadFigures, pd.DataFram
     thread.start()
     wait_until(lambda: begun.is_set() or not thread.is_alive(), 30, "the load to be connected")
 
-    def ended() -> tuple[LoadFigures, pd.DataFrame]:
+    def ended() -> tuple[LoadStats, pd.DataFrame]:
         thread.join(timeout=60)
         assert done, "the load hangs, or ended with an error"
         return done[0]

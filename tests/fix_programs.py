@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.analysis.report import pdf
 from labkit.clusters.providers.docker.provider import DEFAULT_IMAGE, IMAGE
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.ha import managers
 from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.routing.balancers import balancer
-from labkit.loadgen.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 needs = pytest.mark.needs
 
@@ -29,7 +29,7 @@ needs = pytest.mark.needs
 def on_path(program: str, package: str) -> Callable[[], object]:
     def look() -> None:
         if shutil.which(program) is None:
-            raise ProviderUnavailable(f"there is no {program} on PATH", remedy=advice(f"install {package}"))
+            raise ProviderUnavailable(f"there is no {program} on PATH", remedy=text_remedy(f"install {package}"))
 
     return look
 
@@ -62,7 +62,7 @@ def postgres_19() -> Path:
     for folder in map(Path, ("/opt/labkit-postgres-19.0/bin", "/usr/lib/postgresql/19/bin")):
         if (folder / "postgres").is_file():
             return folder
-    raise ProviderUnavailable("there is no PostgreSQL 19", remedy=advice("run .ci/postgres-19"))
+    raise ProviderUnavailable("there is no PostgreSQL 19", remedy=text_remedy("run .ci/postgres-19"))
 
 
 PROGRAMS: dict[str, Callable[[], object]] = {

@@ -17,7 +17,15 @@ from fix_records import a_host, a_load, a_sampling, a_server
 from labkit._internal import paths
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.loadgen.generator.records import WRONG_ANSWER
-from labkit.results.schema import OUTCOMES, HostCpu, Intervention, LoadBlock, Postgresql, ReplicationStatRow, RunFields
+from labkit.results.schema import (
+    OUTCOMES,
+    HostCpu,
+    Intervention,
+    LoadBlock,
+    Postgresql,
+    ReplicationStatRow,
+    UpdatableRunFields,
+)
 from labkit.results.store import Run, RunStore, read_run
 
 MakeRun = Callable[..., Run]
@@ -122,7 +130,7 @@ def _with_counts(block: LoadBlock, rows: dict[str, Any]) -> LoadBlock:
     return block.changed(requests=sent, measured=measured)
 
 
-def _facts() -> RunFields:
+def _facts() -> UpdatableRunFields:
     row = ReplicationStatRow(application_name="pg2", state="streaming", sync_state="async", replay_lsn="0/5000060")
     return {
         "versions": {"labkit": "0.1.0", "python": "3.11", "psycopg": "3.2"},

@@ -13,7 +13,7 @@ from fix_runs import SECOND
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm, multiprocess_arm, pool_size_arm
 from labkit.experiments.service.parameters import ThroughAService
 from labkit.results.checkers.comparisons import ROUND_ROBIN
-from labkit.results.schema import OUTCOMES, Cell, LoadBlock
+from labkit.results.schema import OUTCOMES, LoadBlock, PlanPosition
 from labkit.results.schema.events import PickCost
 from labkit.results.store import Run, RunStore
 
@@ -48,24 +48,24 @@ def build(root: Path, recipe: Served) -> Run:
     rng = np.random.default_rng(recipe.seed)
     parameters = ThroughAService(workloads=",".join(recipe.workloads), vus=recipe.vus, hit_ratio=recipe.hit_ratio)
     run = RunStore(root).create("service", parameters.as_dict(), host=a_host(), provider="embedded")
-    cells: list[tuple[Cell, float]] = []
+    cells: list[tuple[PlanPosition, float]] = []
     for workload in recipe.workloads:
         for turn in range(recipe.rounds):
             for arm, pools in POOLS.items():
-                cell = Cell(workload=workload, arm=arm, round=turn, pools=pools, policy=ROUND_ROBIN)
+                cell = PlanPosition(workload=workload, arm=arm, round=turn, pools=pools, policy=ROUND_ROBIN)
                 cells.append((cell, recipe.through))
                 if recipe.several:
                     cells.append((cell.changed(arm=multiprocess_arm(arm)), recipe.several))
-                cells.append((Cell(workload=workload, arm=direct_arm(arm), round=turn), recipe.past))
+                cells.append((PlanPosition(workload=workload, arm=direct_arm(arm), round=turn), recipe.past))
     behind = {"workload": recipe.workloads[0], "policy": ROUND_ROBIN}
     for turn in range(recipe.rounds):
         for size in recipe.pools:
             both = dict.fromkeys(POOLS[REPLICAS], size)
-            cell = Cell(arm=pool_size_arm(size), round=turn, phase="pool size", pools=both, **behind)
+            cell = PlanPosition(arm=pool_size_arm(size), round=turn, phase="pool size", pools=both, **behind)
             cells.append((cell, recipe.through * min(1.0, size / 4)))
         for policy in recipe.policies:
             facts = behind | {"policy": policy, "pools": POOLS[REPLICAS]}
-            cells.append((Cell(arm=policy, round=turn, phase="policy", **facts), recipe.through))
+            cells.append((PlanPosition(arm=policy, round=turn, phase="policy", **facts), recipe.through))
     now, samples, blocks = SECOND, _Samples(recipe.parts), []
     for cell, rate in cells:
         rate = recipe.rates.get(cell.arm, rate) * rng.normal(1, 0.005)
@@ -82,7 +82,7 @@ def build(root: Path, recipe: Served) -> Run:
     return run
 
 
-def _block(recipe: Served, number: int, cell: Cell, now: int, rate: float) -> LoadBlock:
+def _block(recipe: Served, number: int, cell: PlanPosition, now: int, rate: float) -> LoadBlock:
     nodes = cell.pools or POOLS.get(cell.arm.removesuffix("-direct"), POOLS[REPLICAS])
     cores = {name: us * rate / 1e6 for name, us in CPU_US.items()}
     service = cores["service"] if cell.pools else 0.001

@@ -22,7 +22,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.experiments.managed_failover.trial import TrialObserver
 from labkit.loadgen.generator import engine, records
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 DEADLINE_S = 60
 WATCH_S = 120
@@ -41,7 +41,7 @@ class RunningLoad:
     spec: LoadSpec
     requests: list[Request] = field(default_factory=list)
     sqlstates: Counter[str] = field(default_factory=Counter)
-    result: LoadFigures = field(init=False)
+    result: LoadStats = field(init=False)
     ops: pd.DataFrame = field(init=False)
 
     def now_ns(self) -> int:
@@ -81,7 +81,7 @@ def _observed(spec: LoadSpec, on_record: Callable[[Sequence[Any], Path], None]) 
         yield replace(spec, warmup_s=0, duration_s=4 * DEADLINE_S, stop_file=stop)
 
 
-def drive_until(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFrame]:
+def drive_until(spec: LoadSpec, count: int) -> tuple[LoadStats, pd.DataFrame]:
     """Run a load until at least `count` requests are recorded."""
     recorded = 0
 

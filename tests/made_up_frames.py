@@ -17,9 +17,9 @@ from labkit.analysis.animation import (
     Switch,
     SwitchOption,
     WriterStats,
-    bad,
+    bold_span,
+    failure_span,
     format_loss,
-    strong,
 )
 
 UNPLUG = ActionButton("unplug", "Pull the plug", "plug")
@@ -56,7 +56,7 @@ def running(time_s: float, copies: int = 2) -> Frame:
     return Frame(
         time_s,
         ("pg1 takes the orders. pg2 and pg3 copy them.",),
-        ("What if pg1 dies right now? ", strong("Pull its plug.")),
+        ("What if pg1 dies right now? ", bold_span("Pull its plug.")),
         (primary, *others),
         WriterStats(confirmed, 178 + wobble, ("pg1",), 4.2),
         ReaderStats(tuple(each.name for each in others), 0.15),
@@ -83,7 +83,7 @@ def dead(time_s: float, copies: int = 2) -> Frame:
     return replace(
         frame,
         time_s=time_s,
-        story=(bad("pg1 is dead. Nobody can order."),),
+        story=(failure_span("pg1 is dead. Nobody can order."),),
         hint=("Which copy takes over? What is still on the wire would be lost.",),
         servers=(
             replace(primary, state="dead", offers=(ActionButton("start", "Start it again"),)),
@@ -100,7 +100,7 @@ def taken_over(time_s: float) -> Frame:
     first = replace(frame.servers[0], state="dead", lacks=694, offers=(REJOIN,))
     return replace(
         frame,
-        story=("pg2 took over in 1.0 s. ", bad("26 confirmed orders are gone.")),
+        story=("pg2 took over in 1.0 s. ", failure_span("26 confirmed orders are gone.")),
         hint=("Could that be prevented?",),
         servers=(first, replace(frame.servers[0], name="pg2", timeline=2), _copy("pg3", 0, "pg2")),
         writers=WriterStats(3705, 170, ("pg2",), 6.0),
@@ -117,7 +117,7 @@ def split(time_s: float) -> Frame:
     _, second, third = frame.servers
     return replace(
         frame,
-        story=(bad("Two primaries take orders."), " Neither knows what the other one sells."),
+        story=(failure_span("Two primaries take orders."), " Neither knows what the other one sells."),
         servers=(replace(second, name="pg1", alone=212, offers=(*HARMS, REJOIN)), replace(second, alone=95), third),
         writers=WriterStats(3705, 170, ("pg1", "pg2"), 6.0),
         audit=(AuditListing("Only on pg1", 212, ORDERS), AuditListing("Only on pg2", 95, ORDERS)),

@@ -17,7 +17,7 @@ from labkit.loadgen.generator import interleaving
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import merge_shard_results
-from labkit.results.schema import Interleaved, LoadFigures
+from labkit.results.schema import InterleavedResult, LoadStats
 
 _LOOP = LoadEngine._loop
 _DEADLINE_NS = 60 * 10**9
@@ -87,7 +87,7 @@ def _measure(engine: LoadEngine, responses: int, hold: Path) -> None:
     engine._recorder.window = (engine._recorder.window[0], end_ns - engine._spec.epoch_ns)
 
 
-def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved:
+def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> InterleavedResult:
     """Run the turns that an idle machine would, however slow the warm-up was. None counts while `hold` exists."""
     engine = interleaving._PausableEngine
     warm_up, take_turn, elapsed_s = engine.warm_up, engine.take_turn, 0.0
@@ -110,7 +110,7 @@ def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved
         return interleaving.run_interleaved(spec)
 
 
-def merge_despite_delay(shards: Sequence[LoadFigures]) -> LoadFigures:
+def merge_despite_delay(shards: Sequence[LoadStats]) -> LoadStats:
     """Merge shards over the time in which any of them ran: the real merge refuses a shard that started late."""
     warm_until_ns, to_ns = min(shard.warm_until_ns for shard in shards), max(shard.to_ns for shard in shards)
     return merge_shard_results([shard.changed(warm_until_ns=warm_until_ns, to_ns=to_ns) for shard in shards])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from fix_speed import slowness
-from unit.test_recorded_blocks import FRAMES, write_run
+from unit.test_chunked_frames import FRAMES, write_run
 
 from labkit._internal import paths
 from labkit.analysis.frames import measured_blocks

@@ -37,7 +37,7 @@ from labkit.loadgen.routing import ServiceEndpoint
 from labkit.loadgen.service import Service
 from labkit.loadgen.workloads.get_user import GetUser, GetUserByNumber
 from labkit.results.parquet import Tables
-from labkit.results.schema import Cell
+from labkit.results.schema import PlanPosition
 from labkit.results.store import RunStore
 
 
@@ -184,7 +184,9 @@ def test_k6_keeps_every_user_busy(service: Service, tmp_path: Path) -> None:
     with k6.create_generator_pool() as generators, Progress("measuring", 1, "s") as bar:
         driver = BlockRunner(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
         driver.run_block(
-            PlannedBlock(Cell(workload=workload.name, arm="k6", round=0), workload, through, ClosedLoop(10), 0.7)
+            PlannedBlock(
+                PlanPosition(workload=workload.name, arm="k6", round=0), workload, through, ClosedLoop(10), 0.7
+            )
         )
     run.mark("complete")
     assert headline(run)["requests_per_s"].iloc[0] > 50

@@ -14,13 +14,13 @@ from importlib.machinery import ModuleSpec
 from typing import Any
 
 import labkit
-from labkit._compat.members import MEMBERS
-from labkit._compat.places import MODULES, NAMES, PUBLIC
+from labkit._compat.legacy_attributes import MEMBERS
+from labkit._compat.moved_names import MODULES, NAMES, PUBLIC
 from labkit._internal import frozen_time
 from labkit._internal.deprecation import also_a_function
 
 
-def spec(name: str) -> ModuleSpec | None:
+def find_legacy_module_spec(name: str) -> ModuleSpec | None:
     """Return the import spec for a module of an earlier release, or None if no release had that module."""
     is_package = not name.endswith(".__main__")
     return ModuleSpec(name, _Loader(), origin=__name__, is_package=is_package) if _current_modules(name) else None
@@ -41,7 +41,7 @@ class _Loader(Loader):
     def exec_module(self, module: types.ModuleType) -> None:
         module.__doc__ = f"The names of {', '.join(_current_modules(module.__name__))}, as an earlier release had them."
         vars(module).update(
-            __getattr__=functools.partial(attribute, module.__name__),
+            __getattr__=functools.partial(resolve_legacy_name, module.__name__),
             __dir__=lambda: [] if frozen_time.is_frozen() else _list_names(module.__name__),
         )
         # Python is about to bind the module to its name, which today may be that of a function: `labkit.cluster`.
@@ -61,7 +61,7 @@ def _current_modules(module: str) -> tuple[str, ...]:
     return tuple(home for home in found if importlib.util.find_spec(home) is not None)
 
 
-def attribute(module: str, name: str, level: int = 3) -> Any:
+def resolve_legacy_name(module: str, name: str, level: int = 3) -> Any:
     """Return an attribute that `module` had in an earlier release, with a warning that gives today's name."""
     if name == "__all__":
         return _list_names(module)
@@ -87,7 +87,7 @@ def _locate(module: str, name: str) -> tuple[str | None, str]:
     if not name.startswith("_"):
         for home in homes:
             there = vars(importlib.import_module(home))
-            if name in there or name in there.get("__all__", ()):  # some are loaded on first use
+            if name in there or name in there.get("__all__", ()):  # some attributes are imported lazily
                 return home, name
     return None, name
 
@@ -110,7 +110,7 @@ def _list_names(module: str) -> list[str]:
     return sorted(name for name in found if not name.startswith("_") and "." not in name)
 
 
-def member(owner: object, name: str) -> Any:
+def resolve_legacy_member(owner: object, name: str) -> Any:
     """Return an attribute that the object's class had in an earlier release, with a warning."""
     for kind in type(owner).__mro__:
         if known := MEMBERS.get(f"{kind.__name__}.{name}"):
@@ -120,7 +120,9 @@ def member(owner: object, name: str) -> Any:
     raise AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}")
 
 
-def arguments(function: Callable[..., Any], renamed: Mapping[str, str], named: Mapping[str, Any]) -> dict[str, Any]:
+def rename_legacy_arguments(
+    function: Callable[..., Any], renamed: Mapping[str, str], named: Mapping[str, Any]
+) -> dict[str, Any]:
     """Translate old keyword arguments to today's names. Raises TypeError if both names of one are given."""
     found = dict(named)
     for old, new in renamed.items():

@@ -24,7 +24,7 @@ parse_names = Replication.from_setting
 
 INSTEAD = {
     "conditions": "labkit.tables.conditions_of([a], [b])",
-    "more_nodes": "labkit.experiments.concurrency_sweep.findings.more_nodes",
+    "more_nodes": "labkit.experiments.concurrency_sweep.findings.extrapolate_to_more_nodes",
     "parse_names": "labkit._internal.replication.Replication.from_setting",
     "scalability": "labkit.experiments.concurrency_sweep.findings.scalability",
     "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
@@ -44,7 +44,7 @@ def conditions(run: Run, *others: Run) -> pd.DataFrame:
 
 def scalability(run: Run) -> pd.DataFrame:
     """Return the Universal Scalability Law's fit for each arm, with its coefficient of determination as r_squared."""
-    found, blocks, laws = sweep.scalability(run), frames.blocks(run), sweep.laws(run)
+    found, blocks, laws = sweep.scalability(run), frames.blocks(run), sweep.fit_usl_per_arm(run)
     explained = []
     for arm in found["arm"]:
         measured = blocks[blocks["arm"] == arm]
@@ -56,5 +56,5 @@ def scalability(run: Run) -> pd.DataFrame:
 
 def more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | None:
     """Predict the throughput with more nodes, or return None if the run allows no extrapolation."""
-    found = sweep.more_nodes(run, up_to)
+    found = sweep.extrapolate_to_more_nodes(run, up_to)
     return None if isinstance(found, str) else found

@@ -33,7 +33,7 @@ class _LegacyModuleFinder:
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         del path, target
-        spec: ModuleSpec | None = _load_aliases().spec(name) if name.startswith("labkit.") else None
+        spec: ModuleSpec | None = _load_aliases().find_legacy_module_spec(name) if name.startswith("labkit.") else None
         return spec
 
 
@@ -45,7 +45,7 @@ def names(module: str) -> Callable[[str], Any]:
         # `from package import module` calls this before it looks for the file.
         if name.startswith("_") or (folders and PathFinder.find_spec(f"{module}.{name}", folders)):
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        return _load_aliases().attribute(module, name, level=4)
+        return _load_aliases().resolve_legacy_name(module, name, level=4)
 
     vars(sys.modules[module])["__getattr__"] = __getattr__
     return __getattr__
@@ -90,12 +90,12 @@ class Members:
         def __getattr__(self, name: str) -> Any:
             if name.startswith("_"):
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-            return _load_aliases().member(self, name)
+            return _load_aliases().resolve_legacy_member(self, name)
 
 
 def member(name: str) -> property:
     """Return a property for one renamed attribute that must be visible on the class."""
-    return property(lambda owner: _load_aliases().member(owner, name))
+    return property(lambda owner: _load_aliases().resolve_legacy_member(owner, name))
 
 
 def arguments(**renamed: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
@@ -106,7 +106,7 @@ def arguments(**renamed: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
         def called(*args: P.args, **named: P.kwargs) -> R:
             if renamed.keys().isdisjoint(named):
                 return function(*args, **named)
-            return function(*args, **_load_aliases().arguments(function, renamed, named))
+            return function(*args, **_load_aliases().rename_legacy_arguments(function, renamed, named))
 
         return called
 

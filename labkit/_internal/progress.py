@@ -35,7 +35,7 @@ def print_notice(text: str) -> None:
     print(text, flush=True)
 
 
-def print_unreported(text: str) -> None:
+def print_outside_report(text: str) -> None:
     """Print a message that must stay out of reports. It goes to stderr, and reports capture only stdout."""
     for bar in _active:
         bar.clear()
@@ -48,7 +48,7 @@ def is_interactive_notebook() -> bool:
     return _accepts_input() and not in_report()
 
 
-def in_batch() -> bool:
+def is_unattended_notebook() -> bool:
     """Return whether this is a notebook cell that runs unattended. It is False in a script."""
     return in_report() or (_ipython_kernel() is not None and not _accepts_input())
 

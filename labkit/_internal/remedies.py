@@ -13,7 +13,7 @@ DEFAULT_PROVIDER = "embedded"
 """The provider of a cluster that does not name one."""
 
 
-class VerbTemplate(NamedTuple):
+class RemedyTemplate(NamedTuple):
     """The template that displays a verb. It has one of `command`, `line` and `words`.
 
     _internal/error_text.py fills in the arguments.
@@ -31,32 +31,32 @@ class VerbTemplate(NamedTuple):
     words: str = ""
 
 
-VERBS: Mapping[Verb, VerbTemplate] = {
-    "up": VerbTemplate("up", call="labkit.up({arguments})"),
-    "down": VerbTemplate("down", call="labkit.down({arguments})"),
-    "recreate": VerbTemplate("up", call="labkit.up({arguments})"),  # after `down` with `purge`
-    "status": VerbTemplate("status"),
-    "failover": VerbTemplate("failover"),
-    "switchover": VerbTemplate("switchover"),
-    "rejoin": VerbTemplate("rejoin {node}"),
-    "rebuild": VerbTemplate("replicas rebuild {node}"),
-    "clean": VerbTemplate("replicas clean"),
-    "stop_replicas": VerbTemplate("replicas stop"),
-    "run": VerbTemplate("run {experiment}"),
-    "audit": VerbTemplate("audit {run}"),
-    "report": VerbTemplate("report {run}", call="labkit.report(labkit.open_run({run}))"),
-    "begin": VerbTemplate("exercise {exercise}"),
-    "again": VerbTemplate(words="`{arguments}`"),  # repeat the failed call with these arguments
-    "install": VerbTemplate(
+VERBS: Mapping[Verb, RemedyTemplate] = {
+    "up": RemedyTemplate("up", call="labkit.up({arguments})"),
+    "down": RemedyTemplate("down", call="labkit.down({arguments})"),
+    "recreate": RemedyTemplate("up", call="labkit.up({arguments})"),  # after `down` with `purge`
+    "status": RemedyTemplate("status"),
+    "failover": RemedyTemplate("failover"),
+    "switchover": RemedyTemplate("switchover"),
+    "rejoin": RemedyTemplate("rejoin {node}"),
+    "rebuild": RemedyTemplate("replicas rebuild {node}"),
+    "clean": RemedyTemplate("replicas clean"),
+    "stop_replicas": RemedyTemplate("replicas stop"),
+    "run": RemedyTemplate("run {experiment}"),
+    "audit": RemedyTemplate("audit {run}"),
+    "report": RemedyTemplate("report {run}", call="labkit.report(labkit.open_run({run}))"),
+    "begin": RemedyTemplate("exercise {exercise}"),
+    "again": RemedyTemplate(words="`{arguments}`"),  # repeat the failed call with these arguments
+    "install": RemedyTemplate(
         line="{installing}"
     ),  # takes `packages` (pip) or `system` (Debian), space-separated, or `kernel`
-    "open_files": VerbTemplate(line="ulimit -n {number}"),
-    "add_account": VerbTemplate(line="useradd --system {user}"),
-    "list_contexts": VerbTemplate(line="docker context ls"),
-    "use_context": VerbTemplate(line="docker context use {context}"),
-    "set": VerbTemplate(words="set {variable} to {to}"),
-    "sql": VerbTemplate(words="{statement} on {node}"),  # without `node`: on the node that the error names
-    "do": VerbTemplate(words="{words}"),
+    "open_files": RemedyTemplate(line="ulimit -n {number}"),
+    "add_account": RemedyTemplate(line="useradd --system {user}"),
+    "list_contexts": RemedyTemplate(line="docker context ls"),
+    "use_context": RemedyTemplate(line="docker context use {context}"),
+    "set": RemedyTemplate(words="set {variable} to {to}"),
+    "sql": RemedyTemplate(words="{statement} on {node}"),  # without `node`: on the node that the error names
+    "do": RemedyTemplate(words="{words}"),
 }
 
 
@@ -88,11 +88,11 @@ class Remedy:
         return cls(plain["verb"], plain["effect"], **plain["arguments"])
 
 
-def advice(words: str) -> Remedy:
+def text_remedy(words: str) -> Remedy:
     """Return a free-text remedy, such as `wait for its end`."""
     return Remedy("do", words=words)
 
 
-def set_variable(variable: str, to: str) -> Remedy:
+def env_variable_remedy(variable: str, to: str) -> Remedy:
     """Return the remedy of setting an environment variable; `to` describes the value."""
     return Remedy("set", variable=variable, to=to)

@@ -20,14 +20,14 @@ def number(value: float | None) -> str:
     return f"{value:,.{digits}f}".replace("-", "−")
 
 
-def amount(value: float) -> str:
+def format_amount(value: float) -> str:
     """Format a count, or a median of counts: `1`, `1,719`, `6.5`."""
     return f"{value:,.1f}".removesuffix(".0")
 
 
 def count(value: float, one: str, many: str = "") -> str:
     """Format a count with its noun: `1 row`, `1,719 rows`, `6.5 rows`. `many` is an irregular plural."""
-    number = amount(value)
+    number = format_amount(value)
     return f"{number} {one if number == '1' else many or f'{one}s'}"
 
 
@@ -37,7 +37,7 @@ def join_and(words: Iterable[str]) -> str:
     return f"{', '.join(others)} and {last}" if others else last
 
 
-def name_or_count(some: Sequence[str], noun: str) -> str:
+def format_names_or_count(some: Sequence[str], noun: str) -> str:
     """List one or two items by name, and more by their number: `a and b`, `3 routes`."""
     return " and ".join(some) if len(some) < 3 else count(len(some), noun)
 

@@ -12,8 +12,8 @@ import pandas as pd
 
 from labkit._internal import names
 from labkit._internal.units import UNKNOWN as UNKNOWN
-from labkit._internal.units import amount as amount
 from labkit._internal.units import count as count
+from labkit._internal.units import format_amount as format_amount
 from labkit._internal.units import number as number
 
 NOT_VALID_PREFIX = "Not valid: "
@@ -109,7 +109,7 @@ def capitalize_first(sentence: str) -> str:
     return sentence[0].upper() + sentence[1:]
 
 
-def not_valid_sentences(problems: Iterable[str]) -> list[str]:
+def describe_validity_problems(problems: Iterable[str]) -> list[str]:
     """Return a sentence `Not valid: …` for each problem that invalidates a run."""
     return [f"{NOT_VALID_PREFIX}{problem}." for problem in problems]
 

@@ -9,7 +9,7 @@ import click
 import numpy as np
 
 from labkit._internal.units import count as counted
-from labkit.analysis.formatting import format_integer, not_valid_sentences
+from labkit.analysis.formatting import describe_validity_problems, format_integer
 from labkit.cli import error_text
 from labkit.cli.options import as_json_option, print_result
 from labkit.errors import BadInput, RunUnreadable
@@ -91,7 +91,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     missing = (
         [] if block is not None else [problem for problem in completeness.find_problems(run) if problem not in reported]
     )
-    for sentence in not_valid_sentences(missing):
+    for sentence in describe_validity_problems(missing):
         click.echo(sentence, err=True)
     if damaged or missing or not all(passed.values()):
         context.exit(1)

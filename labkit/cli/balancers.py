@@ -12,10 +12,10 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit._internal import files, paths
 from labkit.cli.clusters import cluster_options, require_cluster
 from labkit.clusters.node import SCRAM
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
 from labkit.loadgen.routing.balancers import balancer
-from labkit.loadgen.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 _POLL_INTERVAL_S = 0.5
 _SHOWN_KEYS = ("host", "port", "dbname", "user", "application_name")  # Pgpool-II identifies writers by the last

@@ -24,9 +24,7 @@ _MAX_SCRIPTS_SHOWN, _LINE_WIDTH = 10, 120
 @click.option(
     "-o", "--output", type=click.Path(path_type=Path), default="captured", show_default=True, help="Folder to create."
 )
-@click.option(
-    "--seconds", type=float, default=0.0, help="Count only the calls made during this many seconds."
-)
+@click.option("--seconds", type=float, default=0.0, help="Count only the calls made during this many seconds.")
 @click.option("--database", default="", help="Database to take from a log.  [default: the server's or busiest]")
 @click.option("--encoding", default="", help="Encoding of a non-UTF-8 log.  [default: the server's, or guessed]")
 @click.option(

@@ -14,7 +14,7 @@ import click
 
 from labkit._internal import names
 from labkit._internal.lsn import lsn_text
-from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, Verb, advice
+from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, Verb, text_remedy
 from labkit._internal.units import count
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, older_than_option, print_result
@@ -22,9 +22,9 @@ from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider
-from labkit.clusters.providers.declarations import EMBEDDED, PROVIDER_DECLARATIONS, ProviderDeclaration
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.reservation import abandoned_by, hand_over_to_user, read_marker, reserve_cluster
+from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderDeclaration
+from labkit.clusters.reservation import find_abandoning_run, hand_over_to_user, read_marker, reserve_cluster
 from labkit.course.exercises.on_servers.exercise import current_exercise, start_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.parameters import parse_assignments
@@ -139,7 +139,7 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
     source = get_provider(provider_name)
     names = source.names()
     if name is not None and name not in names:
-        known = advice(f"there are: {', '.join(names)}")
+        known = text_remedy(f"there are: {', '.join(names)}")
         create = Remedy("up", "makes one", name=name, provider=provider_name)
         raise BadInput(f"there is no cluster {name!r}", remedy=known if names else create)
     described = []
@@ -250,7 +250,9 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
                     split_brain.find_primaries(cluster) if PROVIDER_DECLARATIONS[cluster.provider].owns_servers else []
                 )
             problems.append(split_brain.build_error(cluster, primaries) if primaries else error)
-    if (run := abandoned_by(cluster.provider, cluster.name)) and any(node.control.running() for node in cluster.nodes):
+    if (run := find_abandoning_run(cluster.provider, cluster.name)) and any(
+        node.control.running() for node in cluster.nodes
+    ):
         remedies = [cluster.remedy("down", "stops them"), cluster.remedy("up", "keeps them")]
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))
     if interrupted_failover:

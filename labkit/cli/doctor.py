@@ -17,16 +17,16 @@ import psutil
 import psycopg
 
 from labkit._internal import distribution, paths
-from labkit._internal.remedies import Remedy, advice, set_variable
+from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
 from labkit._internal.units import GIB, count, gib
 from labkit.clusters import resource_limits
 from labkit.clusters.providers import checks
 from labkit.clusters.system import account, binaries, local_ports
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.ha import managers
-from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.loadgen.routing.balancers import balancer
-from labkit.loadgen.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 MIN_OPEN_FILES = 4096
 """Recommended file descriptor limit: a few hundred connections to each of several nodes, plus headroom."""
@@ -162,7 +162,7 @@ def _check_binaries() -> CheckResult:
     if not found.missing_programs:
         return CheckResult("binaries", "ok", description)
     consequences = "; ".join(dict.fromkeys(binaries.OPTIONAL_PROGRAMS[name] for name in found.missing_programs))
-    remedy = set_variable("LABKIT_PG_BIN", "a folder that also contains these programs")
+    remedy = env_variable_remedy("LABKIT_PG_BIN", "a folder that also contains these programs")
     return CheckResult(
         "binaries", "warn", f"{description}. It lacks {', '.join(found.missing_programs)}: {consequences}", [remedy]
     )
@@ -196,7 +196,7 @@ def _check_disk() -> CheckResult:
     found = f"{gib(free)} free for {paths.data()}"
     if not os.access(folder, os.W_OK):
         return CheckResult(
-            "disk", "fail", f"{folder} is not writable", [set_variable("LABKIT_DATA", "a writable folder")]
+            "disk", "fail", f"{folder} is not writable", [env_variable_remedy("LABKIT_DATA", "a writable folder")]
         )
     if free < 3 * checks.NODE_BYTES:
         return CheckResult("disk", "fail", found, checks.DISK_FULL_REMEDIES)
@@ -212,7 +212,7 @@ def _check_memory() -> CheckResult:
     found = f"{gib(free)} available"
     if free < MIN_MEMORY_BYTES:
         found += f"; with {MIN_MEMORY_BYTES // GIB} GiB, three servers can keep their data in memory"
-        return CheckResult("memory", "warn", found, [advice("close other programs")])
+        return CheckResult("memory", "warn", found, [text_remedy("close other programs")])
     return CheckResult("memory", "ok", found)
 
 
@@ -235,6 +235,6 @@ def _check_cores() -> CheckResult:
     if count < 2:
         found = "1, shared by the load generator and the servers"
         return CheckResult(
-            "cores", "warn", found, [advice("use a machine with 2 or more cores for more meaningful results")]
+            "cores", "warn", found, [text_remedy("use a machine with 2 or more cores for more meaningful results")]
         )
     return CheckResult("cores", "ok", f"{count}, shared by the load generator and the servers")

@@ -12,7 +12,7 @@ import click
 
 from labkit._internal import paths
 from labkit._internal.error_text import escape_controls
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.cli.options import as_json_option, print_result
 from labkit.clusters.reservation import cancel_teardown, reserve_cluster
 from labkit.course import outline
@@ -82,11 +82,11 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
 def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
     existing = up_down.find(name)
     if existing is not None and not current_exercise(existing):
-        remedies = [Remedy("down", "deletes it", name=name, purge=True), advice("choose another name")]
+        remedies = [Remedy("down", "deletes it", name=name, purge=True), text_remedy("choose another name")]
         raise BadInput(f"there is a cluster {name!r} already, which is not an exercise", remedy=remedies)
     # Raise instead of prompting: a prompt cannot be answered in a notebook cell.
     if existing is not None and not discard and (unsolved := unsolved_exercise(existing)):
-        remedies = [start_remedy(task.name, name, discard=True), advice("choose another name with --name")]
+        remedies = [start_remedy(task.name, name, discard=True), text_remedy("choose another name with --name")]
         raise BadInput(f"cluster {name} is the exercise {unsolved}, which is not solved yet", remedy=remedies)
     up_down.down(name, purge=True)
     cluster = up_down.up(name, REPLICAS)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from labkit._internal.remedies import DEFAULT_PROVIDER, advice
+from labkit._internal.remedies import DEFAULT_PROVIDER, text_remedy
 from labkit._internal.units import count
 from labkit.cli import error_text, manager_status
 from labkit.cli.clusters import cluster_name_option, cluster_options, exclusive_cluster
@@ -173,14 +173,14 @@ def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json:
         old = cluster.node(node)
         roles = cluster.roles()
         if roles[node] == "primary" and list(roles.values()).count("primary") == 1:
-            raise BadInput(f"{node} is the primary", remedy=advice("specify the former primary"))
+            raise BadInput(f"{node} is the primary", remedy=text_remedy("specify the former primary"))
         with journal.failover_lock(cluster):
             _rejoin_unmanaged(cluster, old, rejoining.find_source_primary(cluster, old), keep, as_json)
 
 
 def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> None:
     if cluster.node(node).name == cluster.leader():
-        raise BadInput(f"{cluster.title} reports {node} as primary", remedy=advice("specify the former primary"))
+        raise BadInput(f"{cluster.title} reports {node} as primary", remedy=text_remedy("specify the former primary"))
     if agent := cluster.agents.get(node):
         agent.resume()
         if not agent.running():

@@ -110,7 +110,7 @@ def _is_k6_log(argument: str) -> bool:
 
     A pipe can be read only once, so it is not inspected: it counts as a summary unless it is given as SIDE=FILE.
     """
-    side, name = log_import.split_side_argument(argument)
+    side, name = log_import.split_label_and_files(argument)
     file = paths.resolve_in_project(Path(name))
     with contextlib.suppress(BadInput, OSError):
         if side is None and file.is_file():

@@ -21,7 +21,7 @@ from labkit._internal.progress import Progress
 from labkit._internal.remedies import Remedy
 from labkit._internal.units import UNKNOWN, count
 from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH, truncate
-from labkit.cli import error_text, short_names
+from labkit.cli import error_text, short_run_names
 from labkit.cli.options import as_json_option, older_than_option, print_result
 from labkit.clusters import private_folders
 from labkit.results import cleanup, layout, run_names
@@ -116,7 +116,7 @@ def runs_command(last: int, as_json: bool) -> None:
         click.echo(json.dumps(rows, ensure_ascii=False, indent=1))
         return
     all_runs = [*reversed(own), *reversed(layout.list_runs(paths.sample_runs()))]
-    name = short_names.make_run_namer()
+    name = short_run_names.make_run_namer()
     chosen, listed = all_runs[: last or None], []
     with _RowCache(_read_row) as cache, Progress("reading", len(chosen), "runs") as bar:
         for path in chosen:

@@ -13,8 +13,8 @@ from labkit._internal.units import count
 from labkit.clusters.system.background_agents import Agent
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
 from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 
 
 def parse_timings(pairs: Mapping[str, str]) -> dict[str, int]:

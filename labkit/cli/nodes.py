@@ -16,7 +16,7 @@ from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.providers import get_provider
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.reservation import hand_over_to_user
 from labkit.clusters.system import binaries
 from labkit.course.exercises.on_servers.exercise import refuse_during_exercise
@@ -46,7 +46,7 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
         primary = cluster.source_for(node) if node else cluster.primary()
         for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
             target = cluster.node(replica_name)
-            rejoining.check_can_copy(target, primary)  # before it is stopped
+            rejoining.check_can_rebuild(target, primary)  # before it is stopped
             if (discarded := rejoining.count_discarded_commits(cluster, target, primary)) != 0:
                 confirm_discarding_commits(target, primary, discarded)
             with rejoining.restoring_sync_afterwards(cluster, target, primary):

@@ -15,7 +15,7 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.cli import summary_output, threshold_options
 from labkit.cli.options import as_json_option, full_option, no_report_option, output_option, print_result
-from labkit.cli.short_names import make_run_namer, shortest_path
+from labkit.cli.short_run_names import make_run_namer, shortest_path
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.checkers import completeness

@@ -179,7 +179,7 @@ def _validate_arguments(
             from labkit.experiments.threshold_checks import problems_with_parameters
 
             problems += problems_with_parameters(expectations.thresholds, parameters)
-    problems += [*expectations.problems, *labels.find_ignored(values, label, note)]
+    problems += [*expectations.problems, *labels.find_ignored_labels(values, label, note)]
     if problems:
         raise BadInput(problems, subject="command")
     return experiment, parameters

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from labkit._internal.error_text import escape_controls
-from labkit.cli import lazy_iri_grammar
+from labkit.cli import nbformat_import_speedup
 from labkit.course.site.collect import LOCAL_MACHINE, collect
 
 
@@ -24,7 +24,7 @@ def site(runs: tuple[str, ...], output: Path, own: str) -> None:
     machine. The samples that come with labkit are always included, because the lessons show them.
     """
     # Imported late: Sphinx and nbconvert take seconds to load.
-    lazy_iri_grammar.defer_grammar_import()
+    nbformat_import_speedup.defer_grammar_import()
     from labkit.course.site.build import build
 
     collected = collect(runs)

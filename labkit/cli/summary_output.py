@@ -13,7 +13,7 @@ import pandas as pd
 from labkit.analysis.answers import plain_text, wide_tables
 from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH
 from labkit.analysis.thresholds.results import ThresholdReport
-from labkit.cli.short_names import make_run_namer, shortest_path
+from labkit.cli.short_run_names import make_run_namer, shortest_path
 from labkit.experiments import catalogue
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run

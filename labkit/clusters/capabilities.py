@@ -134,7 +134,7 @@ class CpuLimitable(Protocol):
 
 
 @runtime_checkable
-class Measurable(Protocol):
+class SupportsUsageMetrics(Protocol):
     """A node whose resource usage can be measured."""
 
     not_measured: Mapping[str, str]
@@ -150,7 +150,7 @@ class Measurable(Protocol):
 
 
 @runtime_checkable
-class MeasurableOnDemand(Protocol):
+class SupportsOnDemandUsageMetrics(Protocol):
     """A node whose `usage` may be a second old, and that can take a fresh reading on request."""
 
     def usage_now(self) -> ResourceUsage:
@@ -159,7 +159,7 @@ class MeasurableOnDemand(Protocol):
 
 
 @runtime_checkable
-class Repairable(Protocol):
+class SupportsOfflineFileAccess(Protocol):
     """A node whose data directory can be read and changed while its server is down."""
 
     @property
@@ -208,7 +208,7 @@ class Repairable(Protocol):
 
 
 @runtime_checkable
-class Damageable(Protocol):
+class SupportsFileDamage(Protocol):
     """A node whose files can be deliberately damaged for an experiment, whether or not its server is running."""
 
     @property

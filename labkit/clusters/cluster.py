@@ -12,7 +12,7 @@ from typing import Any
 from labkit._internal import deprecation
 from labkit._internal.lsn import lsn_text
 from labkit._internal.progress import log
-from labkit._internal.remedies import Argument, Remedy, Verb, advice
+from labkit._internal.remedies import Argument, Remedy, Verb, text_remedy
 from labkit._internal.replication import Level, Mode, Replication
 from labkit.clusters import (
     connection_reuse,
@@ -25,7 +25,7 @@ from labkit.clusters import (
 from labkit.clusters.capabilities import Network
 from labkit.clusters.node import Node, detached_reason, replay_is_paused, role_or_none, streaming_failure_reasons
 from labkit.clusters.operation_events import announce_operation
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS, ProviderName
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.sql import Connection, Role
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
@@ -117,7 +117,7 @@ class Cluster(deprecation.Members):
         primaries = [node for node, role in others.roles().items() if role == "primary"]
         if not primaries:
             if role_or_none(target) == "primary":
-                remedy = advice("promote another node first")
+                remedy = text_remedy("promote another node first")
                 raise ClusterError("it cannot become a replica: it is the primary itself", node=name, remedy=remedy)
             remedy = self.remedy("failover", "promotes one", old="NODE")
             raise ClusterError("it cannot become a replica: no other node is primary", node=name, remedy=remedy)
@@ -354,7 +354,7 @@ class Cluster(deprecation.Members):
     def check_connected(self, node: Node, consequence: str) -> None:
         """Raise ClusterError, ending with `consequence`, if `node` is partitioned."""
         if node.name in self.partitioned():
-            remedy = advice(f"`cluster.heal({node.name!r})` ends that")
+            remedy = text_remedy(f"`cluster.heal({node.name!r})` ends that")
             raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)
 
     def _require_network(self, verb: str) -> Network:

@@ -13,7 +13,7 @@ from labkit._internal import distribution, paths
 from labkit.clusters import resource_limits
 from labkit.clusters.system import external_commands
 from labkit.results.sanitize import anonymize_paths as anonymize_paths
-from labkit.results.schema import Git, Host, RunFields
+from labkit.results.schema import Git, Host, UpdatableRunFields
 
 
 def software_versions() -> dict[str, str]:
@@ -52,7 +52,7 @@ def describe_host() -> Host:
     )
 
 
-def collect_facts() -> RunFields:
+def collect_run_environment() -> UpdatableRunFields:
     """Return the versions, commit and host for run.json."""
     return {"versions": software_versions(), "git": git_commit(), "host": describe_host()}
 

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters import connection_reuse, promotion, replay_blockers, sql
-from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, Repairable
+from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
@@ -288,7 +288,7 @@ class Node:
 
     def _restart_with(self, settings: Mapping[str, str | None]) -> None:
         """Restart the server with new settings, or with the old ones if that fails, and wait for its replicas."""
-        assert isinstance(self.control, Repairable)
+        assert isinstance(self.control, SupportsOfflineFileAccess)
         with self.session() as connection:
             before, replicas = (
                 self.control.read_file(_AUTO_CONF, 0, 2**20).decode(),
@@ -322,9 +322,7 @@ class Node:
 
         def is_ready() -> bool:
             if not self.control.running():
-                raise ClusterError(
-                    "the server exited during startup", node=self.name, log_tail=self.control.log_tail()
-                )
+                raise ClusterError("the server exited during startup", node=self.name, log_tail=self.control.log_tail())
             try:
                 with self._open(self.own_conninfo(dbname=database), connect_timeout=2) as connection:
                     connection.execute("SELECT 1")
@@ -356,7 +354,7 @@ class Node:
         """
         with announce_operation(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
             if sql.role(connection) == "primary":
-                remedy = advice("rewind it or rebuild it as a replica first")
+                remedy = text_remedy("rewind it or rebuild it as a replica first")
                 raise ClusterError("a primary cannot be repointed", remedy=remedy)
             self.follow(to, connection, source)
             self.wait_following(to, connection, deadline_s, source)
@@ -434,7 +432,7 @@ def detached_reason(node: Node, others: Iterable[Node]) -> str | None:
                 if sql.role(connection) == "replica":
                     # Hidden from unprivileged users.
                     conninfo = sql.settings(connection, ["primary_conninfo"]).get("primary_conninfo")
-        elif isinstance(control := node.control, Repairable):
+        elif isinstance(control := node.control, SupportsOfflineFileAccess):
             if "standby.signal" not in control.list_files("."):
                 return "it is stopped, and would start as a second primary"
             conninfo = control.read_setting("primary_conninfo")

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from labkit._internal import files
 from labkit._internal.replication import Replication
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster

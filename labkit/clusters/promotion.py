@@ -9,7 +9,7 @@ import time
 import psycopg
 
 from labkit._internal.progress import log
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters import replay_blockers, sql
 from labkit.clusters.waiting import NodeWithLog, wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -94,7 +94,7 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
         reason, remedies = f"{str(error).strip().splitlines()[0]}; the reason is in the log", []
         if full := _DISK_FULL.search(log_tail):
             reason = f"its disk is full ({full[1]})"
-            remedies.append(advice(f"free some space on {node.name} before it starts"))
+            remedies.append(text_remedy(f"free some space on {node.name} before it starts"))
         raise ClusterError(
             f"the promotion failed: {reason}", node=node.name, remedy=remedies, log_tail=log_tail
         ) from error

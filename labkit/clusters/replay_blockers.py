@@ -13,7 +13,7 @@ from labkit._internal.error_text import escape_controls
 from labkit._internal.remedies import Remedy
 from labkit._internal.units import join_and
 from labkit.clusters import sql, wal
-from labkit.clusters.capabilities import NodeControl, Repairable
+from labkit.clusters.capabilities import NodeControl, SupportsOfflineFileAccess
 from labkit.errors import ClusterError
 
 # Settings that must be at least as high on a replica as on its primary (CheckRequiredParameterValues), keyed by their
@@ -44,7 +44,7 @@ def settings_too_low(control: NodeControl, connection: sql.Connection) -> dict[s
 
     Return an empty dict if pg_controldata cannot be run.
     """
-    if not isinstance(control, Repairable):
+    if not isinstance(control, SupportsOfflineFileAccess):
         return {}
     try:
         text = control.program("pg_controldata", f"--pgdata={control.data}")
@@ -71,7 +71,7 @@ def settings_too_low_for_pending_wal(
     """
     position = sql.wal_position(connection)
     start, end = position.replayed or 0, max(min_lsn, position.received or 0)
-    if position.role == "primary" or start >= end or not isinstance(control, Repairable):
+    if position.role == "primary" or start >= end or not isinstance(control, SupportsOfflineFileAccess):
         return {}
     ((size,),) = connection.execute("SELECT setting::int FROM pg_settings WHERE name = 'wal_segment_size'")
     try:

@@ -23,10 +23,10 @@ from typing import Literal
 
 from labkit._internal import files, paths
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters import private_folders, providers
-from labkit.clusters.providers import declarations
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS, ProviderName
+from labkit.clusters.providers import provider_metadata
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 TEMPORARY_PREFIX = "tmp-of-"
@@ -56,7 +56,7 @@ def reserve_cluster(
         still = f", after {wait_s:g} s of waiting" if wait_s else ""
         return ClusterError(
             f"an experiment uses cluster {cluster} now (process {process}){still}",
-            remedy=[advice("wait until it ends"), advice(or_else)],
+            remedy=[text_remedy("wait until it ends"), text_remedy(or_else)],
         )
 
     if wait_s and files.is_locked(lock):
@@ -77,7 +77,7 @@ def configured_wait_s() -> float:
 
 
 @contextlib.contextmanager
-def guard_teardown(provider: ProviderName, run: str, *clusters: str, purge: bool = True) -> Iterator[None]:
+def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, purge: bool = True) -> Iterator[None]:
     """Make sure that `clusters` are stopped, and deleted unless `purge` is false, if `run` dies in the with-block.
 
     Normally the run takes them down itself. If its process dies, a guard process does so once the pipe between the two
@@ -108,7 +108,7 @@ def guard_teardown(provider: ProviderName, run: str, *clusters: str, purge: bool
             guard.communicate(b"\n")
 
 
-def abandoned_by(provider: ProviderName, cluster: str) -> str:
+def find_abandoning_run(provider: ProviderName, cluster: str) -> str:
     """Return the run that was killed before it could take the cluster down; empty if there is none."""
     run = read_marker(provider, cluster, "run")
     return "" if run and files.is_locked(_cluster_file(provider, cluster, "experiment.lock")) else run
@@ -116,7 +116,7 @@ def abandoned_by(provider: ProviderName, cluster: str) -> str:
 
 def cancel_teardown(provider: ProviderName, cluster: str) -> None:
     """Cancel the teardown of a cluster that a killed run left behind, because it is being taken over or is gone."""
-    if abandoned_by(provider, cluster):
+    if find_abandoning_run(provider, cluster):
         with _guard_lock(provider, cluster):
             remove_markers(provider, cluster, "run")
 
@@ -158,12 +158,12 @@ def take_down_abandoned(provider: ProviderName) -> None:
     """Delete temporary clusters whose guard was killed together with their run, as when a container stops."""
     for file in PROVIDER_DECLARATIONS[provider].root().glob(f".{TEMPORARY_PREFIX}*.run"):
         cluster = file.stem.removeprefix(".")
-        if abandoned_by(provider, cluster) == cluster:
+        if find_abandoning_run(provider, cluster) == cluster:
             _tear_down(provider, cluster, "purge", cluster)
 
 
 def _cluster_file(provider: ProviderName, cluster: str, suffix: str) -> Path:
-    if problems := declarations.cluster_name_problems(cluster):  # an invalid name could point outside the folder
+    if problems := provider_metadata.cluster_name_problems(cluster):  # an invalid name could point outside the folder
         raise BadInput(problems, subject="cluster's name")
     return PROVIDER_DECLARATIONS[provider].root() / f".{cluster}.{suffix}"
 
@@ -181,7 +181,7 @@ def _tear_down(provider_name: str, run: str, action: str, *clusters: str) -> Non
     name = provider.declared.name
     for cluster in clusters:
         with contextlib.suppress(ClusterError), _guard_lock(name, cluster):
-            if abandoned_by(name, cluster) == run:
+            if find_abandoning_run(name, cluster) == run:
                 provider.down(cluster, purge=action == "purge")
                 remove_markers(name, cluster, "run")
                 if action == "purge":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.replication import ASYNC
 from labkit._internal.units import count
 from labkit.clusters import sql, sync_replication
@@ -36,7 +36,10 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
         raise ClusterError(
             f"no commit would end: each waits for {count(needed, 'replica')} (synchronous_standby_names = '{names}'), "
             f"and the primary has {connected() or 'none'} of them, so commits hang until enough replicas follow it",
-            remedy=[advice("start the replicas that are missing"), advice("change synchronous_standby_names")],
+            remedy=[
+                text_remedy("start the replicas that are missing"),
+                text_remedy("change synchronous_standby_names"),
+            ],
         )
 
 

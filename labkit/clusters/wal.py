@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from labkit._internal.lsn import lsn_text
-from labkit.clusters.capabilities import Repairable
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
 
 PAGE_BYTES, HEADER_BYTES, LONG_HEADER_BYTES = 8192, 24, 40
 
@@ -32,7 +32,9 @@ def is_segment(name: str) -> bool:
     return re.fullmatch("[0-9A-F]{24}", name) is not None
 
 
-def run_waldump(control: Repairable, segment_bytes: int, timeline: int, limits: tuple[int, int], *options: str) -> str:
+def run_waldump(
+    control: SupportsOfflineFileAccess, segment_bytes: int, timeline: int, limits: tuple[int, int], *options: str
+) -> str:
     """Return pg_waldump's output for the WAL between two LSNs. Raises ClusterError.
 
     The first and last segment are passed explicitly. Otherwise pg_waldump reads the segment size from an arbitrary file

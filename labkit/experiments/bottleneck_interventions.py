@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import psutil
 
-from labkit.clusters.providers.declarations import ProviderName
+from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.errors import ClusterError, LoadError
 from labkit.experiments.capacity_checks import connection_limit
 from labkit.experiments.cpu_quota import current_cpu_limit

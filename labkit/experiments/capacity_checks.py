@@ -9,7 +9,7 @@ from labkit._internal.units import MIB
 from labkit.clusters import resource_limits
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS, ProviderName
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.errors import BadInput
 from labkit.experiments.load_parameters import (
     OBSERVER_CONNECTIONS,

@@ -131,7 +131,7 @@ def mime_bundle(run: Run) -> dict[str, Any]:
     return {
         "text/plain": f"{plain_text.render_summary(run_answer)}\n\n{state}",
         "text/html": html.render_for_notebook(run_answer, figure, state),
-        notebook_results.FIGURES_MIME: notebook_results.figures_json(run, run_answer, changed_parameters(run)),
+        notebook_results.FIGURES_MIME: notebook_results.run_metadata_json(run, run_answer, changed_parameters(run)),
     }
 
 

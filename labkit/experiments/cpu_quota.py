@@ -14,7 +14,7 @@ from labkit.clusters import resource_limits
 from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.declarations import EMBEDDED, PROVIDER_DECLARATIONS, ProviderName
+from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 from labkit.loadgen.routing import ServingNodes

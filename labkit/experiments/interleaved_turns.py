@@ -19,7 +19,7 @@ from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleav
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
 from labkit.results import layout
-from labkit.results.schema import Interleaved
+from labkit.results.schema import InterleavedResult
 
 _FALLBACK_ROUNDS = 6
 
@@ -42,7 +42,7 @@ def compare_arms(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], 
 
 def run_interleaved_turns(
     reads: ReadLoad, arms: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters
-) -> Interleaved:
+) -> InterleavedResult:
     """Run one workload on its arms in interleaved turns, and record the result or the reason for skipping them."""
     first, run = arms[0], reads.run
     first.before()
@@ -52,7 +52,7 @@ def run_interleaved_turns(
     node_cpus = min(filter(None, limits), default=None)
     length_s, began, done_s = len(arms) * (reads.warmup_s + p.seconds_in_turns), time.monotonic(), reads.bar.done
     if reason := _why_not_interleavable(reads, arms, p):
-        result = Interleaved(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
+        result = InterleavedResult(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
     else:
         loads = {arm.cell.arm: _load_spec(reads, arm) for arm in arms}
         spec = InterleavedSpec(

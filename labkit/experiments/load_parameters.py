@@ -12,9 +12,9 @@ from pydantic import Field
 
 from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.units import count
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
 from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
 from labkit.experiments.parameters import param
@@ -208,9 +208,7 @@ class MultiProcessParameters(ReadLoadParameters):
 class SearchParameters(ReadLoadParameters):
     """Parameters of a read load that may include searches by name."""
 
-    hit_ratio: float = param(
-        0.0, "fraction of searches for names that exist; the original lab used 0", low=0, high=1
-    )
+    hit_ratio: float = param(0.0, "fraction of searches for names that exist; the original lab used 0", low=0, high=1)
 
 
 class RepeatDisturbedParameters(ReadLoadParameters):
@@ -330,6 +328,6 @@ def configured_max_connections() -> int:
     file = paths.configs() / "postgresql" / "primary" / "postgresql.conf"
     match = re.search(r"^max_connections\s*=\s*(\d+)", file.read_text(encoding="utf-8"), re.MULTILINE)
     if not match:
-        remedy = advice("set `max_connections = 300` in that file and in the replicas' configuration")
+        remedy = text_remedy("set `max_connections = 300` in that file and in the replicas' configuration")
         raise BadInput(f"{file} does not set max_connections", remedy=remedy)
     return int(match[1])

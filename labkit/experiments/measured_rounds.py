@@ -12,7 +12,7 @@ from labkit.experiments.run_sampling import record_host_cpu
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.blocks import PlannedBlock, TargetProvider
 from labkit.loadgen.routing import ServingNodes
-from labkit.results.schema import Cell, LoadBlock
+from labkit.results.schema import LoadBlock, PlanPosition
 
 BlockVariant = Callable[[PlannedBlock[ServingNodes]], PlannedBlock[ServingNodes]]
 
@@ -30,7 +30,9 @@ def plan_rounds(
     """
     return [
         variant(
-            PlannedBlock(Cell(workload=name, arm=str(arm), round=number), load, reads.serving[arm], when, duration_s)
+            PlannedBlock(
+                PlanPosition(workload=name, arm=str(arm), round=number), load, reads.serving[arm], when, duration_s
+            )
         )
         for name, load in reads.loads.items()
         for number in range(rounds)

@@ -10,7 +10,7 @@ from concurrent.futures import Executor
 from labkit._internal.progress import Progress, print_notice, show_waiting
 from labkit.clusters import config_snapshot
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments import user_scripts
 from labkit.experiments.capacity_checks import resolve_arms
 from labkit.experiments.load_parameters import ReadLoadParameters, SearchParameters

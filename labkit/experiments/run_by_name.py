@@ -54,7 +54,7 @@ def run(
     if problems := [
         *problems,
         *labels.find_problems(label, note),
-        *labels.find_ignored(checked.as_dict(), label, note),
+        *labels.find_ignored_labels(checked.as_dict(), label, note),
     ]:
         raise BadInput(problems)
     with labels.label_new_runs(label, note):

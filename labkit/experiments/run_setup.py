@@ -17,18 +17,18 @@ from typing import TypeVar
 
 from labkit._internal import background_tasks, interrupts, paths
 from labkit._internal.progress import print_notice, show_waiting
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.units import count
 from labkit.clusters import connection_reuse, host_info, private_folders, providers, sync_replication
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declarations import EMBEDDED
 from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.experiments.capacity_checks import check_resource_limits
 from labkit.experiments.recorded_run import open_recorded_run as open_recorded_run
 from labkit.experiments.server_parameters import ClusterParameters, ServerParameters
-from labkit.ha import leases, up_down
+from labkit.ha import cluster_leases, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results import layout
 from labkit.results.schema import Postgresql, Server
@@ -55,7 +55,7 @@ def _create_run(p: ServerParameters) -> Run:
     for message in p.adapted():
         print_notice(message)
     private_folders.make_private(paths.runs())
-    return RunStore(paths.runs()).create(p.experiment, p.as_dict(), **host_info.collect_facts())
+    return RunStore(paths.runs()).create(p.experiment, p.as_dict(), **host_info.collect_run_environment())
 
 
 @contextlib.contextmanager
@@ -81,7 +81,7 @@ def _run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> Iterator[
             run.mark("failed", interrupts.describe(error) if interrupted else f"{type(error).__name__}: {error}")
             kept_note = f"What was measured is kept in {run.path} (status: failed)."
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-                remedy = advice("free some space and run again")
+                remedy = text_remedy("free some space and run again")
                 disk_full = RunError(f"the disk that holds {run.path} is full", remedy=remedy)
                 disk_full.add_note(kept_note)
                 raise disk_full from error
@@ -125,7 +125,7 @@ def hold_run_on_cluster(
     check_resource_limits(p)
     spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.makes_tables, seeds=p.seeds)
     with (
-        leases.reserve_clusters(p.provider, p.cluster),
+        cluster_leases.reserve_clusters(p.provider, p.cluster),
         _run_lifecycle(p) as run,
         contextlib.ExitStack() as progress,
         contextlib.ExitStack() as lease,
@@ -133,7 +133,7 @@ def hold_run_on_cluster(
         with _startup_progress(p, p.replicas + 1):
             beside()
             cluster = lease.enter_context(
-                leases.lease_cluster(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand)
+                cluster_leases.lease_cluster(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand)
             )
         try:
             _record_cluster(run, p, cluster)
@@ -157,7 +157,7 @@ def _check_unmanaged(p: ServerParameters) -> None:
     if isinstance(cluster, ManagedCluster):
         needs = ", ".join(p.needs().values())
         reason = f"cluster: {cluster.title} manages {p.cluster} and would react when the run stops servers ({needs})"
-        raise BadInput(reason, remedy=advice("choose another cluster with the parameter `cluster`"))
+        raise BadInput(reason, remedy=text_remedy("choose another cluster with the parameter `cluster`"))
 
 
 def _startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
@@ -229,9 +229,9 @@ def run_on_custom_clusters(
 
     with (
         interrupts.raise_on_sigterm(),
-        leases.reserve_clusters(p.provider, p.cluster, *names),
+        cluster_leases.reserve_clusters(p.provider, p.cluster, *names),
         _run_lifecycle(p, resumed) as run,
-        leases.disposable_clusters(p.provider, run.id, p.cluster, *names),
+        cluster_leases.disposable_clusters(p.provider, run.id, p.cluster, *names),
     ):
         try:
             yield run, recreate

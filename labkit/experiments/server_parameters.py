@@ -7,8 +7,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
 from labkit._internal.replication import ASYNC, Replication
-from labkit.clusters.providers import declarations
-from labkit.clusters.providers.declarations import ATTACH, Owned, ProviderName, missing_capabilities
+from labkit.clusters.providers import provider_metadata
+from labkit.clusters.providers.provider_metadata import (
+    ATTACH,
+    ProviderName,
+    SupportsServerControl,
+    missing_capabilities,
+)
 from labkit.errors import BadInput
 from labkit.experiments.parameter_types import one_of
 from labkit.experiments.parameters import Parameters, param
@@ -34,7 +39,7 @@ class ServerParameters(Parameters):
         return {}
 
     def conflicts(self) -> list[str]:
-        named = [f"cluster: {problem}" for problem in declarations.cluster_name_problems(self.cluster)]
+        named = [f"cluster: {problem}" for problem in provider_metadata.cluster_name_problems(self.cluster)]
         return named + missing_capabilities(self.provider, self.needs())
 
 
@@ -77,4 +82,6 @@ def sync_mode_problems(name: str, modes: Iterable[Replication], replicas: int) -
 
 def required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
     """Return the capabilities that the faults require, each with "`name`: fault" for the first fault that needs it."""
-    return {REQUIRED_CAPABILITY.get(fault.does, Owned): f"{name}: {fault}" for fault in reversed(faults)}
+    return {
+        REQUIRED_CAPABILITY.get(fault.does, SupportsServerControl): f"{name}: {fault}" for fault in reversed(faults)
+    }

@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 
 from labkit._internal.names import INSERT
 from labkit._internal.progress import print_notice, show_waiting
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.clusters import stall_diagnosis, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.capacity_checks import check_connections, check_sessions, resolve_arms
 from labkit.experiments.load_parameters import ReadLoadParameters, ScriptParameters, WorkloadOrScriptParameters
@@ -160,7 +160,7 @@ def validate_for_arms(
         arms = ", ".join(
             str(arm) for arm, arm_nodes in serving.items() if {node.name for node in arm_nodes.nodes} & {*replicas}
         )
-        raise BadInput(write_messages, remedy=advice(f"omit arms with replicas, which are read-only: {arms}"))
+        raise BadInput(write_messages, remedy=text_remedy(f"omit arms with replicas, which are read-only: {arms}"))
     if replicas and write_messages:
         serving = {arm: _split_reads_and_writes(arm_nodes, primary) for arm, arm_nodes in serving.items()}
         check_connections(p, serving)
@@ -172,7 +172,7 @@ def validate_for_sessions(p: ScriptParameters, cluster: Cluster) -> ScriptWorklo
     load, write_messages = _validate_scripts(p, cluster.primary(), cluster.replicas())
     if all(load.writing):
         raise BadInput(
-            write_messages, remedy=advice("add a script that only reads: a read policy does not affect writes")
+            write_messages, remedy=text_remedy("add a script that only reads: a read policy does not affect writes")
         )
     return load
 
@@ -192,7 +192,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
         raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=remedy) from error
     write_messages = [f"workload: {message}" for messages in validated.refused for message in messages]
     if write_messages and not owned and not p.setup:
-        remedy = advice("to let the script write to existing tables, set `setup` to none")
+        remedy = text_remedy("to let the script write to existing tables, set `setup` to none")
         raise BadInput(
             [f"{message}; without `setup` labkit only reads on attached servers" for message in write_messages],
             remedy=remedy,
@@ -215,9 +215,9 @@ def _missing_table_advice(problems: Sequence[str], *, owned: bool) -> Remedy | t
     if any(", a replica, " in problem for problem in problems):  # the tables exist on the primary
         return ()
     if any('relation "pgbench_' in problem for problem in problems):
-        return advice("to create pgbench's tables, set `setup` to a scale, such as 10")
+        return text_remedy("to create pgbench's tables, set `setup` to a scale, such as 10")
     if owned and any(': relation "' in problem for problem in problems):  # a missing table, not a missing column
-        return advice("to create your tables, set `setup` to a file of SQL statements")
+        return text_remedy("to create your tables, set `setup` to a file of SQL statements")
     return ()
 
 

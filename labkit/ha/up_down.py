@@ -8,21 +8,21 @@ from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
 from labkit._internal import names, paths
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.clusters import private_folders, providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import checks
-from labkit.clusters.providers.declarations import EMBEDDED, ProviderName
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.provider_metadata import EMBEDDED, ProviderName
 from labkit.clusters.reservation import cancel_teardown, hand_over_to_user, read_marker, remove_markers, reserve_cluster
 from labkit.clusters.system import background_agents
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import managers
 from labkit.ha.managers import manager_record as record
-from labkit.ha.managers.declarations import DEFAULT_PRESET, MANAGER_DECLARATIONS
 from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
 from labkit.ha.managers.manager_record import ManagerRecord
 
 
@@ -73,19 +73,22 @@ def up(
             for option, value in manager_options.items()
             if value is not None
         ]:
-            raise BadInput(problems, remedy=advice("specify one with `manager`"))
+            raise BadInput(problems, remedy=text_remedy("specify one with `manager`"))
         cluster = source.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
         hand_over_to_user(cluster.provider, name)
         return cluster
     if provider != EMBEDDED.name:
         raise BadInput(f"manager: {manager} takes over clusters of provider {EMBEDDED.name}, not of {provider}")
     if base_port:
-        remedy = advice("bring the cluster up there first, then have the manager take it over")
+        remedy = text_remedy("bring the cluster up there first, then have the manager take it over")
         raise BadInput("base_port: a manager keeps the ports that a cluster has", remedy=remedy)
     if manager_record and manager not in (None, manager_record.manager):
         raise ClusterError(
             f"cluster {name} has a manager already: {MANAGER_DECLARATIONS[manager_record.manager].title}",
-            remedy=[advice("choose another name"), Remedy("recreate", "deletes its data", name=name, manager=manager)],
+            remedy=[
+                text_remedy("choose another name"),
+                Remedy("recreate", "deletes its data", name=name, manager=manager),
+            ],
         )
     if manager == "external":
         from labkit.ha.managers import external

@@ -21,7 +21,7 @@ from typing import Self
 import psutil
 import psycopg
 
-from labkit.clusters.capabilities import Measurable
+from labkit.clusters.capabilities import SupportsUsageMetrics
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.metrics.host_probes import (
@@ -138,13 +138,13 @@ class Sampler:
             self._every_tick.append(ProcessProbe(DOCKER_PROXY, proxies))
         # The CPU time of a local server that cannot be measured would be attributed to other programs.
         self._has_unmeasured_servers = any(
-            not isinstance(n.control, Measurable) and is_local_host(n.host) for n in nodes
+            not isinstance(n.control, SupportsUsageMetrics) and is_local_host(n.host) for n in nodes
         )
         self._disk_probes: list[Probe] = []
         for node in nodes:
             if not cpu_only:
                 self._every_tick.append(ServerProbe(node, [other for other in nodes if other is not node]))
-            if isinstance(node.control, Measurable):
+            if isinstance(node.control, SupportsUsageMetrics):
                 self._every_tick.append(UsageProbe(node.name, node.control, fresh=not cpu_only))
                 self._disk_probes += [] if cpu_only else [DiskProbe(node.name, node.control)]
             else:

@@ -12,7 +12,7 @@ from typing import Any
 
 import psycopg
 
-from labkit.clusters.capabilities import Measurable, MeasurableOnDemand
+from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 
@@ -61,9 +61,9 @@ class UsageProbe(Probe):
 
     name = "usage"
 
-    def __init__(self, node: str, control: Measurable, *, fresh: bool = False) -> None:
+    def __init__(self, node: str, control: SupportsUsageMetrics, *, fresh: bool = False) -> None:
         self.node, self._control = node, control
-        self._on_demand = control if fresh and isinstance(control, MeasurableOnDemand) else None
+        self._on_demand = control if fresh and isinstance(control, SupportsOnDemandUsageMetrics) else None
         self.not_measured = {USAGE_METRICS.get(name, name): reason for name, reason in control.not_measured.items()}
 
     async def read(self) -> list[Reading]:
@@ -81,7 +81,7 @@ class DiskProbe(Probe):
 
     name = "disk"
 
-    def __init__(self, node: str, control: Measurable) -> None:
+    def __init__(self, node: str, control: SupportsUsageMetrics) -> None:
         self.node, self._control = node, control
 
     async def read(self) -> list[Reading]:

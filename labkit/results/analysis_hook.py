@@ -1,6 +1,6 @@
 """The analysis functions behind the methods of `Run`, as a protocol.
 
-They depend on the run's experiment, which this package must not import, so `labkit/_wiring.py` registers them.
+They depend on the run's experiment, which this package must not import, so `labkit/_layer_hooks.py` registers them.
 `import labkit` loads this module: keep its imports light.
 """
 

@@ -6,7 +6,7 @@ import hashlib
 import json
 from pathlib import Path
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.errors import RunDamaged
 from labkit.results.schema import LinesDigest
 
@@ -55,7 +55,7 @@ def hash_record(content: str | bytes) -> str:
 
 def damage_error(file: Path, how: str, helps: str = "restore it from a copy of the run") -> RunDamaged:
     """Build the RunDamaged error for a file; `how` describes the damage."""
-    return RunDamaged(f"{file} {how}; results that depend on this file are unknown", remedy=advice(helps))
+    return RunDamaged(f"{file} {how}; results that depend on this file are unknown", remedy=text_remedy(helps))
 
 
 def _read_bytes(file: Path) -> bytes:

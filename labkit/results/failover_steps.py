@@ -49,14 +49,20 @@ def event_time_ns(event: Event) -> int:
 
 # --- the table ----------------------------------------------------------------------------------------------------
 
-WRITE = Step("write", "Start the writers, and wait for `before_s`.", (events.Synchronous, events.WritersStarted))
+WRITE = Step(
+    "write", "Start the writers, and wait for `before_s`.", (events.SyncReplicationConfigured, events.WritersStarted)
+)
 LOSE_PRIMARY = Step(
     "lose_primary",
     "Hold replicas back if the fault requires it, inject the fault, and detect the primary's loss.",
     (events.ReplicasHeldBack, events.Fault, events.FailureDetected),
 )
-SURVEY = Step("survey", "Query each surviving replica's LSNs, once it can receive no more WAL.", (events.Survey,))
-DECIDE = Step("decide", "Choose the candidate, or refuse if rows could be lost.", (events.Decide,), needs=(SURVEY,))
+SURVEY = Step(
+    "survey", "Query each surviving replica's LSNs, once it can receive no more WAL.", (events.WalPositionsRead,)
+)
+DECIDE = Step(
+    "decide", "Choose the candidate, or refuse if rows could be lost.", (events.CandidateChosen,), needs=(SURVEY,)
+)
 PREFLIGHT = Step(
     "preflight",
     "Check for problems that would make the promotion crash or fail. Raises Refused if there are any.",
@@ -76,12 +82,15 @@ PROMOTE = Step(
     needs=(SURVEY, DECIDE, PREFLIGHT, FENCE),
 )
 REPAIR = Step(
-    "repair", "Change inherited settings that would block the new primary.", (events.Repair,), needs=(PROMOTE,)
+    "repair",
+    "Change inherited settings that would block the new primary.",
+    (events.SettingsRepaired,),
+    needs=(PROMOTE,),
 )
 ROUTE = Step(
     "route",
     "Send the writers to the new primary. With `hold_writes`, writes are served only after `repoint`.",
-    (events.Route,),
+    (events.WritersRedirected,),
     needs=(PROMOTE,),
 )
 REPOINT = Step(

@@ -13,7 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails, from_json
 
 from labkit._internal import files
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.errors import RunDamaged, RunError, RunUnreadable
 from labkit.results import digests, sanitize
 from labkit.results.event_types import type_for_kind
@@ -35,7 +35,7 @@ def read_record(file: Path) -> RunRecord[Any]:
     schema, experiment = fields.get("schema"), fields.get("experiment")
     if isinstance(schema, int) and schema > SCHEMA_VERSION:
         reason = f"{file} has schema {schema}, this labkit reads up to {SCHEMA_VERSION}"
-        raise RunUnreadable(reason, remedy=advice("update labkit"))
+        raise RunUnreadable(reason, remedy=text_remedy("update labkit"))
     record_type = record_class(experiment if isinstance(experiment, str) else "")
     try:
         parsed = record_type.model_validate_json(sanitize.escape_json(content, file), strict=True)

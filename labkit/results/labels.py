@@ -15,7 +15,7 @@ from labkit.errors import BadInput, RunUnreadable
 from labkit.results import layout, sanitize
 
 if TYPE_CHECKING:
-    from labkit.results.schema import RunFields
+    from labkit.results.schema import UpdatableRunFields
 
 MAX_LABEL_LENGTH, MAX_NOTE_LENGTH = 40, 2000
 PREVIOUS = "previous"
@@ -51,7 +51,7 @@ def _names_a_run(label: str) -> bool:
     )
 
 
-def find_ignored(parameters: Mapping[str, object], label: str, note: str) -> list[str]:
+def find_ignored_labels(parameters: Mapping[str, object], label: str, note: str) -> list[str]:
     """Return a problem for each label or note that would be ignored because the parameters name a recorded run."""
     selectors = [name for name in ("run_id", "resume") if parameters.get(name)]
     named = [name for name, text in (("label", label), ("note", note)) if text]
@@ -73,10 +73,10 @@ def label_new_runs(label: str = "", note: str = "") -> Iterator[None]:
         _CURRENT.reset(token)
 
 
-def current_fields() -> RunFields:
+def current_label_and_note() -> UpdatableRunFields:
     """Return the label and note set by `label_new_runs`, as fields for run.json."""
     label, note = _CURRENT.get()
-    fields: RunFields = {"label": label} if label else {}
+    fields: UpdatableRunFields = {"label": label} if label else {}
     if note:
         fields["note"] = note
     return fields

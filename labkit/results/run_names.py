@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from labkit._internal import paths
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.errors import RunNotFound, RunUnreadable
 from labkit.results import labels, layout
 
@@ -85,7 +85,9 @@ def numeric_id_remedies(name: str) -> list[Remedy]:
     """Return the remedy for a name that may be a run id converted to a number, as 230e76 is to 2.3e+78."""
     if not re.fullmatch(r"\d+(?:\.\d+)?(?:e\+\d+)?|inf", name):
         return []
-    return [advice("if the id was read as a number, pass it as text: `-r run_id ID` in papermill, in quotes in YAML")]
+    return [
+        text_remedy("if the id was read as a number, pass it as text: `-r run_id ID` in papermill, in quotes in YAML")
+    ]
 
 
 def format_ids(ids: Sequence[str]) -> str:

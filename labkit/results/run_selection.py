@@ -12,7 +12,7 @@ from pathlib import Path
 
 from labkit._internal import paths
 from labkit._internal.progress import log
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.errors import RunNotFound, RunUnreadable
 from labkit.results import labels, layout, run_names, store
 from labkit.results.store import Run, RunStore, read_run
@@ -58,7 +58,7 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
         if (path := run_names.find(root, name, experiment, parts=False)) is not None:
             return read_run(path)
     accepted = "thresholds take a run's label, its name in the list of runs, its full id or its directory"
-    remedy = advice("thresholds do not fall back to a sample run" if is_latest else accepted)
+    remedy = text_remedy("thresholds do not fall back to a sample run" if is_latest else accepted)
     of = f" of {experiment}" if experiment else ""
     raise RunNotFound(
         f"there is no run {str(name)!r}{of} in {paths.runs()}",

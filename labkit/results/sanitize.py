@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from labkit._internal import paths
 from labkit._internal.error_text import escape_controls
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.units import GIB, MIB
 from labkit.errors import RunUnreadable
 from labkit.results import layout
@@ -66,7 +66,9 @@ def check_entry(path: Path) -> None:
         return
     if stat.S_IFMT(info.st_mode) not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFSOCK):
         what = "a link, which is not followed in a run" if stat.S_ISLNK(info.st_mode) else "a pipe or a device"
-        raise RunUnreadable(f"{path} is {what}", remedy=advice("remove it, or put a copy of the file in its place"))
+        raise RunUnreadable(
+            f"{path} is {what}", remedy=text_remedy("remove it, or put a copy of the file in its place")
+        )
     if info.st_size > _MAX_MIB * MIB:
         raise RunUnreadable(f"{path} is larger than {_MAX_MIB} MiB, the limit for such a file")
 

@@ -21,7 +21,7 @@ import numpy as np
 
 from labkit._internal import deprecation, files, paths
 from labkit._internal.progress import log
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit._internal.units import count
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
 from labkit.results import digests, json_files, labels, layout, run_names, sanitize
@@ -37,12 +37,12 @@ from labkit.results.schema import (
     Block,
     Epoch,
     Event,
-    RunFields,
     RunRecord,
     Scalar,
     State,
     Status,
     Summary,
+    UpdatableRunFields,
     record_class,
 )
 
@@ -126,9 +126,9 @@ class Run(AnalysisMixin, deprecation.Members):
         """Return the nanoseconds since the run's epoch, on the monotonic clock. Valid only while the run executes."""
         return time.monotonic_ns() - self.epoch_ns
 
-    def update(self, **facts: Unpack[RunFields]) -> None:
+    def update(self, **facts: Unpack[UpdatableRunFields]) -> None:
         """Set fields of run.json, including custom ones. Raises TypeError for a field that may not be set this way."""
-        if forbidden := (facts.keys() & RunRecord.model_fields.keys()) - RunFields.__annotations__.keys():
+        if forbidden := (facts.keys() & RunRecord.model_fields.keys()) - UpdatableRunFields.__annotations__.keys():
             raise TypeError(f"{', '.join(sorted(forbidden))}: cannot be set with Run.update()")
         for name, value in facts.items():
             setattr(self.record, name, value)  # pydantic validates the assignment
@@ -178,7 +178,7 @@ class Run(AnalysisMixin, deprecation.Members):
     @contextlib.contextmanager
     def driven(self) -> Iterator[None]:
         """Lock the run for this process, until the with-block or the process ends. Raises RunError if it is locked."""
-        remedy = advice("wait until it ends, or stop it")
+        remedy = text_remedy("wait until it ends, or stop it")
         busy = RunError(f"{self.id} is running in another process", remedy=remedy)
         with files.hold_lock(self.path / layout.LOCK_FILE, lambda _: busy):
             try:
@@ -311,7 +311,7 @@ class RunStore:
     def __init__(self, root: Path) -> None:
         self.root = Path(root)
 
-    def create(self, experiment: str, parameters: Mapping[str, Any], **facts: Unpack[RunFields]) -> Run:
+    def create(self, experiment: str, parameters: Mapping[str, Any], **facts: Unpack[UpdatableRunFields]) -> Run:
         """Create a run directory with status `started`, and point the `latest` symlink to it."""
         wall, folder = dt.datetime.now(dt.UTC), self.root / experiment
         # The leading letter keeps papermill and YAML from reading the short id as a number, as they do 230e76.
@@ -331,7 +331,7 @@ class RunStore:
             digests={},
         )
         run = Run(path, record)
-        run.update(**(labels.current_fields() | facts))
+        run.update(**(labels.current_label_and_note() | facts))
         log.info("%s: started, and recorded in %s", experiment, path)
         link, new_link = folder / layout.LATEST, folder / f".latest-{path.name}"
         with contextlib.suppress(OSError):  # a file system without symlinks only lacks `latest`
@@ -423,7 +423,7 @@ def read_script(run: Run, name: str) -> str:
     return file.read_text(encoding="utf-8")
 
 
-def _log_update(record: RunRecord[Any], fields: RunFields) -> None:
+def _log_update(record: RunRecord[Any], fields: UpdatableRunFields) -> None:
     """Log that the servers are up or that the dataset is loaded, if the updated fields show it."""
     if nodes := fields.get("nodes"):
         log.info("%s: servers are up: %s", record.experiment, ", ".join(f"{n.name} ({n.role})" for n in nodes))

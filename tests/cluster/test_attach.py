@@ -20,9 +20,9 @@ from labkit.clusters.capabilities import (
     CpuLimitable,
     Isolatable,
     Killable,
-    Measurable,
-    Repairable,
+    SupportsOfflineFileAccess,
     SupportsReplicaRebuild,
+    SupportsUsageMetrics,
 )
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachProvider
@@ -32,7 +32,7 @@ from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover.steps import FailoverSteps
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import DatasetSpec
-from labkit.metrics.node_probes import DISK_METRICS, USAGE_METRICS
+from labkit.metrics.server_probe import DISK_METRICS, USAGE_METRICS
 from labkit.results.store import Run
 
 HOSTS = ("127.0.0.1", "localhost")
@@ -155,7 +155,7 @@ def test_operations_that_would_change_attached_servers_are_refused(attached: Clu
     ):
         with pytest.raises(ClusterError, match=r"(pg1|pg2|lab) is attached"):
             refused()
-    for capability in (Killable, CpuLimitable, Isolatable, Measurable, Repairable):
+    for capability in (Killable, CpuLimitable, Isolatable, SupportsUsageMetrics, SupportsOfflineFileAccess):
         assert not isinstance(replica.control, capability)
     assert not isinstance(AttachProvider(), SupportsReplicaRebuild)
     assert server_pids(owned) == before

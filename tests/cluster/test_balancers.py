@@ -42,9 +42,9 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
 from labkit.ha.failover import FailoverSteps, rejoining
 from labkit.loadgen.routing.balancers import balancer, workdir
-from labkit.loadgen.routing.balancers.known import BALANCERS, haproxy
 from labkit.loadgen.routing.balancers.runner import RunningBalancer
 from labkit.loadgen.routing.balancers.spec import ADMIN_SOCKET
+from labkit.loadgen.routing.balancers.supported import BALANCERS, haproxy
 
 NAMES = tuple(BALANCERS)
 pytestmark = needs(*NAMES)

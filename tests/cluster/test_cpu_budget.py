@@ -56,7 +56,7 @@ def test_cpu_limited_containers_are_measured_on_every_arm(docker_engine: str, la
     # Interventions are skipped on a busy machine, and a failed intervention round is not recorded.
     tried = {block.intervention for block in run.blocks if block.intervention}
     assert not tried or "CPU limit doubled" in tried
-    assert figures.figure(run).svg().startswith("<?xml")
+    assert figures.plot_speedup_by_budget(run).svg().startswith("<?xml")
 
 
 def test_cpu_budget_on_attached_servers_is_refused_with_all_its_problems() -> None:

@@ -1,4 +1,4 @@
-"""The Docker provider beyond test_contract.py, including bad input. The clusters are removed afterwards."""
+"""The Docker provider beyond test_provider_contract.py, including bad input. The clusters are removed afterwards."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from labkit.clusters.providers.docker.provider import IMAGE, ComposeProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
-from labkit.ha import leases
+from labkit.ha import cluster_leases
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"docker-{os.getpid()}"
@@ -165,9 +165,14 @@ def test_run_does_not_claim_user_volumes_whose_containers_were_removed() -> None
     try:
         ComposeProvider().up(ClusterSpec(name=name, replicas=0))
         docker("rm", "--force", f"{name}-pg1")
-        with pytest.raises(ClusterError, match="data of yours"), leases.disposable_clusters("docker", "run", name):
+        with (
+            pytest.raises(ClusterError, match="data of yours"),
+            cluster_leases.disposable_clusters("docker", "run", name),
+        ):
             pass
-        with leases.lease_cluster("docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False):
+        with cluster_leases.lease_cluster(
+            "docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False
+        ):
             assert not reservation.read_marker("docker", name, "own")
     finally:
         ComposeProvider().down(name, purge=True)

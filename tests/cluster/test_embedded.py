@@ -15,7 +15,7 @@ import pytest
 from fix_cluster import MakeCluster, server
 
 from labkit._internal import paths
-from labkit.clusters.capabilities import Measurable
+from labkit.clusters.capabilities import SupportsUsageMetrics
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.embedded import state
@@ -236,7 +236,7 @@ def test_purge_leaves_neither_files_nor_processes(make_cluster: MakeCluster, pro
 @pytest.mark.skipif(not procfs.AVAILABLE, reason="elsewhere shared memory is not distinguished from private memory")
 def test_memory_usage_includes_shared_buffers_filled_by_closed_connections(make_cluster: MakeCluster) -> None:
     node = make_cluster(replicas=0).primary()
-    assert isinstance(node.control, Measurable)
+    assert isinstance(node.control, SupportsUsageMetrics)
     control = node.control
     before = control.usage().memory_bytes or 0
 

@@ -14,7 +14,7 @@ from fix_providers import temporary_cluster
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.replication import Replication
-from labkit.clusters.capabilities import Repairable
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS
 from labkit.clusters.providers import get_provider
@@ -104,7 +104,7 @@ def test_a_failover_reads_the_files_of_frozen_and_killed_containers(containers: 
 
     old.kill()
     faults.inject(requested, "pause")
-    assert isinstance(requested.control, Repairable)
+    assert isinstance(requested.control, SupportsOfflineFileAccess)
     requested.control.put("promote", "")
     done = invoke("failover", *options)
     assert done.exit_code == 0, done.output
@@ -231,7 +231,7 @@ def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
 def test_read_last_lsn_ignores_a_preallocated_wal_segment(make_cluster: MakeCluster) -> None:
     """PostgreSQL preallocates segments, and tmpfs lists the newest file first."""
     node = make_cluster(replicas=0).node("pg1")
-    assert isinstance(node.control, Repairable)
+    assert isinstance(node.control, SupportsOfflineFileAccess)
     node.control.stop()
     ends = read_last_lsn(node)
     assert ends

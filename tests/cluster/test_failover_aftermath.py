@@ -12,7 +12,7 @@ from fix_cli import invoke, on_own
 from fix_cluster import MakeCluster, write_wal
 
 from labkit.clusters import sync_replication
-from labkit.clusters.capabilities import Killable, Repairable
+from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -63,7 +63,7 @@ def test_rejoin_restores_sync_replication_on_a_pair_even_after_a_lost_disk(make_
 
     faults.inject(cluster.node("pg2"), "kill")
     control = cluster.node("pg2").control
-    assert isinstance(control, Repairable)
+    assert isinstance(control, SupportsOfflineFileAccess)
     shutil.rmtree(control.data)
     refused = on_own("failover")
     assert refused.exit_code == 2

@@ -9,15 +9,15 @@ from fix_cli import on_own
 from fix_cluster import insert, restart
 
 from labkit.clusters import sql
-from labkit.clusters.capabilities import Repairable
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, offline_state
 
 
-def files(node: Node) -> Repairable:
-    assert isinstance(node.control, Repairable)
+def files(node: Node) -> SupportsOfflineFileAccess:
+    assert isinstance(node.control, SupportsOfflineFileAccess)
     return node.control
 
 

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("cluster", "steady")
 
 @pytest.fixture(autouse=True)
 def short_explain(monkeypatch):
-    """Shorten the EXPLAIN and the CPU comparison that follow a script's load: test_explaining.py checks them."""
+    """Shorten the EXPLAIN and the CPU comparison that follow a script's load: other tests check them."""
     monkeypatch.setattr(explain_statements, "EXPLAIN_BUDGET_S", 0.01)
     monkeypatch.setattr(explain_statements, "_CPU_TEST_S", 0.001)
 

@@ -27,7 +27,7 @@ from labkit.loadgen.routing import ServiceEndpoint
 from labkit.loadgen.service import Service
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
-from labkit.results.schema import Cell
+from labkit.results.schema import PlanPosition
 from labkit.results.store import RunStore
 
 pytestmark = needs("k6")
@@ -46,7 +46,7 @@ def test_k6_block_appears_in_the_standard_tables(service: Service, generators: G
         blocks = BlockRunner(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
         for load in (GetUser(DATA), SearchUsers(DATA, hit_ratio=0.5)):
             block = blocks.run_block(
-                PlannedBlock(Cell(workload=load.name, arm="k6", round=0), load, through, ClosedLoop(10), 0.7)
+                PlannedBlock(PlanPosition(workload=load.name, arm="k6", round=0), load, through, ClosedLoop(10), 0.7)
             )
             assert block.sqlstates == {}
             assert block.generator_cpu_percent > 0

@@ -6,7 +6,7 @@ import pytest
 
 import labkit
 from labkit.analysis.animation import Frame
-from labkit.course.demos.promotion_crash import CrashScene
+from labkit.course.demos.promotion_crash import PromotionCrashDemo
 from labkit.course.lessons.failover import LESSON
 from labkit.experiments.failover.drill import FailoverDrill
 
@@ -44,7 +44,7 @@ def test_animation_frame_after_each_drill_step_agrees_with_the_audit() -> None:
 
 
 def test_promotion_crash_scene_crashes_shows_the_log_and_recovers() -> None:
-    scene = CrashScene()
+    scene = PromotionCrashDemo()
     with scene.running():
         scene.current_view().press("rm standby.signal")
         scene.current_view().press("SELECT pg_promote()")

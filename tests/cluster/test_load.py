@@ -34,7 +34,7 @@ from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
 from labkit.results import layout
 from labkit.results.parquet import Tables
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 INT4_OID = 23
 SHUTDOWN_SQLSTATES = ("57P01", "57P02", "57P03")
@@ -230,7 +230,7 @@ def test_two_processes_share_the_rate_and_lose_no_record(load: LoadSpec) -> None
 
 
 def test_merging_shards_requires_that_they_ran_concurrently() -> None:
-    def result(begins_s: float) -> LoadFigures:
+    def result(begins_s: float) -> LoadStats:
         at_ns = int(begins_s * 1e9)
         return a_load(from_ns=at_ns, warm_until_ns=at_ns, to_ns=at_ns + 5 * 10**9)
 

@@ -39,7 +39,7 @@ def test_partitioned_primary_without_fencing_causes_split_brain(
     assert block.split_brain.survived[block.old] == 0
     assert block.counts is not None
     assert block.counts.lost >= block.split_brain.acknowledged[block.old]
-    (shown,) = tables.primaries(run).to_dict("records")
+    (shown,) = tables.split_brain_counts(run).to_dict("records")
     assert shown["two acknowledged rows"] == "1 of 1"
     assert "Two primaries" in run.answer.heading
     assert findings.trials(run)["writable_ms"].item() > 0

@@ -1,4 +1,4 @@
-"""`labkit replicas`, `logs` and `psql`. test_contract.py checks the underlying calls on every provider."""
+"""`labkit replicas`, `logs` and `psql`. test_provider_contract.py checks the underlying calls on every provider."""
 
 from __future__ import annotations
 

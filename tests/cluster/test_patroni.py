@@ -47,7 +47,7 @@ from labkit.clusters.system import background_agents, processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha import up_down
-from labkit.ha.failover.candidates import SurveyedReplica, decide
+from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
 from labkit.ha.managers import manager_record, takeover_undo
 from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
@@ -229,7 +229,7 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
         assert survivors[0].has < survivors[1].has
         since_s = time.time()
         managed.inject(ManagedFault.parse("postgres-killed"), old)
-        assert new_primary(managed, old.name, 20) == decide(survivors, Replication("off")).choices["Patroni"]
+        assert new_primary(managed, old.name, 20) == choose_candidate(survivors, Replication("off")).choices["Patroni"]
     finally:
         receiver.send_signal(signal.SIGCONT)
     managed.wait_healthy()  # the old one came back by itself
@@ -245,7 +245,7 @@ def test_no_replica_is_promoted_while_a_quorum_member_is_down(managed: PatroniCl
     managed.synchronous("ANY", 1, "on")
     old, (left, gone) = managed.primary(), managed.replicas()
     survivors = [SurveyedReplica(left.name, received=1), SurveyedReplica(gone.name, answers=False)]
-    assert decide(survivors, Replication("ANY", 1, "on")).choices["Patroni"] is None
+    assert choose_candidate(survivors, Replication("ANY", 1, "on")).choices["Patroni"] is None
     since_s = time.time()
     # Kill both at once: a primary that notices the replica's death would rely on the other replica alone.
     with ThreadPoolExecutor(2) as both:

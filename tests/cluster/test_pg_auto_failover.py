@@ -22,11 +22,11 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.failover.candidates import decide
+from labkit.ha.failover.candidates import choose_candidate
 from labkit.ha.failover.survivors import survey_node
-from labkit.ha.managers.declarations import FASTEST_PRESET
 from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
 from labkit.ha.managers.pg_auto_failover.manager import PgAutoFailoverManager
 from labkit.ha.managers.pg_auto_failover.monitor import EXTENSION
@@ -147,7 +147,7 @@ def kill_primary(
     for node in cluster.nodes:
         if node is not old:
             node.configure({"primary_conninfo": None})
-    return decide(survivors, Replication("off"), primary_lsn).choices["pg_auto_failover"], old
+    return choose_candidate(survivors, Replication("off"), primary_lsn).choices["pg_auto_failover"], old
 
 
 def test_killed_primary_is_replaced_by_the_replica_with_the_most_wal(cluster: PgAutoFailoverCluster) -> None:

@@ -19,7 +19,7 @@ import labkit
 from labkit._internal import paths
 from labkit.clusters.system import external_commands, processes
 from labkit.clusters.waiting import wait_until
-from labkit.ha import leases
+from labkit.ha import cluster_leases
 
 # Of the installed plugins, only xdist and labkit's are wanted.
 UNWANTED = ("schemathesis", "faker", "locust", "anyio", "hypothesispytest", "platformdirs")
@@ -160,8 +160,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         segment = int(user.stdout.readline())
         assert segment in shared_memory_segments()
         started = psutil.Process(user.pid).children()
-        with leases.reserve_temporary(
-            "embedded", leases.unique_name()
+        with cluster_leases.reserve_temporary(
+            "embedded", cluster_leases.unique_name()
         ):  # a concurrent lease must not remove the cluster
             assert all(process.is_running() for process in started)
         if kill_guard:
@@ -170,8 +170,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         user.kill()
         user.wait()
         if kill_guard:
-            with leases.reserve_temporary(
-                "embedded", leases.unique_name()
+            with cluster_leases.reserve_temporary(
+                "embedded", cluster_leases.unique_name()
             ):  # the next lease removes the orphaned cluster
                 pass
         wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")

@@ -14,18 +14,18 @@ from fix_programs import needs
 from labkit._internal import paths
 from labkit._internal.replication import Replication
 from labkit.clusters import sql
-from labkit.clusters.capabilities import Repairable
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
 from labkit.ha.failover import survivors
-from labkit.ha.failover.candidates import SurveyedReplica, decide
+from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
 from labkit.ha.failover.faults import stop_receiving
-from labkit.ha.managers.declarations import FASTEST_PRESET
 from labkit.ha.managers.fault import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
 from labkit.ha.managers.repmgr.manager import EXTENSION, RepmgrManager
 from labkit.ha.managers.repmgr.node_programs import DATABASE
@@ -137,9 +137,9 @@ def test_repmgr_promotes_the_replica_that_labkit_predicts(cluster: RepmgrCluster
     cluster.inject(ManagedFault.parse("node-killed"), old)
     new = another_than(cluster, old.name)
     assert new is paused
-    assert decide(found, Replication("off"), last).choices["repmgr"] == new.name
+    assert choose_candidate(found, Replication("off"), last).choices["repmgr"] == new.name
     assert "late" in seen(new), "repmgr resumes the replay"
-    assert isinstance(old.control, Repairable)
+    assert isinstance(old.control, SupportsOfflineFileAccess)
     old.control.put("global/pg_control", "")  # pg_rewind now fails, which forces a base backup
     again = MANAGER.up(SPEC)
     assert again.leader() == new.name
@@ -154,7 +154,7 @@ def test_repmgr_does_not_promote_without_a_majority_of_replicas(cluster: RepmgrC
     for node in (*others, old):
         cluster.inject(ManagedFault.parse("node-killed"), node)
     found = survey_replicas(cluster, old, {})
-    assert decide(found, Replication("off")).choices["repmgr"] is None
+    assert choose_candidate(found, Replication("off")).choices["repmgr"] is None
     log = cluster.agents[left.name].log
     wait_until(
         lambda: "unable to reach a qualified majority" in log.read_text()[before:], FAILOVER_S, "repmgrd to give up"

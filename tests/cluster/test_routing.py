@@ -20,15 +20,7 @@ from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
-from labkit.experiments.routing import (
-    drive,
-    figures,
-    findings,
-    patroni_cluster,
-    replica_conditions,
-    route_setup,
-    steady_state,
-)
+from labkit.experiments.routing import drive, figures, findings, replica_conditions, route_setup, steady_state
 from labkit.experiments.routing import failure_trials as failures
 from labkit.experiments.routing.drive import routing
 from labkit.experiments.routing.failure_stats import failure_summary
@@ -114,20 +106,24 @@ def test_every_route_is_measured_in_steady_state_and_under_each_failure(steady: 
     assert trouble["misled"]["behind", "round-robin"] > 0.3
     builtin_failover = every[every["trouble"] == "failover-writes"]
     assert (builtin_failover["errors"] < builtin_failover["requests"]).all(), "there is a primary again"
-    for draw in (figures.price, figures.peace, figures.through):
+    for draw in (
+        figures.plot_cpu_against_disruption,
+        figures.plot_steady_state_throughput,
+        figures.plot_failure_timeline,
+    ):
         assert draw(run).svg().startswith("<?xml")
     assert "failed or hung" in run.answer.adds
-    assert "failover by Patroni, writes" in findings.trouble(run).index
-    assert len(findings.decision(run)) >= 3
+    assert "failover by Patroni, writes" in findings.failure_trials_table(run).index
+    assert len(findings.recommended_routes(run)) >= 3
     assert findings.validity(run) == []
 
 
 @needs("patroni")
 def test_patroni_trials_are_skipped_if_their_cluster_name_is_taken(lab_data: Path, prepared: ClusterTemplate) -> None:
     assert paths.clusters().is_relative_to(lab_data)
-    assert patroni_cluster.check_requirements(Routing.build({"cluster": "mine"})) == []
+    assert drive.check_requirements(Routing.build({"cluster": "mine"})) == []
     prepared.copy(paths.clusters(), "mine-patroni")
-    (left_out,) = patroni_cluster.check_requirements(Routing.build({"cluster": "mine"}))
+    (left_out,) = drive.check_requirements(Routing.build({"cluster": "mine"}))
     assert "mine-patroni" in left_out.reason
     EmbeddedProvider().down("mine-patroni", purge=True)
 

@@ -29,7 +29,7 @@ from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.script_files import parse_variable_definitions
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.parquet import Tables
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 KNOWN = {"scale": 1, "default_seed": 1, "random_seed": 1, "most": 10}
 
@@ -54,7 +54,7 @@ def load(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,
     return a_spec(mix, targets([node]), ClosedLoop(4, think_s=0.002), tmp_path / "run", duration_s=0.4, warmup_s=0.1)
 
 
-def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> tuple[LoadFigures, pd.DataFrame]:
+def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> tuple[LoadStats, pd.DataFrame]:
     return drive_until(load(tmp_path, node, *texts, weights=weights), 60)
 
 

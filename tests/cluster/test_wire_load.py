@@ -31,7 +31,7 @@ from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 REQUESTS = 300
 ODD = r"""
@@ -77,12 +77,12 @@ def odd_spec(conninfo: str, first: int, last: int, when: Arrivals, folder: Path)
     return a_spec(load, [Target("pg1", conninfo, 1)], when, folder, duration_s=60, timeout_s=30)
 
 
-def first_requests(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFrame]:
+def first_requests(spec: LoadSpec, count: int) -> tuple[LoadStats, pd.DataFrame]:
     result, ops = drive_until(spec, count)
     return result, ops[:count]
 
 
-def by_libpq(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFrame]:
+def by_libpq(spec: LoadSpec, count: int) -> tuple[LoadStats, pd.DataFrame]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(postgres, "is_unencrypted", lambda _: False)
         return first_requests(replace(spec, part=spec.part.parents[2] / "libpq" / "ops" / "part.parquet"), count)

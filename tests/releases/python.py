@@ -17,16 +17,23 @@ from releases import arguments, shown
 from releases.shown import SAMPLES
 
 import labkit
-from labkit import Run, open_run
+from labkit import Run, errors, open_run
 
 _DOCUMENTED = (property, classmethod, staticmethod)
+_NAMED_IN_STRINGS = {"labkit.cli.kernels.PrivateKernel", "labkit.loadgen.service.__main__"}
+"""Named by the manual or the compose file in a string, where `shown.names()` does not look."""
 
 
 def names() -> list[str]:
     """The public names, the members of public classes and modules that are documented, and all that is shown."""
     public = {f"labkit.{name}" for name in labkit.__all__}
     members = {f"{name}.{member}" for name in public for member in _members(found(name))}
-    return sorted(public | members | shown.names())
+    exceptions = {f"labkit.errors.{name}" for name, value in vars(errors).items() if _is_exception(value)}
+    return sorted(public | members | exceptions | _NAMED_IN_STRINGS | shown.names())
+
+
+def _is_exception(value: object) -> bool:
+    return inspect.isclass(value) and issubclass(value, errors.LabkitError)
 
 
 def look(name: str) -> str | None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from labkit.loadgen.routing.balancers.known import BALANCERS
 from labkit.loadgen.routing.balancers.spec import READ, BalancerConfig, Frontend, Upstream
+from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 
 @pytest.mark.parametrize(("version", "setting"), [("4.3.5", "socket_dir"), ("4.6.1", "unix_socket_directories")])

@@ -119,10 +119,7 @@ def test_inconclusive_interventions_leave_the_bottleneck_unknown(make_run: MakeR
     limit, reason = primary_bottleneck(run)
     assert limit == "unknown"
     assert reason.startswith("1.95 of 2 cores (")
-    said = (
-        "were busy, and no intervention raised throughput significantly, "
-        "but a gain of 10 % cannot be ruled out: "
-    )
+    said = "were busy, and no intervention raised throughput significantly, but a gain of 10 % cannot be ruled out: "
     assert said + "twice the connections +1" in reason
     limit, reason = primary_bottleneck(make_run(host_cpu=a_host_cpu(), changes=NOISY))
     assert limit == "unknown"

@@ -116,10 +116,12 @@ def test_parallel_experiment_must_reserve_all_of_its_clusters() -> None:
 
 def test_cluster_left_by_a_killed_run_is_detected_as_abandoned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    with reservation.guard_teardown("embedded", "run-1", "lab"):
-        assert reservation.abandoned_by("embedded", "lab") == "run-1", "as after SIGKILL: nobody holds the cluster"
+    with reservation.ensure_teardown_if_killed("embedded", "run-1", "lab"):
+        assert reservation.find_abandoning_run("embedded", "lab") == "run-1", (
+            "as after SIGKILL: nobody holds the cluster"
+        )
         with reservation.reserve_cluster("embedded", "lab"):
-            assert reservation.abandoned_by("embedded", "lab") == ""
+            assert reservation.find_abandoning_run("embedded", "lab") == ""
         reservation.cancel_teardown("embedded", "lab")
-        assert reservation.abandoned_by("embedded", "lab") == ""
-    assert reservation.abandoned_by("embedded", "lab") == ""
+        assert reservation.find_abandoning_run("embedded", "lab") == ""
+    assert reservation.find_abandoning_run("embedded", "lab") == ""

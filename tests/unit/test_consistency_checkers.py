@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from labkit.results.checkers import consistency, long_fork, session_guarantees
+from labkit.results.checkers import consistency, session_guarantees
 from labkit.results.checkers.session_guarantees import Operations, StaleReads
 from labkit.results.schema import AnomalySummary, ConsistencyResult
 
@@ -71,7 +71,7 @@ def unseen(due: Operation, read: Operation) -> bool:
 DEFINITIONS: dict[Callable[[Operations], StaleReads], Callable[[Operation, Operation], bool]] = {
     session_guarantees.stale_own_writes: stale,
     session_guarantees.non_monotonic_reads: older,
-    session_guarantees.unseen_writes: unseen,
+    session_guarantees.find_bounded_staleness_violations: unseen,
 }
 histories = st.lists(
     st.builds(
@@ -120,7 +120,7 @@ def test_session_checkers_match_brute_force_definitions(
 )
 def test_long_fork_checker_finds_exactly_the_incomparable_snapshots(seen: list[tuple[int, list[int]]]) -> None:
     versions = np.array([each for _, each in seen], dtype=np.int32).reshape(len(seen), len(seen[0][1]))
-    result = long_fork.find_conflicts(versions, np.array([node for node, _ in seen], dtype=np.int64))
+    result = consistency.find_conflicts(versions, np.array([node for node, _ in seen], dtype=np.int64))
 
     def contradict(one: int, other: int) -> bool:
         return bool((versions[one] > versions[other]).any() and (versions[one] < versions[other]).any())

@@ -105,7 +105,7 @@ def test_read_staleness_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
         return a_policy(found=[found], served=reads, round=number)
 
     blocks = [stale({1: 60}, {2.5: 60}, 2.4, 0), stale({1: 30, 4: 10}, {2.5: 30, 40.0: 10}, 33, 1)]
-    clean, found = tables.behind(consistency_run([a_policy("primary-only"), *blocks])).to_dict("records")
+    clean, found = tables.read_staleness(consistency_run([a_policy("primary-only"), *blocks])).to_dict("records")
     assert list(found.values()) == ["on and off, mixed", "5 %", "1", "4", "2.50", "33", "33"]
     assert list(clean.values())[1:] == ["none", *["–"] * 5]
 
@@ -114,7 +114,7 @@ def test_violated_policy_guarantee_is_reported(consistency_run: MakeRun) -> None
     run = consistency_run([a_policy("token-skip", seen={"stale-own-write": 1})])
     assert run.answer.tag == "guarantee violated"
     assert "1 of 20,000" in run.answer.doubt
-    assert tables.promises(run).loc["token-skip", "seen anyway"] == "own write missed"
+    assert tables.guarantees_and_anomalies(run).loc["token-skip", "seen anyway"] == "own write missed"
 
 
 def test_shared_cpu_hides_throughput_costs_but_keeps_anomaly_rates(consistency_run: MakeRun) -> None:
@@ -136,13 +136,15 @@ def test_every_anomaly_rate_names_its_synchronous_commit_level(consistency_run: 
     for shown in (drawn.html(), figures.anomalies_against_cost(findings.costs(run), findings.anomalies(run)).svg()):
         assert "local" in shown
         assert "remote_apply" in shown
-    for table in (tables.table, tables.seen, tables.price, tables.behind):
+    for table in (tables.table, tables.anomaly_rates, tables.policy_costs, tables.read_staleness):
         assert list(table(run)["synchronous_commit"]) == ["local", "remote_apply"]
 
 
 def test_a_rare_anomaly_is_counted_and_has_only_an_upper_limit(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy(seen={"stale-own-write": many}, round=n) for n, many in enumerate((0, 0, 16))])
-    assert re.fullmatch(r"16 in 60,000 \(below 0\.\d\d? %\)", str(tables.seen(run).iloc[0]["own write missed"]))
+    assert re.fullmatch(
+        r"16 in 60,000 \(below 0\.\d\d? %\)", str(tables.anomaly_rates(run).iloc[0]["own write missed"])
+    )
 
 
 @settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -178,10 +180,10 @@ def test_commit_stall_is_reported_with_its_duration_and_policy(consistency_run: 
     )
     run = consistency_run([a_policy(), applied])
     assert "Commits stopped for 3.8 s with remote-apply" in run.answer.next[-1].answer
-    (row,) = tables.standstills(run).to_dict("records")
+    (row,) = tables.longest_stalls(run).to_dict("records")
     assert (row["no commit for, s"], row["no session read for, s"]) == ("3.80", "none")
-    assert "during a fault" in figures.standstills(findings.blocks(run)).alt
-    assert "No fault was injected" in figures.standstills([a_policy()]).alt
+    assert "during a fault" in figures.plot_stalls(findings.blocks(run)).alt
+    assert "No fault was injected" in figures.plot_stalls([a_policy()]).alt
 
 
 def test_read_gap_of_sessions_blocked_on_commit_is_reported(consistency_run: MakeRun) -> None:
@@ -190,26 +192,28 @@ def test_read_gap_of_sessions_blocked_on_commit_is_reported(consistency_run: Mak
     facts = {"scenario": "replay-held", "disturbances": held(3, 7)}
     blocks = [a_policy("remote-apply", served=stood[1:], **facts), a_policy("token-any", found=few, **facts)]
     run = consistency_run([a_policy(), *blocks])
-    assert tables.standstills(run).loc[("replay-held", "remote-apply"), "no session read for, s"] == "3.80"
+    assert tables.longest_stalls(run).loc[("replay-held", "remote-apply"), "no session read for, s"] == "3.80"
     assert re.search("too few.*token-any", run.answer.next[-1].answer)
 
 
 def test_each_witness_is_rendered_as_a_diagram_and_a_table(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy(seen=dict.fromkeys(WITNESSES, 1))])
     for anomaly in WITNESSES:
-        sheet = figures.witness(findings.witness(run, anomaly))
+        sheet = figures.plot_anomaly_example(findings.find_worst_example(run, anomaly))
         FigureCanvasAgg(sheet).draw()
         assert "not see A" in sheet.alt
-        assert len(tables.witness(findings.witness(run, anomaly))) == len(WITNESSES[anomaly])
+        assert len(tables.anomaly_example_operations(findings.find_worst_example(run, anomaly))) == len(
+            WITNESSES[anomaly]
+        )
     assert re.search(
         "0 on pg1 sees A.*not see B.*2 on pg2.*not see A.*sees B",
-        figures.witness(findings.witness(run, "long-fork")).alt,
+        figures.plot_anomaly_example(findings.find_worst_example(run, "long-fork")).alt,
     )
     assert len(tables.examples(run)) == sum(map(len, WITNESSES.values()))
     clean = consistency_run([a_policy()])
     (example,) = tables.examples(clean).iloc[0]
     assert "not seen" in example
-    assert "not seen" in figures.witness(findings.witness(clean, "long-fork")).alt
+    assert "not seen" in figures.plot_anomaly_example(findings.find_worst_example(clean, "long-fork")).alt
     FigureCanvasAgg(figures.anomalies_against_cost(findings.costs(run), findings.anomalies(run))).draw()
 
 
@@ -224,7 +228,7 @@ def test_worst_witness_is_taken_from_the_steady_scenario_if_possible(consistency
     steady = [missed(3, policy="token-any"), missed(8, policy="sticky-replica"), missed(5)]
     held_up = [missed(700, scenario="replay-held"), missed(900, scenario="replay-held", policy="token-any")]
     for blocks, policy in ((held_up + steady, "sticky-replica"), ([a_policy(), *held_up], "token-any")):
-        found = findings.witness(consistency_run(blocks), "stale-own-write")
+        found = findings.find_worst_example(consistency_run(blocks), "stale-own-write")
         assert found is not None
         assert found.policy == policy
 
@@ -238,10 +242,10 @@ def test_witness_labels_nodes_with_their_role_at_the_time(consistency_run: MakeR
     ):
         seen = [AnomalySummary(anomaly="stale-own-write", chances=9, count=1, worst_ms=3, witness=story)]
         block = a_policy(scenario="failover", found=seen, promoted="pg3", promoted_ns=promoted_ms * MS)
-        found = findings.witness(consistency_run([block]), "stale-own-write")
+        found = findings.find_worst_example(consistency_run([block]), "stale-own-write")
         assert found is not None
         assert found.roles == roles
-        FigureCanvasAgg(figures.witness(found)).draw()
+        FigureCanvasAgg(figures.plot_anomaly_example(found)).draw()
 
 
 def test_policy_guarantees_depend_on_replication_mode_and_scenario() -> None:
@@ -264,7 +268,7 @@ def test_missed_writes_are_reported_per_commit_level_with_the_think_time(consist
     assert re.search("pause.*20 ms", run.answer.setup)
     assert "mixed" in run.answer.says
     assert "none at on, 60 % at off" in run.answer.adds
-    assert list(tables.by_level(run)["missed the write"]) == ["none", "60 %"]
+    assert list(tables.stale_reads_by_commit_level(run)["missed the write"]) == ["none", "60 %"]
     (row,) = pd.read_csv(export_run(run, "blocks")).itertuples()
     assert (row.levels, row.think_s, row.first_missed, row.long_fork) == ("on,off", 0.02, 60, 64)
 

@@ -17,7 +17,7 @@ import pandas as pd
 import pytest
 
 import labkit
-from labkit._compat.places import MODULES, NAMES
+from labkit._compat.moved_names import MODULES, NAMES
 from labkit._internal import paths
 from labkit.results.store import Run, RunStore
 
@@ -107,3 +107,11 @@ def test_runs_can_be_pickled_and_blocks_serialized_as_json(make_run: Callable[..
     pd.testing.assert_frame_equal(labkit.headline(pickle.loads(pickle.dumps(run))), figures)
     first = json.loads(json.dumps(run.blocks, default=dict))[0]
     assert run.blocks[0] | {"mine": 1} == {"mine": 1} | run.blocks[0] == first | {"mine": 1}
+
+
+@pytest.mark.parametrize("module", ["labkit.lab.service", "labkit.loadgen.service"])
+def test_service_starts_under_the_path_in_old_and_new_compose_files(module: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", module, str(tmp_path / "missing.json")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 2
+    assert "missing.json" in json.dumps(json.loads(done.stdout)["error"])

@@ -17,7 +17,7 @@ from labkit.experiments import catalogue
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.quorum_commit import findings as quorum
 from labkit.experiments.quorum_commit.answer import describe_cost
-from labkit.results.schema import AttemptBlock, Block, CostBlock, RowCounts, TrialBlock
+from labkit.results.schema import Block, PromotionAttemptBlock, QuorumCommitBlock, RowCounts, TrialBlock
 from labkit.results.store import Run
 
 MATRIX, QUORUM, CRASH = "durability-matrix", "quorum-commit", "promotion-crash"
@@ -152,7 +152,9 @@ def test_commit_times_on_macos_warn_of_the_drive_cache(
 
 
 def test_insignificant_commit_slowdown_is_not_reported_as_a_cost() -> None:
-    local = [b for b in sample(QUORUM).blocks_of(CostBlock) if b.cell == quorum.BASELINE_SETTING and b.round < 3]
+    local = [
+        b for b in sample(QUORUM).blocks_of(QuorumCommitBlock) if b.cell == quorum.BASELINE_SETTING and b.round < 3
+    ]
     times = (1.0, 1.1, 0.9)
     waits = [
         b.changed(block=99 + b.block, commit_p50_ms=(b.commit_p50_ms or 1) * times[b.round], **WAITS) for b in local
@@ -165,7 +167,9 @@ def test_insignificant_commit_slowdown_is_not_reported_as_a_cost() -> None:
 
 
 def test_commit_cost_is_inconclusive_after_two_rounds() -> None:
-    run = sample(QUORUM, [block for block in sample(QUORUM).blocks_of(CostBlock) if block.round < 2], expect_times=2)
+    run = sample(
+        QUORUM, [block for block in sample(QUORUM).blocks_of(QuorumCommitBlock) if block.round < 2], expect_times=2
+    )
     assert run.answer.says == "Inconclusive."
     assert {row.change for row in run.answer.rows} == {None}
     assert "times as long" not in answer_text(run)
@@ -209,7 +213,7 @@ def test_cost_is_claimed_only_when_its_interval_excludes_zero(settings: list[tup
 
 def attempts(**facts: Any) -> Run:
     """Build a run from the sample's first set-up, which crashed, with these fields overridden."""
-    return sample(CRASH, [sample(CRASH).blocks_of(AttemptBlock)[0].changed(**facts)])
+    return sample(CRASH, [sample(CRASH).blocks_of(PromotionAttemptBlock)[0].changed(**facts)])
 
 
 def test_crash_cause_is_named_only_when_the_log_shows_it() -> None:

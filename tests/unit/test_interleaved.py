@@ -12,8 +12,8 @@ from labkit.analysis.answers import paired_changes, plain_text
 from labkit.analysis.charts.over_time import overview_chart
 from labkit.analysis.formatting import TextTable
 from labkit.experiments import quick_preset
-from labkit.metrics.schedule import TickSchedule
-from labkit.results.schema import WRONG_ANSWER, ArmTurns, Interleaved
+from labkit.metrics.sampler import TickSchedule
+from labkit.results.schema import WRONG_ANSWER, ArmTurns, InterleavedResult
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def with_turns(run, factor, **failures):
         PRIMARY_ONLY: turns([1000, 1010, 990, 1000]),
         REPLICAS: turns([round(1000 * factor) + step for step in (0, -10, 10, 5)], **failures),
     }
-    run.update(interleaved=[Interleaved(workload="get-user", turn_s=0.02, arms=arms)])
+    run.update(interleaved=[InterleavedResult(workload="get-user", turn_s=0.02, arms=arms)])
     return labkit.open_run(run.path)
 
 

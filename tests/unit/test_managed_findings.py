@@ -48,7 +48,7 @@ def test_single_trial_reports_its_outage_without_an_interval(managed_run: MakeRu
     assert found.tag == "few trials"
     assert "1 failover" in found.next[0].answer
     assert "95 %" in found.next[0].answer
-    assert tables.returns(run)["old primary back by itself"].tolist() == ["1 of 1"]
+    assert tables.needless_failovers_and_rejoins(run)["old primary back by itself"].tolist() == ["1 of 1"]
     (row,) = tables.outages(run).to_dict("records")
     assert (row["outage median, s"], row["95 % interval"], row["promised, s"], row["outside"]) == (
         "20.1",
@@ -56,8 +56,8 @@ def test_single_trial_reports_its_outage_without_an_interval(managed_run: MakeRu
         "–",
         "–",
     )
-    assert tables.decision(run)["take"].tolist() == ["–"]
-    assert tables.returns(run)["after, s"].tolist() == ["30"]
+    assert tables.recommendations(run)["take"].tolist() == ["–"]
+    assert tables.needless_failovers_and_rejoins(run)["after, s"].tolist() == ["30"]
 
 
 def test_trial_without_read_back_is_unknown_rather_than_lossless(managed_run: MakeRun) -> None:
@@ -107,7 +107,7 @@ def test_disturbed_trials_count_for_losses_and_not_for_times(managed_run: MakeRu
     alive = [a_managed(0.1, **preset, fault="agent-killed", host_cpu=busy) for preset in (SLOW, FAST)]
     unknown = managed_run(alive, BOTH)
     assert set(tables.phases(unknown).iloc[0]) == {"–"}
-    assert "unknown" in figures.outages(findings.trials(unknown), findings.cells(unknown), fatal=False).alt
+    assert "unknown" in figures.plot_outages(findings.trials(unknown), findings.cells(unknown), fatal=False).alt
     assert re.search("unknown.*No row.*lost", unknown.answer.heading)
 
 
@@ -116,7 +116,7 @@ def test_loss_under_synchronous_replication_is_reported_with_manager_and_fault(m
     assert "lost in 1 of 4 trials" in run.answer.adds
     assert re.search(r"1 of 4.*commits waited.*\(Patroni fastest, node-killed\)", answer_text(run))
     assert tables.losses(run)["most lost"].tolist() == ["0", "7"]
-    assert tables.decision(run)["take"]["No acknowledged row lost"] == "Patroni default"
+    assert tables.recommendations(run)["take"]["No acknowledged row lost"] == "Patroni default"
     assert findings.validity(run) == []
 
 
@@ -127,9 +127,9 @@ def test_split_brain_is_reported_with_acknowledged_and_surviving_rows(managed_ru
         "1 of 2 trials (Patroni, agent-killed). They acknowledged 17,000 rows meanwhile; 8,000 survived"
         in answer_text(run)
     )
-    assert findings.most_divided(run).fault == "agent-killed"
-    assert tables.primaries(run).iloc[0].tolist() == ["1 of 1", "1 of 1", "17,000", "8,000"]
-    assert tables.returns(run)["needless failover"].tolist() == ["1 of 1", "–"]
+    assert findings.worst_split_brain_trial(run).fault == "agent-killed"
+    assert tables.split_brain_counts(run).iloc[0].tolist() == ["1 of 1", "1 of 1", "17,000", "8,000"]
+    assert tables.needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["1 of 1", "–"]
     unread = managed_run([a_managed(0.01, **two_primaries(9000, 8000))])
     assert re.search("Two primaries.*1 of 1", unread.answer.adds)
     assert "survived is unknown" in answer_text(unread)
@@ -155,7 +155,7 @@ def test_recommendation_excludes_a_preset_with_unknown_outages(managed_run: Make
     unknown = timed({"preset": "pigsty-fast"}, 9, last_before_ns=None, rto_ms=None)
     for others, take in (([], "any but Patroni pigsty-wide"), (unknown, "Patroni default or Patroni fastest")):
         run = managed_run([*quick[0], *quick[1], *slow, *others], known)
-        assert tables.decision(run)["take"]["Writes back soonest"] == take
+        assert tables.recommendations(run)["take"]["Writes back soonest"] == take
 
 
 def test_needless_failovers_are_counted_for_faults_the_primary_survived(managed_run: MakeRun) -> None:
@@ -163,11 +163,11 @@ def test_needless_failovers_are_counted_for_faults_the_primary_survived(managed_
     calm = [a_managed(0.1, **SLOW, **slow) for _ in range(10)]
     hasty = [a_managed(0.1, **FAST, **slow | {"false_failover": True}) for _ in range(10)]
     run = managed_run([*calm, *hasty], BOTH)
-    assert tables.decision(run)["take"]["No needless failover"] == "Patroni default"
+    assert tables.recommendations(run)["take"]["No needless failover"] == "Patroni default"
     assert "took over in 10 of the 20 trials" in answer_text(run)
-    assert tables.returns(run)["needless failover"].tolist() == ["0 of 10", "10 of 10"]
+    assert tables.needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["0 of 10", "10 of 10"]
     assert run.answer.says.endswith("writes continued.")
-    assert tables.returns(managed_run(calm, BOTH))["rate at most"].tolist() == ["25.9 %"]
+    assert tables.needless_failovers_and_rejoins(managed_run(calm, BOTH))["rate at most"].tolist() == ["25.9 %"]
 
 
 def takes_writes(**after_s: float) -> list[PrimaryClaim]:
@@ -186,7 +186,7 @@ def test_writer_timeout_is_not_counted_in_the_outage_of_the_manager(managed_run:
         "4",
         "none",
     ]
-    assert tables.decision(run)["take"]["Writes back soonest"] == "Patroni fastest"
+    assert tables.recommendations(run)["take"]["Writes back soonest"] == "Patroni fastest"
     assert outages(run) == {"Patroni fastest": 6.0, "Patroni default": 9.0}
     assert "6 s (Patroni fastest), 9 s (Patroni default)" in run.answer.says
     assert "up to 4 s more" in run.answer.doubt
@@ -220,7 +220,7 @@ def test_restarts_and_promotions_are_tabulated_separately_with_their_losses(mana
     assert "noticed" not in picture_html(run), "a restart has no such phase"
     assert tables.restarts(run)["most lost"].tolist() == ["0", "0", "158"]
     assert tables.phases(run)["first write"].tolist() == ["8"]
-    assert len(figures.outages(findings.trials(run), findings.cells(run)).axes[0].get_yticks()) == 3
+    assert len(figures.plot_outages(findings.trials(run), findings.cells(run)).axes[0].get_yticks()) == 3
 
 
 def test_loss_rate_bound_uses_only_the_failovers_of_one_preset(managed_run: MakeRun) -> None:
@@ -239,14 +239,17 @@ def test_builtin_failover_is_listed_last_as_a_lower_bound(managed_run: MakeRun) 
     untimed = managed_run([a_managed(0.3, manager="labkit"), a_managed(None, last_before_ns=None)])
     assert "unknown" in untimed.answer.says
     assert managed_run([a_managed(0.3, manager="labkit")]).answer.tag == "no manager"
-    for sheet in (figures.outages(findings.trials(run), findings.cells(run)), figures.price(findings.arms(run))):
+    for sheet in (
+        figures.plot_outages(findings.trials(run), findings.cells(run)),
+        figures.plot_failover_tradeoffs(findings.arms(run)),
+    ):
         assert sheet.axes[0].get_yticklabels()[-1].get_text().endswith("(lower bound)")
 
 
 def test_failover_of_a_partitioned_synchronous_primary_is_not_needless(managed_run: MakeRun) -> None:
     cut: dict[str, Any] = {"fault": "primary-cut-off", "false_failover": True}
     run = managed_run([a_managed(10.0, **cut), a_managed(0.1, mode="async", **cut)])
-    assert tables.returns(run)["needless failover"].tolist() == ["–", "1 of 1"]
+    assert tables.needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["–", "1 of 1"]
     assert "took over in 1 of the 1 trial" in answer_text(run)
     assert "add is unknown" in run.answer.doubt
 
@@ -309,16 +312,16 @@ def test_the_answer_agrees_with_the_tables(managed_run: MakeRun, seed: int) -> N
     assert ("row was lost" in text) == (not every[["losing", "unknown", "divided"]].any(axis=None))
     assert ("no verdict" in text) == bool(every["unknown"].any())
     assert findings.table(run)["trials"].astype(int).sum() == len(run.blocks)
-    assert not {name for name in tables.decision(run)["take"] if "external" in name}
+    assert not {name for name in tables.recommendations(run)["take"] if "external" in name}
 
 
 def test_figures_are_legible_and_not_clipped(managed_run: MakeRun) -> None:
     run = managed_run(any_trials(random.Random(1)))
     trials, cells = findings.trials(run), findings.cells(run)
     for sheet in (
-        figures.outages(trials, cells),
-        figures.outages(trials, cells, fatal=False),
-        figures.price(findings.arms(run)),
-        figures.primaries(findings.most_divided(run)),
+        figures.plot_outages(trials, cells),
+        figures.plot_outages(trials, cells, fatal=False),
+        figures.plot_failover_tradeoffs(findings.arms(run)),
+        figures.plot_split_brain(findings.worst_split_brain_trial(run)),
     ):
         check_legible(sheet)

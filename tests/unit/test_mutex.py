@@ -35,7 +35,7 @@ def test_fast_mutex_cannot_explain_the_slowdown_in_the_original_report(run: Run)
     run.note(timed("round-robin-locked", 100))
     run.note(timed("round-robin-locked", 200, threads=4))
     (note,) = mutex.summary_notes(run)
-    assert mutex.original_rates().needed_ns == pytest.approx(1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01)
+    assert mutex.original_report_rates().needed_ns == pytest.approx(1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01)
     assert "explains at most 0.87 %" in note
     assert str(mutex.table(run).loc["round-robin-locked", "a pick alone, ns"]).startswith("104")
     assert mutex.table(run).loc["round-robin-locked", "needed, times a pick alone"] == "237"

@@ -17,9 +17,9 @@ from labkit._internal.replication import Replication
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import account
 from labkit.errors import BadInput, ProviderUnavailable
-from labkit.ha.managers.declarations import FASTEST_PRESET, PATRONI
 from labkit.ha.managers.managed_cluster import FailoverLogEntry
-from labkit.ha.managers.patroni import cluster, configuration, etcd, interpreter, log
+from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
+from labkit.ha.managers.patroni import cluster, configuration, etcd, interpreter
 
 POSTGRES_KILLED = {
     "pg1": """\
@@ -70,7 +70,7 @@ SERVER = """\
 
 def parse_phases(logs: dict[str, str]) -> list[tuple[str, str, str]]:
     """Return the node, phase and second within the minute of each log entry, in time order."""
-    entries = [each for node, text in logs.items() for each in log.parse_patroni_log(node, text.splitlines())]
+    entries = [each for node, text in logs.items() for each in cluster.parse_patroni_log(node, text.splitlines())]
     return [(each.node, each.phase, f"{each.at_s % 60:.3f}") for each in sorted(entries, key=lambda each: each.at_s)]
 
 
@@ -93,7 +93,7 @@ def test_partitioned_primary_detects_the_fault_itself() -> None:
 
 
 def test_promotion_time_is_read_from_the_postgres_log() -> None:
-    (entry,) = log.parse_postgres_log("pg2", SERVER.splitlines())
+    (entry,) = cluster.parse_postgres_log("pg2", SERVER.splitlines())
     assert entry == FailoverLogEntry(1797528440.751, "pg2", "promoted", entry.text)
     assert entry.text.endswith("ready to accept connections")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from labkit.ha.managers.pg_auto_failover import log
+from labkit.ha.managers.pg_auto_failover import cluster
 
 WHOLE_NODE_KILLED = """\
 2026-12-17 17:43:56.021 UTC [23641]  00000 LOG:  Node node 1 "pg1" (127.0.0.1:21741) is marked as unhealthy by the monitor
@@ -32,7 +32,7 @@ SWITCHOVER = """\
 
 
 def test_monitor_log_is_parsed_into_failover_phases() -> None:
-    entries = log.parse_monitor_log(WHOLE_NODE_KILLED.splitlines())
+    entries = cluster.parse_monitor_log(WHOLE_NODE_KILLED.splitlines())
     assert [(each.phase, each.node) for each in entries] == [
         ("detected", "pg1"),
         ("elected", "pg2"),
@@ -43,11 +43,11 @@ def test_monitor_log_is_parsed_into_failover_phases() -> None:
 
 
 def test_first_replica_joining_is_not_a_failover() -> None:
-    assert log.parse_monitor_log(FIRST_REPLICA_JOINS.splitlines()) == []
+    assert cluster.parse_monitor_log(FIRST_REPLICA_JOINS.splitlines()) == []
 
 
 def test_switchover_has_the_same_phases_as_a_failover() -> None:
-    entries = log.parse_monitor_log((FIRST_REPLICA_JOINS + SWITCHOVER).splitlines())
+    entries = cluster.parse_monitor_log((FIRST_REPLICA_JOINS + SWITCHOVER).splitlines())
     assert [(each.phase, each.node) for each in entries] == [
         ("detected", "pg2"),
         ("elected", "pg1"),

@@ -14,8 +14,8 @@ from labkit._internal import replication
 from labkit.analysis import plots
 from labkit.analysis.plots.style import level_marker, level_style, mode_colour
 from labkit.experiments.durability_matrix import figures
-from labkit.experiments.quorum_commit.figures import quorum
-from labkit.experiments.quorum_commit.findings import safety
+from labkit.experiments.quorum_commit.figures import plot_commit_costs
+from labkit.experiments.quorum_commit.findings import data_loss_by_level
 
 LEVELS = ("local", "remote_write", "on", "remote_apply")
 MODES = ("async", "FIRST 1", "ANY 1", "ANY 2")
@@ -34,7 +34,7 @@ def matrix_figure(modes: tuple[str, ...], levels: tuple[str, ...], faults: tuple
         cells.append(key | counts | zeros | lost)
         trials += [key | {"rto_ms": 100.0 + 10 * n} for n in range(kills)]
     trials[0]["rto_ms"] = np.nan  # nothing was acknowledged afterwards
-    return figures.durability(pd.DataFrame(cells), pd.DataFrame(trials))
+    return figures.plot_durability(pd.DataFrame(cells), pd.DataFrame(trials))
 
 
 def words(ax: Axes) -> list[str]:
@@ -63,7 +63,7 @@ def test_each_fault_shows_losses_loss_bound_commit_latency_and_outage() -> None:
 
 
 def test_every_commit_level_has_a_safety_row_and_a_distinct_marker_and_style() -> None:
-    assert list(safety().index) == list(replication.LEVELS)
+    assert list(data_loss_by_level().index) == list(replication.LEVELS)
     assert len({level_marker(level) for level in replication.LEVELS}) == len(replication.LEVELS)
     assert len({str(level_style(level)) for level in replication.LEVELS}) == len(replication.LEVELS)
 
@@ -72,5 +72,5 @@ def test_commit_cost_is_coloured_by_mode_rather_than_label() -> None:
     known = {"commit_p50_ms": 1.0, "commit_p50_ms_low": np.nan, "commit_p50_ms_high": np.nan}
     known |= {"rate_per_s": 10.0, "rate_per_s_low": np.nan, "rate_per_s_high": np.nan}
     rows = [{"label": f"number {n}", "mode": mode, "level": "on"} | known for n, mode in enumerate(("ANY 1", "async"))]
-    for ax in quorum(pd.DataFrame(rows)).axes:
+    for ax in plot_commit_costs(pd.DataFrame(rows)).axes:
         assert [line.get_color() for line in ax.lines] == [mode_colour("ANY 1"), mode_colour("async")]

@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 import labkit
 from labkit._internal import paths
 from labkit.cli import main
-from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 
 ROOT = paths.home()
 MODULES = sorted((ROOT / "labkit").rglob("*.py"))

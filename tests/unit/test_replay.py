@@ -17,7 +17,6 @@ from labkit._internal import paths
 from labkit._internal.replication import Replication
 from labkit.analysis.animation import Clip, Frame, PotentialLoss, to_plain_text
 from labkit.analysis.replay import replay
-from labkit.analysis.replay.clip_builder import build_clip
 from labkit.analysis.replay.failover_record import (
     MS,
     AcknowledgedRows,
@@ -26,6 +25,7 @@ from labkit.analysis.replay.failover_record import (
     NodeSample,
     int_array,
 )
+from labkit.analysis.replay.run_replay import build_clip
 from labkit.errors import BadInput, RunDamaged
 from labkit.results.schema import AuditedBlock, TrialBlock
 from labkit.results.store import Run, open_run, read_run

@@ -146,15 +146,19 @@ def test_failure_trials_rank_routes_and_stay_out_of_steady_state_figures(run_of:
     assert findings.validity(run) == []
     assert failure_summary(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
     assert route_tradeoffs(run)["bad_s"].tolist() == [2.0, 0.1]
-    assert findings.decision(run)["take"]["Reads go on when a replica dies"] == "libpq"
+    assert findings.recommended_routes(run)["take"]["Reads go on when a replica dies"] == "libpq"
     assert re.search(r"2 failures.*0\.1 s instead.*2 s", run.answer.adds)
     assert run.answer.tag == "2 trials"
-    (even_again,) = set(findings.trouble(run)["even again after, s"])
+    (even_again,) = set(findings.failure_trials_table(run)["even again after, s"])
     assert re.search("^not .*2 of 2", even_again)
     drawn = picture(run)
     assert drawn is not None
     assert "libpq" in drawn.html()
-    for draw in (figures.price, figures.peace, figures.through):
+    for draw in (
+        figures.plot_cpu_against_disruption,
+        figures.plot_steady_state_throughput,
+        figures.plot_failure_timeline,
+    ):
         assert draw(run).svg().startswith("<?xml")
     rows = pd.read_csv(export.export_run(run, "trials", tmp_path / "trials.csv"))
     assert rows["route"].tolist() == ["round-robin", "libpq"] * 2
@@ -162,9 +166,9 @@ def test_failure_trials_rank_routes_and_stay_out_of_steady_state_figures(run_of:
 
 def test_run_without_failure_trials_reports_that_none_was_tried(run_of: RunOf) -> None:
     run = run_of({"round-robin": 1000})
-    assert findings.trouble(run).iloc[0, 0] == "none was tried"
+    assert findings.failure_trials_table(run).iloc[0, 0] == "none was tried"
     assert run.answer.says == "Nothing was compared."
     assert picture(run) is None
     assert "No failure" in run_of({"round-robin": 1000, BALANCED: 800}).answer.adds
-    for draw in (figures.price, figures.through):
+    for draw in (figures.plot_cpu_against_disruption, figures.plot_failure_timeline):
         assert "No failure" in draw(run).svg()

@@ -234,7 +234,7 @@ def test_promised_rate_must_be_sustainable_and_not_too_low() -> None:
 
 def test_plateau_answer_must_be_where_throughput_levels_off(monkeypatch: pytest.MonkeyPatch) -> None:
     curve = pd.DataFrame({"arm": "primary-only", "vus": [1, 4, 16, 64, 256], "requests_per_s": [10, 38, 99, 100, 97]})
-    monkeypatch.setattr(sweep, "levels", lambda _: curve)
+    monkeypatch.setattr(sweep, "stats_by_user_count", lambda _: curve)
     where = ("--run", sample("concurrency-sweep"))
     assert judged("find-the-plateau", "4", *where) == [False, True]
     assert judged("find-the-plateau", "256", *where) == [True, False]

@@ -10,7 +10,7 @@ import pytest
 from labkit.errors import ClusterError
 from labkit.metrics import Sampler, sampler
 from labkit.metrics.probe import TimestampedReadings
-from labkit.metrics.schedule import TickSchedule
+from labkit.metrics.sampler import TickSchedule
 from labkit.results.store import RunStore
 
 

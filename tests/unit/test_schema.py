@@ -22,7 +22,16 @@ from labkit.experiments import catalogue
 from labkit.experiments.quorum_commit import findings as quorum_commit
 from labkit.experiments.spec import RUN_KINDS
 from labkit.results import event_types, failover_steps
-from labkit.results.schema import BLOCKS, AttemptBlock, Event, Record, RunRecord, TrialBlock, events, trial_events
+from labkit.results.schema import (
+    BLOCKS,
+    Event,
+    PromotionAttemptBlock,
+    Record,
+    RunRecord,
+    TrialBlock,
+    events,
+    trial_events,
+)
 from labkit.results.store import Run, RunStore, read_run
 
 README = paths.home() / "data" / "README.md"
@@ -125,7 +134,7 @@ def test_damaged_run_json_error_names_the_invalid_field(
 
 def test_attempt_block_requires_an_outcome_or_a_reason_for_skipping(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("promotion-crash", {})
-    run.note_block(AttemptBlock(block=0, cause="deleted", tried=False, reason="not allowed"))
+    run.note_block(PromotionAttemptBlock(block=0, cause="deleted", tried=False, reason="not allowed"))
     message = damaged(run, lambda content: content["blocks"][0].update(tried=True, log=[]))
     assert re.search(r"blocks\.0.*client, preflight, promoted, survived.*missing", message)
     assert re.search(
@@ -157,7 +166,7 @@ def test_missing_or_mistyped_parameter_is_reported_with_its_file(
     recorded = sample_of("quorum-commit")
     run = RunStore(tmp_path).create("quorum-commit", asked)
     run.update(blocks=recorded.blocks, demonstrations=recorded.record.demonstrations)
-    for read in (catalogue.build_answer, quorum_commit.stopped):
+    for read in (catalogue.build_answer, quorum_commit.commits_with_stopped_replicas):
         with pytest.raises(RunUnreadable) as caught:
             read(run)
         assert str(run.path / "run.json") in str(caught.value)
@@ -244,7 +253,7 @@ def test_recorded_runs_load_and_serialize_unchanged(path: Path) -> None:
 
 def test_old_survey_without_roles_defaults_to_replicas() -> None:
     (run,) = (read_run(path) for path in OLDER if path.is_relative_to(lists.FOLDER / "b53947b"))
-    (survey,) = run.events_of(trial_events.Survey)
+    (survey,) = run.events_of(trial_events.WalPositionsRead)
     assert survey.primary_lsn is None
     assert {survivor.name: survivor.role for survivor in survey.survivors} == {"pg2": "replica", "pg3": "replica"}
 

@@ -95,7 +95,7 @@ def test_cpu_per_request_is_attributed_to_each_process(service_run: Run) -> None
 
 
 def test_littles_law_holds_for_every_pool(service_run: Run) -> None:
-    pools = findings.through(http_service.pools(service_run))
+    pools = findings.filter_service_arms(http_service.pools(service_run))
     assert set(pools["node"]) == {node for pool in POOLS.values() for node in pool}
     assert pools["busy"].to_numpy() == pytest.approx(pools["in_use"].to_numpy(), rel=0.01)
     assert pools["queued"].to_numpy() == pytest.approx(pools["waiting"].to_numpy(), rel=0.01)
@@ -168,5 +168,5 @@ def test_searches_report_their_hit_ratio_and_only_misses_are_compared_to_the_ori
 ) -> None:
     run = make_service_run(workloads=("search-users",), hit_ratio=hits, pools=(), policies=())
     assert note in run.answer.notes[-1]
-    assert f"search-users, {label}" in figures.cpu(run).alt
+    assert f"search-users, {label}" in figures.plot_cpu_per_request(run).alt
     assert ("original: replicas" in findings.table(run)) == (not hits)

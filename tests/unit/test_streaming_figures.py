@@ -91,7 +91,7 @@ def test_answer_table_and_figure_agree_on_read_your_writes(run: Run) -> None:
     """The plotted share at zero delay equals the share in the table and in the answer."""
     table, missed = findings.table(run), {row.label: row.value or 0 for row in answer(run).rows}
     for row in findings.differences(run).itertuples():
-        panel = figures.visible(run).axes[REPLICAS.index(row.node)]
+        panel = figures.plot_row_visibility(run).axes[REPLICAS.index(row.node)]
         line = next(line for line in panel.lines if line.get_label() == row.level)
         x, y = (np.asarray(data, dtype=float) for data in line.get_data())
         assert (x[0], y[0]) == (0.0, pytest.approx(row.visible_share))
@@ -115,7 +115,7 @@ def test_row_counts_as_immediately_visible_if_no_read_after_commit_missed_it(tmp
     assert row.visible_share == 1.0
     assert row.p50_ms == row.max_ms == 0.0
     assert row.answered_p50_ms > 0
-    line = figures.visible(made).axes[0].lines[0]
+    line = figures.plot_row_visibility(made).axes[0].lines[0]
     assert set(line.get_ydata()) == {1.0}
     assert findings.table(made).iloc[0]["own write found at once"] == "40 of 40"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from labkit.ha.failover.sync_history import parse, parse_timestamp
+from labkit.ha.failover.offline_state import parse, parse_timestamp
 
 START = "starting PostgreSQL 18.1"
 SYNC = 'standby "pg2" is now a candidate for quorum synchronous standby'

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from labkit.analysis.animation.frame import Frame, PotentialLoss, RichText, ServerView, TextSpan, bad, good
+from labkit.analysis.animation.frame import (
+    Frame,
+    PotentialLoss,
+    RichText,
+    ServerView,
+    TextSpan,
+    failure_span,
+    success_span,
+)
 
 
 def format_count(number: int, noun: str) -> str:
@@ -26,7 +34,9 @@ def describe_promotion_loss(server: ServerView, noun: str) -> RichText:
     if server.price is None or server.offers:
         return ()
     text = format_loss(server.price, noun)
-    return "If it took over now: ", bad(text) if server.price.rows else text if server.price.at_least else good(text)
+    return "If it took over now: ", failure_span(
+        text
+    ) if server.price.rows else text if server.price.at_least else success_span(text)
 
 
 def server_caption(server: ServerView, frame: Frame) -> str:
@@ -51,12 +61,12 @@ def describe_rows(server: ServerView, frame: Frame) -> RichText:
     """Describe how many of the acknowledged rows the server has or is missing."""
     noun = frame.noun
     if server.alone:
-        return bad(format_count(server.alone, noun)), " only here"
+        return failure_span(format_count(server.alone, noun)), " only here"
     if server.lacks:
         at_least = "at least " if server.price and server.price.at_least else ""
         if _is_catching_up(server, frame):
             return at_least, TextSpan(format_count(server.lacks, noun), "late"), " in flight"
-        return at_least, bad(format_count(server.lacks, noun)), " missing"
+        return at_least, failure_span(format_count(server.lacks, noun)), " missing"
     if server.role == "primary" and server.has is not None:
         return (f"{format_count(server.has, noun)} acknowledged",)
     if server.lacks is None or (server.price and server.price.at_least):

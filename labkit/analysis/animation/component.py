@@ -29,7 +29,19 @@ from labkit.analysis.animation import captions
 from labkit.analysis.animation.frame import Frame, ServerView
 
 _HERE = Path(__file__).parent
-_JS_FILES = ("dom", "film", "cards", "panels", "wires", "scene", "strip", "hands", "surroundings", "picture", "mount")
+_JS_FILES = (
+    "dom",
+    "frame_buffer",
+    "cards",
+    "panels",
+    "links",
+    "cluster_layout",
+    "time_slider",
+    "input_handling",
+    "host_page",
+    "player",
+    "mount",
+)
 
 
 @cache

@@ -22,15 +22,15 @@ RichText = tuple[TextSpan | str, ...]
 """Spans of text that are concatenated without a separator."""
 
 
-def strong(text: str) -> TextSpan:
+def bold_span(text: str) -> TextSpan:
     return TextSpan(text, "strong")
 
 
-def good(text: str) -> TextSpan:
+def success_span(text: str) -> TextSpan:
     return TextSpan(text, "good")
 
 
-def bad(text: str) -> TextSpan:
+def failure_span(text: str) -> TextSpan:
     return TextSpan(text, "bad")
 
 

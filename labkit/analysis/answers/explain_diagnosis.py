@@ -208,7 +208,7 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
         hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)
         reason = f"The rest is unexplained: {same}{why}." if evidence else f"Cause unknown: {same}{why}.{hint}"
         return evidence | {"cannot tell": reason}
-    per_row_ns = formatting.two_digits(1e6 * extra_ms / primary.all_visible_rows)
+    per_row_ns = formatting.format_two_significant_digits(1e6 * extra_ms / primary.all_visible_rows)
     cost = f"Cost: {per_row_ns} ns for each of {count(primary.all_visible_rows, 'row')}; frozen rows cost least."
     lead_in = (
         "Part of the gap is unexplained."

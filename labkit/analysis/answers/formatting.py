@@ -66,7 +66,7 @@ def min_to_max(values: Iterable[float], words: Callable[[float], str] = number) 
     return " to ".join(dict.fromkeys(words(end) for end in (ordered[0], ordered[-1])))
 
 
-def two_digits(value: float) -> str:
+def format_two_significant_digits(value: float) -> str:
     """Format a number with two significant digits."""
     return number(float(value), 2)
 

@@ -10,7 +10,7 @@ from markupsafe import Markup
 from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, html_output
-from labkit.analysis.formatting import not_valid_sentences
+from labkit.analysis.formatting import describe_validity_problems
 from labkit.results.schema.answer import Answer, FollowUp
 
 _LONG_HEADING_CHARS = 160  # a longer heading gets a smaller font
@@ -24,7 +24,7 @@ def render_answer(answer: Answer, picture: Chart | None, anchor: Callable[[str],
     return tag(
         "div.lk.lk-answer",
         tag(f"{heading}.question", answer.question),
-        [tag("p.invalid", render_inline_code(problem)) for problem in not_valid_sentences(answer.problems)],
+        [tag("p.invalid", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)],
         tag(
             f"p.says.{'long' * (len(answer.heading) > _LONG_HEADING_CHARS)}",
             tag("strong", add_no_break_spaces(answer.says)),
@@ -47,7 +47,7 @@ def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") 
 def summary_output(answer: Answer) -> CellOutput:
     """Return the answer's sentence and its most serious warning, as a notebook shows them above the figure."""
     return html_output(
-        *(tag("strong", render_inline_code(problem)) for problem in not_valid_sentences(answer.problems)),
+        *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
         tag(
             "span",
             tag("strong", add_no_break_spaces(answer.says)),

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal.units import count, name_or_count
+from labkit._internal.units import count, format_names_or_count
 from labkit.analysis import frames
 from labkit.analysis.answers import formatting
 from labkit.analysis.frames import interleaved_turns, search_hit_ratio
@@ -187,7 +187,7 @@ def explain_no_interval(n: int, unit: str = "round") -> str:
     )
 
 
-def truncate_short(short: str) -> str:
+def truncate_short_answer(short: str) -> str:
     """Truncate an Answer's `short` to its maximum length. It may contain user-defined names of any length."""
     return short if len(short) <= MAX_SHORT_LENGTH else f"{short[: MAX_SHORT_LENGTH - 1]}…"
 
@@ -210,4 +210,4 @@ def _describe_change(rows: Sequence[KeyFigure], what: str) -> str:
 
 
 def _workload_names(rows: Sequence[KeyFigure]) -> str:
-    return name_or_count([row.label.partition(",")[0] for row in rows], "load")
+    return format_names_or_count([row.label.partition(",")[0] for row in rows], "load")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from labkit._internal.units import count
 from labkit.analysis.answers import formatting
 from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH, truncate, wrap_lines
-from labkit.analysis.formatting import Sentences, not_valid_sentences
+from labkit.analysis.formatting import Sentences, describe_validity_problems
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 
 _TRACK_WIDTHS = (21, 16, 11)  # for the drawing of a confidence interval; the widest that fits is used
@@ -27,7 +27,9 @@ def all_sentences(answer: Answer) -> Sentences:
     """Return all sentences of an Answer: validity problems, heading, warnings, follow-up questions and notes."""
     doubts = [f"{doubt.phrase}." for doubt in answer.doubts]
     follow_ups = [f"{item.question} {item.answer}" for item in answer.next]
-    return Sentences([*not_valid_sentences(answer.problems), answer.heading, *doubts, *follow_ups, *answer.notes])
+    return Sentences(
+        [*describe_validity_problems(answer.problems), answer.heading, *doubts, *follow_ups, *answer.notes]
+    )
 
 
 def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, bold: Style = str) -> str:
@@ -63,7 +65,7 @@ def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, 
 def render_full(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style = str) -> str:
     """Render the complete Answer, without truncation."""
     head = wrap_lines(f"{answer.question}  ({answer.setup})" if answer.setup else answer.question, width)
-    head += [line for item in not_valid_sentences(answer.problems) for line in wrap_lines(item, width, "  ")]
+    head += [line for item in describe_validity_problems(answer.problems) for line in wrap_lines(item, width, "  ")]
     head += map(bold, _heading_lines(answer, width))
     doubts = [line for doubt in answer.doubts for line in wrap_lines(f"! {doubt.phrase}.", width, "  ")]
     follow_ups = [line for item in answer.next for line in _follow_up_lines(item, width)]
@@ -79,7 +81,7 @@ def render_full(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style = str) 
 
 def _problem_lines(problems: Sequence[str], width: int) -> list[str]:
     """Format the first few validity problems: one line each, or up to two lines if there is only one."""
-    messages = not_valid_sentences(problems[:_MAX_PROBLEMS])
+    messages = describe_validity_problems(problems[:_MAX_PROBLEMS])
     if len(messages) == 1:
         return wrap_lines(truncate(messages[0], 2 * width - 30), width, "  ")
     lines = [truncate(message, width) for message in messages]

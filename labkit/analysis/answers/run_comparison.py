@@ -99,7 +99,7 @@ def build_answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
         question=f"Does {second} differ from {first}?",
         says=result.says,
         adds=result.adds,
-        short=paired_changes.truncate_short(result.short),
+        short=paired_changes.truncate_short_answer(result.short),
         setup=f"{count(len(a), 'run')} of {first} and {len(b)} of {second}",
         rows=tuple(shown),
         sides=sides,
@@ -126,7 +126,7 @@ def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: Side
     verdict = (
         f"{name} {'breaks' if broken else 'meets'} {texts[0] if len(texts) == 1 else count(len(texts), 'threshold')}"
     )
-    short = paired_changes.truncate_short(verdict)
+    short = paired_changes.truncate_short_answer(verdict)
     if min(len(a), len(b)) >= FEWEST or all(row.threshold.of != "change" for row in rows):
         return summary.changed(says=f"{verdict}.", adds="", short=short)
     assumes = f"That assumes {100 * MIN_RUN_NOISE:g} % noise between runs, or the noise between rounds if larger."

@@ -9,7 +9,7 @@ from labkit.analysis.answers import formatting
 from labkit.analysis.answers.paired_changes import MEASURES, arm_rows, rows_to_plot
 from labkit.analysis.charts.bars import Bar, BarChart
 from labkit.analysis.charts.change_chart import ChangeChart
-from labkit.analysis.charts.markup import Chart, SideBySide, Stacked, arm_tones
+from labkit.analysis.charts.markup import Chart, SideBySide, Stacked, assign_arm_colours
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.statistics import compare, intervals
 from labkit.results.store import Run
@@ -33,7 +33,7 @@ def throughput_chart(run: Run) -> Chart:
 
 def _throughput_bars(title: str, rounds: pd.DataFrame) -> BarChart:
     bars = []
-    for arm, tone in arm_tones(rounds["arm"]).items():
+    for arm, tone in assign_arm_colours(rounds["arm"]).items():
         rates = rounds.loc[rounds["arm"] == arm, "requests_per_s"]
         mean, low, high = (formatting.finite_or_none(float(limit)) for limit in intervals.mean(rates))
         bars.append(Bar(arm_label(arm), mean, low=low, high=high, tone=tone))

@@ -48,7 +48,7 @@ class ChangeChart(Chart):
             )
         ]
         for (measure, better), rows in itertools.groupby(self.rows, lambda row: (row.measure, row.better)):
-            parts.append(tag("div.measure", measure_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
+            parts.append(tag("div.measure", metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
             parts += [_render_row(row, scale) for row in rows]
         keys = [("95 % confidence interval: grey if it includes “same”", "range")] * any(
             row.low is not None for row in self.rows
@@ -72,11 +72,11 @@ class ChangeChart(Chart):
         return Scale(min([low, *near]) - width / 12, max([high, *near]) + width / 12)
 
 
-def measure_title(measure: str) -> str:
+def metric_title(measure: str) -> str:
     return _TITLES.get(measure, measure)
 
 
-def row_tone(row: KeyFigure) -> Tone:
+def row_colour(row: KeyFigure) -> Tone:
     return _TONES[row.shows]
 
 
@@ -99,7 +99,7 @@ def _render_row(row: KeyFigure, scale: Scale) -> Markup:
             tag("i.middle", style=css_position(left=scale.fraction(row.change)), title=formatting.change(row.change))
         )
     return tag(
-        f"div.row.{row_tone(row)}",
+        f"div.row.{row_colour(row)}",
         tag("span", row.label),
         tag("span.n.before", formatting.number(row.before)),
         tag("span.n", formatting.number(row.value)),

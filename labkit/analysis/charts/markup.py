@@ -23,7 +23,7 @@ COLOURS = dict(zip(TONES, ("#0072b2", "#c4480a", "#00855f", "#b0558a", "#b87800"
 _ARM_TONES: dict[str, Tone] = {names.PRIMARY_ONLY: "blue", names.REPLICAS: "red", names.PRIMARY_ONLY_MORE: "green"}
 
 
-def arm_tones(arms: Iterable[str]) -> dict[str, Tone]:
+def assign_arm_colours(arms: Iterable[str]) -> dict[str, Tone]:
     """Assign a colour to each distinct arm. The standard arms have the same colour in every chart."""
     distinct = list(dict.fromkeys(arms))
     taken = {_ARM_TONES[arm] for arm in distinct if arm in _ARM_TONES}

@@ -13,7 +13,7 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit.analysis import frames
-from labkit.analysis.charts.markup import TONES, Chart, Tone, arm_tones
+from labkit.analysis.charts.markup import TONES, Chart, Tone, assign_arm_colours
 from labkit.analysis.charts.metric_definitions import METRICS, OVERVIEW_METRICS, Metric
 from labkit.analysis.charts.panels import ChartTabs, Overview, Panels
 from labkit.analysis.charts.scales import Axis
@@ -236,7 +236,7 @@ def _build_panels(
 ) -> Panels:
     named = {name for plot in lines.values() for name in plot}
     order = list(metric.lines) or sorted(named, key=lambda name: (name in _NON_SERVER_STYLES, len(name), name))
-    tones = arm_tones(load.columns)
+    tones = assign_arm_colours(load.columns)
     timed = metric.frame != "ecdf"
 
     def series(name: str, column: str, x: FloatArray, y: FloatArray) -> Series:

@@ -9,7 +9,15 @@ import pandas as pd
 from labkit._internal.names import APPEND_ROWS
 from labkit.analysis.frames import managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.results.schema import Block, ConsistencyBlock, CostBlock, LessonBlock, LoadBlock, ManagedBlock, TrialBlock
+from labkit.results.schema import (
+    Block,
+    ConsistencyBlock,
+    LoadBlock,
+    ManagedBlock,
+    QuorumCommitBlock,
+    StreamingReplicationBlock,
+    TrialBlock,
+)
 from labkit.results.schema.events import Stall, UserOperation
 from labkit.results.store import Run
 
@@ -84,17 +92,17 @@ def _block_row(run: Run, block: Block) -> dict[str, Any]:
     if block.measured_ns is None:
         return {}
     row: dict[str, Any] = dict(zip(("from_ns", "to_ns"), block.measured_ns, strict=True))
-    if isinstance(block, LoadBlock | LessonBlock):
+    if isinstance(block, LoadBlock | StreamingReplicationBlock):
         if isinstance(block, LoadBlock):
             row |= {"phase": block.phase, "vus": block.vus, "offered_per_s": block.offered_per_s}
         return row | {"workload": block.workload, "arm": block.arm, "round": block.round}
     if isinstance(block, ConsistencyBlock):
         row |= {"workload": block.workload, "arm": block.policy, "round": block.round, "phase": block.scenario}
         return row | {"requests_per_s": block.reads_per_s, "p50_ms": block.read_p50_ms, "p99_ms": block.read_p99_ms}
-    assert isinstance(block, CostBlock | TrialBlock | ManagedBlock)
+    assert isinstance(block, QuorumCommitBlock | TrialBlock | ManagedBlock)
     row |= {"workload": APPEND_ROWS, "arm": block.cell, "requests_per_s": block.rate_per_s}
     row |= {"p50_ms": block.commit_p50_ms, "p99_ms": block.commit_p99_ms}
-    if not isinstance(block, CostBlock):
+    if not isinstance(block, QuorumCommitBlock):
         return row | {"to_ns": block.to_ns, "fault_ns": block.fault_ns, "rto_ms": block.rto_ms}
     if block.warm_until_ns is None:
         row["from_ns"] += int(run.parameter("warmup_s", float) * 1e9)

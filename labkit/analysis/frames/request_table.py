@@ -17,7 +17,7 @@ from labkit.analysis.frames.measured_blocks import counted_blocks
 from labkit.analysis.frames.request_stats import per_second as load_per_second
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results import ledger
-from labkit.results.schema import ConsistencyBlock, LessonBlock, LoadBlock
+from labkit.results.schema import ConsistencyBlock, LoadBlock, StreamingReplicationBlock
 from labkit.results.schema.events import CommitLatencies
 from labkit.results.store import Run
 
@@ -99,7 +99,7 @@ def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | No
         return _load_requests(run) if run.has("ops") else None
     if isinstance(first, ConsistencyBlock):
         return _session_requests(run, blocks) if run.has("sessions") else None
-    if isinstance(first, LessonBlock):
+    if isinstance(first, StreamingReplicationBlock):
         return _commit_requests(run)
     return _ledger_requests(run, blocks) if ledger.has_writes(run) else None
 
@@ -135,7 +135,7 @@ def _commit_requests(run: Run) -> pd.DataFrame | None:
     latencies_by_level = {commits.level: commits.latency_ms for commits in run.events_of(CommitLatencies)}
     rows = [
         {"block": block.block, "node": block.nodes[0], "start_ns": np.nan, "latency_ns": ms * 1e6, "outcome": "ok"}
-        for block in run.blocks_of(LessonBlock)
+        for block in run.blocks_of(StreamingReplicationBlock)
         for ms in latencies_by_level.get(block.arm, ())
     ]
     return pd.DataFrame(rows) if rows else None

@@ -19,7 +19,7 @@ from matplotlib.patches import Patch
 
 from labkit.analysis.answers import formatting
 from labkit.analysis.charts.bars import BarChart, Segment
-from labkit.analysis.charts.change_chart import ChangeChart, format_change_tick, measure_title, row_tone
+from labkit.analysis.charts.change_chart import ChangeChart, format_change_tick, metric_title, row_colour
 from labkit.analysis.charts.markup import COLOURS
 from labkit.analysis.charts.notebook_output import CellOutput
 from labkit.analysis.charts.scales import format_tick
@@ -109,7 +109,7 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
     scale = chart.scale()
     handles: dict[str, Artist] = {}
     for place, row in enumerate(chart.rows):
-        colour = COLOURS[row_tone(row)]
+        colour = COLOURS[row_colour(row)]
         if row.low is not None and row.high is not None:
             limits = [row.low, row.high]
             (handles["95 % CI"],) = ax.plot(limits, [place] * 2, color=colour, lw=8, alpha=0.4, solid_capstyle="butt")
@@ -124,7 +124,7 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
             f"{formatting.number(row.before)} → {formatting.number(row.value)}, "
             f"{formatting.change(row.change)}{interval}"
         )
-        label = textwrap.fill(f"{measure_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
+        label = textwrap.fill(f"{metric_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
         ax.text(scale.low, place - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})
     ax.axvline(0, color="black", linewidth=0.8, zorder=1)
     ax.set_xticks(scale.ticks(6), map(format_change_tick, scale.ticks(6)))

@@ -20,7 +20,7 @@ from labkit.analysis.plots.style import (
     arm_colour,
     darken_for_text,
     draw_message,
-    new_sheet,
+    new_figure,
     sort_arms,
     wrap_text,
 )
@@ -92,7 +92,7 @@ def beside(
     titles = [wrap_arm_label(name, _TITLE_CHARS // _column_count(names)) for name in names]
     row_in = _line_count(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
     heights = [row_in if len(panel.rows(frame)) else _EMPTY_ROW_IN for _, panel in rows]
-    with new_sheet(sum(heights) + _TOP_IN) as sheet:
+    with new_figure(sum(heights) + _TOP_IN) as sheet:
         bands = sheet.subfigures(len(rows), 1, squeeze=False, height_ratios=heights)[:, 0]
         for (group, panel), band in zip(rows, bands, strict=True):
             drawn = panel.rows(frame)

@@ -138,7 +138,7 @@ class Sheet(Figure):
 
 
 @contextlib.contextmanager
-def new_sheet(height_in: float) -> Iterator[Sheet]:
+def new_figure(height_in: float) -> Iterator[Sheet]:
     """Yield an empty Sheet of the standard width, with labkit's matplotlib settings applied."""
     with style_context():
         yield Sheet(figsize=(WIDTH_IN, height_in), layout="constrained")
@@ -162,9 +162,9 @@ def draw_message(ax: Axes, text: str) -> None:
     ax.text(0.5, 0.5, wrap_text(text, 68), ha="center", va="center", color=GREY, transform=ax.transAxes)
 
 
-def message_sheet(words: str) -> Sheet:
+def message_figure(words: str) -> Sheet:
     """Return a Sheet that contains only a message, such as why there is nothing to draw."""
-    with new_sheet(0.8) as sheet:
+    with new_figure(0.8) as sheet:
         draw_message(sheet.subplots(), words)
     sheet.alt = words
     return sheet

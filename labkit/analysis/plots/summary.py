@@ -18,7 +18,7 @@ from labkit.analysis.plots.style import (
     count_formatter,
     darken_for_text,
     draw_message,
-    new_sheet,
+    new_figure,
     set_tooltip,
     sort_arms,
     wrap_text,
@@ -61,7 +61,7 @@ def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
     workloads = list(dict.fromkeys(rounds["workload"]))
     sides = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
     many = rounds["arm"].nunique() > 2  # too many to label below the bars
-    with new_sheet(2.4 * len(workloads)) as sheet:
+    with new_figure(2.4 * len(workloads)) as sheet:
         widths = (3, 2)[: len(sides)] if many else None
         grid = sheet.subplots(len(workloads), len(sides), squeeze=False, width_ratios=widths)
         for row, workload in zip(grid, workloads, strict=True):
@@ -129,7 +129,7 @@ def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sh
     pairs = list(dict.fromkeys(zip(chosen["arm"], chosen["against"], strict=True))) or [("", "nothing")]
     parts = [filter_rows(chosen, arm=arm, against=against) for arm, against in pairs]
     against = {arm_label(name) for _, name in pairs}
-    with new_sheet(0.5 * len(chosen) + 0.4 * len(pairs) + 0.9) as sheet:
+    with new_figure(0.5 * len(chosen) + 0.4 * len(pairs) + 0.9) as sheet:
         panels = sheet.subplots(
             len(pairs), 1, sharex=True, squeeze=False, height_ratios=[len(part) + 0.2 for part in parts]
         )

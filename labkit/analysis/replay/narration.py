@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from labkit._internal.units import count, join_and
-from labkit.analysis.animation import EventMark, RichText, ServerView, TextSpan, bad, good, strong, to_plain_text
+from labkit.analysis.animation import (
+    EventMark,
+    RichText,
+    ServerView,
+    TextSpan,
+    bold_span,
+    failure_span,
+    success_span,
+    to_plain_text,
+)
 from labkit.analysis.answers.formatting import duration
 from labkit.analysis.replay.failover_record import MS, NEVER, FailoverRecord
 from labkit.analysis.replay.loss_bounds import RowBounds
@@ -26,7 +35,7 @@ def narrate(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int)
             if losers
             else ""
         )
-        return (bad(f"{join_and(serving)} are primaries at the same time."),), (hint,)
+        return (failure_span(f"{join_and(serving)} are primaries at the same time."),), (hint,)
     if serving == [record.new] == [record.old] != [tenure.node]:
         lost = _describe_loss(None if record.lost is None else RowBounds(record.lost, record.lost))
         return (f"{record.old} is the only primary again. ", lost), (f"{tenure.node} was a primary for a while.",)
@@ -46,8 +55,8 @@ def narrate(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int)
     if not serving or record.harm.cuts == "everything":
         stopped = views.is_fault_active(at_ns) and (record.harm.state != "up" or record.harm.cuts == "everything")
         dead = fault if stopped else "There is no primary."
-        return (bad(f"{dead} Nothing can be written."),), (step or "Which replica takes over?",)
-    return (strong(fault),), (step or f"{record.old} is the primary.",)
+        return (failure_span(f"{dead} Nothing can be written."),), (step or "Which replica takes over?",)
+    return (bold_span(fault),), (step or f"{record.old} is the primary.",)
 
 
 def _before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichText, RichText]:
@@ -55,7 +64,7 @@ def _before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichText, RichT
     replicas = [node for node in record.nodes if node != record.old]
     waits = record.replication.guaranteed_replicas if record.replication else None
     if held := [node for node, since_ns in record.held_ns.items() if since_ns <= at_ns]:
-        story: RichText = (strong(f"{join_and(held)} receive{'s' * (len(held) == 1)} no more WAL."),)
+        story: RichText = (bold_span(f"{join_and(held)} receive{'s' * (len(held) == 1)} no more WAL."),)
         if waits and waits > len(replicas) - len(held):
             return story, ("Commits wait for these replicas, so no more rows are acknowledged.",)
         return story, (f"{record.old} keeps acknowledging rows.",)
@@ -85,11 +94,11 @@ def _describe_loss(lost_rows: RowBounds | None) -> TextSpan | str:
     if lost_rows is None or lost_rows.most is None:
         return "The number of lost rows is not known."
     if not lost_rows.most:
-        return good("No acknowledged row is lost.")
+        return success_span("No acknowledged row is lost.")
     if not lost_rows.least:
         return f"At most {count(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost."
     between = "" if lost_rows.is_exact else f"{lost_rows.least:,} to "
-    return bad(f"{between}{count(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost.")
+    return failure_span(f"{between}{count(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost.")
 
 
 def _hint_after_promotion(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 
-from labkit.analysis.animation import PotentialLoss, RichText, ServerView, bad, format_count
+from labkit.analysis.animation import PotentialLoss, RichText, ServerView, failure_span, format_count
 from labkit.analysis.replay.failover_record import MS, NEVER, FailoverRecord
 from labkit.analysis.replay.loss_bounds import LossEstimator, RowBounds
 
@@ -127,7 +127,9 @@ class ServerViewBuilder:
         holds: RichText = ()
         if self.record.estimated:
             holds = (
-                (bad(_approximate_rows(alone)), " only here") if alone else (f"{_approximate_rows(rows)} acknowledged",)
+                (failure_span(_approximate_rows(alone)), " only here")
+                if alone
+                else (f"{_approximate_rows(rows)} acknowledged",)
             )
         return dataclasses.replace(view, has=rows, lacks=0, alone=alone, holds=holds)
 
@@ -142,7 +144,7 @@ class ServerViewBuilder:
             and 0 < bounds.least < sum(len(part.done_ns) for part in missed.rows.values())
         ):
             # An estimate is not a bound, so it is not shown as a potential loss.
-            return dataclasses.replace(view, holds=(bad(_approximate_rows(bounds.least)), " missing"))
+            return dataclasses.replace(view, holds=(failure_span(_approximate_rows(bounds.least)), " missing"))
         holds: RichText = ()
         if bounds.most and not bounds.least:
             holds = (f"at most {format_count(bounds.most, 'row')} missing",)

@@ -75,7 +75,7 @@ def complete_answer(run: Run, findings: Findings, answer: Answer) -> Answer:
         answer = answer.changed(says=says, adds=answer.heading, short=f"{down}; {answer.short}")
     has_timings = any(isinstance(row.value, float) for row in answer.rows)  # CPU noise does not affect counts
     updates = {
-        "short": paired_changes.truncate_short(answer.short),
+        "short": paired_changes.truncate_short_answer(answer.short),
         "problems": validity_problems(run, findings),
         "doubts": [
             *caveats.add_cpu_warnings(run, answer.doubts),

@@ -42,7 +42,7 @@ class Estimate(NamedTuple):
         return math.isfinite(self.high) and self.high > 10 * self.value > 0
 
 
-def exact(value: float) -> Estimate:
+def exact_estimate(value: float) -> Estimate:
     return Estimate(value, value, value)
 
 

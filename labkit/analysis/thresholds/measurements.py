@@ -100,7 +100,7 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
     if threshold.metric == "errors":
         failed = [sum(block.requests - block.right for block in unit) for unit in units]
         if threshold.is_exact:
-            return estimates.exact(sum(failed))
+            return estimates.exact_estimate(sum(failed))
         estimate = estimates.proportion(failed, [sum(block.requests for block in unit) for unit in units])
         if not estimate.value and threshold.limit < 1:
             return estimate._replace(
@@ -114,7 +114,7 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         why = "the metric was not recorded" if any(block.right for block in all_blocks) else "no request succeeded"
         return Estimate(value, 0.0, math.inf, why)
     if threshold.is_exact:
-        return estimates.exact(value)
+        return estimates.exact_estimate(value)
     unit_values = [pooled_value(threshold, unit) for unit in units]
     if threshold.metric == "mean":
         return estimates.mean(value, unit_values)

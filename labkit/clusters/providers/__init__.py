@@ -1,6 +1,6 @@
 """Providers of servers: embedded processes, Docker containers, and attached servers that already exist.
 
-`get_provider` returns a provider by name. declarations.py lists each provider's capabilities without loading it.
+`get_provider` returns a provider by name. provider_metadata.py lists each provider's capabilities without loading it.
 """
 
 from __future__ import annotations

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import psutil
 
 from labkit._internal import files
-from labkit._internal.remedies import Remedy, advice, set_variable
+from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
 from labkit._internal.units import MIB, count
 from labkit.clusters import sql
 from labkit.clusters.node import Node, find_upstream
-from labkit.clusters.providers import declarations
+from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
@@ -35,12 +35,15 @@ PER_NODE_SETTINGS = (
 
 CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
 """Local traffic needs no encryption, and negotiating it costs two round trips per connection."""
-DISK_FULL_REMEDIES = (advice("free some disk space"), set_variable("LABKIT_DATA", "a folder on a larger disk"))
+DISK_FULL_REMEDIES = (
+    text_remedy("free some disk space"),
+    env_variable_remedy("LABKIT_DATA", "a folder on a larger disk"),
+)
 
 
 def check_spec(spec: ClusterSpec) -> None:
     """Raise BadInput that lists everything invalid in a cluster specification."""
-    problems = [f"name: {problem}" for problem in declarations.cluster_name_problems(spec.name)]
+    problems = [f"name: {problem}" for problem in provider_metadata.cluster_name_problems(spec.name)]
     if not 0 <= spec.replicas <= 8:
         problems.append(f"replicas: {spec.replicas} is out of range, it must be between 0 and 8")
     if spec.base_port and not 1024 <= spec.base_port <= 65535 - 8:
@@ -81,7 +84,7 @@ def check_replicas(spec: ClusterSpec, nodes: int, shrink: Remedy) -> None:
     if nodes > len(spec.node_names):
         raise TooManyReplicas(
             f"cluster {spec.name} has {count(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
-            remedy=[advice(f"ask for {nodes - 1}"), advice("choose another name"), shrink],
+            remedy=[text_remedy(f"ask for {nodes - 1}"), text_remedy("choose another name"), shrink],
         )
 
 
@@ -89,7 +92,7 @@ def port_mismatch_error(spec: ClusterSpec, ports: Iterable[int], recreate: Remed
     """Return (not raise) the error for an existing cluster whose ports do not match the requested base port."""
     actual = f"cluster {spec.name} listens on {', '.join(map(str, ports))}"
     reason = f"{actual}, but the request is for base port {spec.base_port}{effect}"
-    return ClusterError(reason, remedy=[advice("omit the base port"), recreate])
+    return ClusterError(reason, remedy=[text_remedy("omit the base port"), recreate])
 
 
 def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
@@ -178,7 +181,7 @@ def lock_cluster(folder: Path, cluster: str, deadline_s: float) -> contextlib.Ab
         lambda holder: WaitTimeout(
             f"timed out after {deadline_s:g} s waiting for another labkit (process {holder}) that is working on "
             f"cluster {cluster}",
-            remedy=advice("try again when it has ended"),
+            remedy=text_remedy("try again when it has ended"),
         ),
         deadline_s,
     )

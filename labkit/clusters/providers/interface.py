@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
-    from labkit.clusters.providers.declarations import ProviderDeclaration
+    from labkit.clusters.providers.provider_metadata import ProviderDeclaration
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from labkit._internal.remedies import Remedy, advice, set_variable
+from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
 from labkit.clusters.system.binaries import Binaries, wheel_root
 from labkit.errors import ClusterError, ProviderUnavailable
 
@@ -73,7 +73,7 @@ class Account:
         if not libraries:
             raise ProviderUnavailable(
                 f"user id {self.uid} has no name, and PostgreSQL's initdb needs one",
-                remedy=[Remedy("install", system="libnss-wrapper"), advice("add a line for it to /etc/passwd")],
+                remedy=[Remedy("install", system="libnss-wrapper"), text_remedy("add a line for it to /etc/passwd")],
             )
         with tempfile.TemporaryDirectory() as folder:
             users, groups = Path(folder, "passwd"), Path(folder, "group")
@@ -135,7 +135,7 @@ def choose_server_account() -> Account:
         f"labkit runs as root, PostgreSQL must not, and there is no user {requested or 'postgres or nobody'}",
         remedy=[
             Remedy("add_account", "lets it run servers", user="postgres"),
-            set_variable("LABKIT_PG_USER", "an existing user"),
+            env_variable_remedy("LABKIT_PG_USER", "an existing user"),
         ],
     )
 
@@ -170,9 +170,9 @@ def accessible_binaries(binaries: Binaries, account: Account) -> Binaries:
         raise ProviderUnavailable(
             f"user {account.name} cannot reach {binaries.folder}",
             remedy=[
-                advice("install PostgreSQL where every user can run it"),
-                set_variable("LABKIT_PG_BIN", "a folder that every user can access"),
-                set_variable("LABKIT_PG_USER", "another user"),
+                text_remedy("install PostgreSQL where every user can run it"),
+                env_variable_remedy("LABKIT_PG_BIN", "a folder that every user can access"),
+                env_variable_remedy("LABKIT_PG_USER", "another user"),
             ],
         )
     key = hashlib.sha256(str(wheel).encode()).hexdigest()[:10]
@@ -209,7 +209,7 @@ def fallback_folder() -> Path:
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o022:
         raise ClusterError(
             f"{folder} should be a folder that only {_user_name(os.geteuid())} can write to",
-            remedy=advice("rename it and try again"),
+            remedy=text_remedy("rename it and try again"),
         )
     return folder
 

@@ -109,7 +109,7 @@ class Agent:
         if members:
             shared_memory.release(self.folder / "data")  # pg_auto_failover's monitor is a server itself
             shared_memory.release_semaphore(self.folder, members[0].pid)
-            shared_memory.release_private({member.pid for member in members})
+            shared_memory.remove_ipc_private_segments({member.pid for member in members})
 
     def stop(self, deadline_s: float = 60.0, asked: signal.Signals = signal.SIGTERM) -> None:
         """Ask the agent to exit, and kill it after `deadline_s`. The agent decides what happens to its server."""

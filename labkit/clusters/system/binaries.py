@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from labkit._internal.remedies import Remedy, advice, set_variable
+from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
 from labkit.clusters.system import external_commands
 from labkit.errors import ProviderUnavailable
 
@@ -86,7 +86,7 @@ def find(extension: str = "") -> Binaries:
     if chosen:
         folder = Path(chosen).expanduser().absolute()
         if problem := _folder_problem(folder, extension, chosen=True):
-            remedy = advice("correct it, or unset it to use other binaries")
+            remedy = text_remedy("correct it, or unset it to use other binaries")
             raise ProviderUnavailable(f"LABKIT_PG_BIN={chosen} cannot be used: {problem}", remedy=remedy)
         return Binaries(folder, version(folder), "LABKIT_PG_BIN")
     rejected = []
@@ -103,7 +103,7 @@ def find(extension: str = "") -> Binaries:
             Remedy("install", system=debian_package(extension))
             if extension
             else Remedy("install", packages=WHEEL_REQUIREMENT),
-            set_variable("LABKIT_PG_BIN", f"a folder that holds postgres, initdb and pg_ctl{with_extension}"),
+            env_variable_remedy("LABKIT_PG_BIN", f"a folder that holds postgres, initdb and pg_ctl{with_extension}"),
         ],
     )
 
@@ -125,7 +125,8 @@ def find_psql() -> str:
         if (folder / "psql").exists():
             return str(folder / "psql")
     raise ProviderUnavailable(
-        f"{preferred / 'psql'} does not exist", remedy=set_variable("LABKIT_PG_BIN", "a folder that holds psql too")
+        f"{preferred / 'psql'} does not exist",
+        remedy=env_variable_remedy("LABKIT_PG_BIN", "a folder that holds psql too"),
     )
 
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import psutil
 
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.errors import BadInput, ClusterError
 
 HOST = "127.0.0.1"
@@ -33,7 +33,7 @@ def check_port_free(node: str, port: int) -> None:
                 f"port {port} is taken{_describe_listener(port)} ({error.strerror})",
                 node=node,
                 remedy=[
-                    advice("stop that process, or wait for it to exit, and try again: no data is lost"),
+                    text_remedy("stop that process, or wait for it to exit, and try again: no data is lost"),
                     Remedy("recreate", "on other ports", name="NAME", base_port=0),
                 ],
             ) from error
@@ -82,7 +82,7 @@ def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Seq
         free = (port for port in candidates if port not in chosen and _is_free(port, reuse=reuse))
         chosen += itertools.islice(free, count - len(chosen))
     if len(chosen) < count:
-        remedy = advice("choose a base port outside that range")
+        remedy = text_remedy("choose a base port outside that range")
         raise ClusterError(f"no {count} free ports between {allowed[0]} and {allowed[-1]}", remedy=remedy)
     return chosen
 

@@ -73,7 +73,7 @@ def release_after_kill(pids: Collection[int]) -> Iterator[None]:
             _remove(segment.id)
 
 
-def release_private(pids: Collection[int]) -> None:
+def remove_ipc_private_segments(pids: Collection[int]) -> None:
     """Remove the IPC_PRIVATE segments that these killed processes created, such as Pgpool-II's 130 MB."""
     for segment in _segments():
         if segment.key == _IPC_PRIVATE and segment.creator in pids and not segment.attached:

@@ -11,7 +11,7 @@ from labkit.loadgen.generator.arrivals import ClosedLoop
 _MAX_USERS, _MAX_CONNECTIONS = 128, 32
 
 
-class FillThePool(PoolDemo):
+class PoolSaturationDemo(PoolDemo):
     """A closed-loop load on a small pool: each user sends the next request as soon as the response arrives."""
 
     title = "Fill the pool"

@@ -11,7 +11,7 @@ _RATE_STEP, _MAX_RATE = 40, 300
 _HIGH_UTILIZATION = 0.75
 
 
-class RaiseTheRate(PoolDemo):
+class RisingRateDemo(PoolDemo):
     """An open-loop load on a small pool: requests arrive at random, whether or not earlier ones have finished."""
 
     title = "Raise the rate until it breaks"

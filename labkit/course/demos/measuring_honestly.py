@@ -20,7 +20,7 @@ _CLOSED_LOOP, _OPEN_LOOP = f"{_USERS} users who wait", f"{_RATE} requests/s that
 _SLOW_MS, _WINDOW_S, _TIMEOUT_S = 200, 10, 10.0
 
 
-class FreezeTheServer(Demo):
+class ServerStallDemo(Demo):
     """Two load tests at about the same rate. Only the open-loop test keeps sending while the server is frozen."""
 
     title = "Freeze the server yourself"

@@ -30,7 +30,7 @@ class TerminalTranscript(Chart):
         return tag("pre", "\n".join(self.lines), style="white-space:pre-wrap;margin:0")
 
 
-class CrashScene(Demo):
+class PromotionCrashDemo(Demo):
     """A replica with buttons that make its promotion crash and then repair it."""
 
     title = "Crash a promotion"

@@ -19,7 +19,7 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.threaded_loads import ConcurrentLoads, run_concurrent_loads
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 _START_TIMEOUT_S, _STOP_TIMEOUT_S = 30.0, 10.0
 
@@ -33,7 +33,7 @@ class DemoReaders:
         self._workload = ScriptWorkload("scene", (parse_script(statement, "scene", ()),), (1,))
         self._numbers = itertools.count()
         self._live: dict[str, LiveReader] = {}
-        self._loads: BackgroundJob[list[LoadFigures]] | None = None
+        self._loads: BackgroundJob[list[LoadStats]] | None = None
 
     def start_loads(self, loads: Mapping[str, tuple[TargetProvider, Arrivals]]) -> None:
         """Replace the running loads with `loads`, and wait until they have started. Raises LoadError."""

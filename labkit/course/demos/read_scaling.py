@@ -37,7 +37,7 @@ class _Plans(Chart):
         return tag("div.beside", plans)
 
 
-class ExplainOnBoth(Demo):
+class ExplainComparisonDemo(Demo):
     """Runs EXPLAIN for the student's query (`typed`) on both servers. `found` holds the latest result."""
 
     title = "Ask the servers why"

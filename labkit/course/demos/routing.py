@@ -35,7 +35,7 @@ _HINTS: dict[_State, str] = {
 }
 
 
-class StopAReplica(Demo):
+class ReplicaFailureDemo(Demo):
     """The same read load on each of three routes to the replicas pg2 and pg3."""
 
     title = "Stop a replica under its readers"

@@ -27,7 +27,7 @@ class RubricPoint:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Guide:
+class TeachingNotes:
     """Teaching notes for an exercise.
 
     `hint` is shown on request. `explanation` (three sentences) and `solution` are shown once the exercise is solved.

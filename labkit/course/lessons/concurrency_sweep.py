@@ -10,7 +10,7 @@ from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.units import count
 from labkit.analysis.answers import formatting
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySide
-from labkit.analysis.charts.markup import arm_tones
+from labkit.analysis.charts.markup import assign_arm_colours
 from labkit.analysis.formatting import arm_label
 from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.concurrency_sweep import findings
@@ -20,7 +20,7 @@ from labkit.results.store import Run
 
 def _first_arm(run: Run) -> pd.DataFrame:
     """Return the first arm's results, indexed by the number of users."""
-    levels = findings.levels(run)
+    levels = findings.stats_by_user_count(run)
     first_arm: pd.DataFrame = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")
     if len(first_arm) < 2 or not (first_arm["requests_per_s"] > 0).all():
         raise LookupError("levels")
@@ -68,8 +68,8 @@ def _throughput_at_most_users(run: Run) -> RunAnswer:
 
 
 def _build_chart(run: Run) -> Chart:
-    levels, users = findings.levels_with_intervals(run), Axis("users", log=True)
-    tones, rates, times = arm_tones(levels["arm"]), [], []
+    levels, users = findings.user_count_stats_with_intervals(run), Axis("users", log=True)
+    tones, rates, times = assign_arm_colours(levels["arm"]), [], []
     for arm, tone in tones.items():
         rows, name = levels[levels["arm"] == arm], arm_label(arm)
         x, low, high = (rows[column].tolist() for column in ("vus", "low", "high"))
@@ -93,9 +93,7 @@ LESSON = Lesson(
     },
     questions=(
         Question("How many users does it take to get 90 % of the best throughput?", _plateau, unit="users"),
-        Question(
-            "Beyond that point, double the users. By what factor does latency rise?", _latency_growth, unit="×"
-        ),
+        Question("Beyond that point, double the users. By what factor does latency rise?", _latency_growth, unit="×"),
         Question("With the most users, how much of the best throughput is left?", _throughput_at_most_users, unit="%"),
     ),
     quick_s=25,

@@ -11,7 +11,7 @@ from labkit.results.store import Run
 
 def measure_outage(run: Run) -> RunAnswer:
     """Return the outage in milliseconds. For a manual failover, the time between the steps is excluded."""
-    rto_ms = findings.facts(run).rto_ms
+    rto_ms = findings.read_trial(run).rto_ms
     if rto_ms is None:
         return RunAnswer(None, "No row was acknowledged before the fault or after it, so there is no gap to measure.")
     if run.parameters.get("by_hand"):
@@ -30,7 +30,7 @@ def measure_outage(run: Run) -> RunAnswer:
 
 def count_lost_rows(run: Run) -> RunAnswer:
     """Return the number of acknowledged rows that the new primary lacks."""
-    trial, audit = findings.facts(run), findings.audits(run)["promoted"]
+    trial, audit = findings.read_trial(run), findings.audits(run)["promoted"]
     if audit.verdict == "unknown":
         return RunAnswer(None, f"The number of lost rows is unknown, because {audit.reason}.")
     waited, lost_rows = trial.replication.guaranteed_replicas, len(audit.lost)
@@ -57,7 +57,7 @@ def count_lost_rows(run: Run) -> RunAnswer:
 
 def _lost_on_best_replica(run: Run) -> RunAnswer:
     """Return the number of acknowledged rows missing on the replica with the most WAL, promoted or not."""
-    trial, other = findings.facts(run), findings.audits(run).get("other")
+    trial, other = findings.read_trial(run), findings.audits(run).get("other")
     if not (better := findings.skipped_better_replica(trial)):
         return count_lost_rows(run)
     if other is None or other.verdict == "unknown":
@@ -70,7 +70,7 @@ def _lost_on_best_replica(run: Run) -> RunAnswer:
 
 def _lost_on_other_replica(run: Run) -> RunAnswer:
     """Return the number of acknowledged rows missing on the replica with less WAL, promoted or not."""
-    trial, other = findings.facts(run), findings.audits(run).get("other")
+    trial, other = findings.read_trial(run), findings.audits(run).get("other")
     if findings.skipped_better_replica(trial):
         return count_lost_rows(run)
     if other is None or other.verdict == "unknown":

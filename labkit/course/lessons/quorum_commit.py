@@ -15,7 +15,14 @@ _YES, _NO = "yes", "no"
 
 
 def _sync_commit_ratio(run: Run) -> RunAnswer:
-    step = next((row for row in iter_rows(findings.steps(run)) if row.before == BASELINE_SETTING and row.low > 0), None)
+    step = next(
+        (
+            row
+            for row in iter_rows(findings.latency_cost_per_level(run))
+            if row.before == BASELINE_SETTING and row.low > 0
+        ),
+        None,
+    )
     if step is None:
         return RunAnswer(None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode.")
     interval = formatting.value_interval(step.low, step.high)

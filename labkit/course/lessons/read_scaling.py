@@ -55,10 +55,10 @@ def _idle_cpu(run: Run) -> RunAnswer:
     if account is None or not account.servers:
         return RunAnswer(None, "The run did not record the servers' CPU use.")
     idle, cores = account.idle / account.cores, count(account.cores, "core")
-    used = f"Of {cores}, the servers used {formatting.two_digits(sum(account.servers.values()))}"
-    used += f" and the load generator {formatting.two_digits(account.generator)}."
+    used = f"Of {cores}, the servers used {formatting.format_two_significant_digits(sum(account.servers.values()))}"
+    used += f" and the load generator {formatting.format_two_significant_digits(account.generator)}."
     if account.disturbed:
-        used += f" Other programs took {formatting.two_digits(account.taken)}."
+        used += f" Other programs took {formatting.format_two_significant_digits(account.taken)}."
     if account.is_saturated:
         return RunAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
     return RunAnswer(

@@ -13,7 +13,7 @@ _BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first by name", "the one that has receiv
 
 def _promoted_replica(run: Run) -> RunAnswer:
     """Explain which replica was promoted, by comparing the WAL that each had received."""
-    trial = findings.facts(run)
+    trial = findings.read_trial(run)
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
     others = [f"{name} had {count(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()]
     how = f"; {', '.join(others)}" if others else ", the only one that responded"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from labkit._internal.units import count
 from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
 from labkit.experiments.promotion_crash import findings
-from labkit.results.schema import AttemptBlock
+from labkit.results.schema import PromotionAttemptBlock
 from labkit.results.store import Run
 
 _FILE = "standby.signal"
@@ -14,7 +14,7 @@ _SOURCES = {(True, False): "the client's message", (False, True): "the server's 
 _NEITHER, _YES, _NO = "neither", "yes", "no"
 
 
-def _crashes(run: Run) -> list[AttemptBlock]:
+def _crashes(run: Run) -> list[PromotionAttemptBlock]:
     return [block for block in findings.tried_setups(run) if block.crashed]
 
 

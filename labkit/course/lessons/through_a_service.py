@@ -45,8 +45,11 @@ def _replica_gain(run: Run) -> RunAnswer:
 def _loss_explained_by_lock(run: Run) -> RunAnswer:
     if (pick_ns := mutex.slowest_pick_ns(run)) is None:
         return RunAnswer(None, "Replica selection under a lock was not timed.")
-    needed_ns = mutex.original_rates().needed_ns
-    pick, needed = formatting.number(pick_ns / 1e3, 2, math.ceil), formatting.two_digits(needed_ns / 1e3)
+    needed_ns = mutex.original_report_rates().needed_ns
+    pick, needed = (
+        formatting.number(pick_ns / 1e3, 2, math.ceil),
+        formatting.format_two_significant_digits(needed_ns / 1e3),
+    )
     text = f"At most: picking a replica under a lock takes up to {pick} µs; the loss equals {needed} µs a request."
     return RunAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Measure a suspected cause before you blame it.")
 

@@ -42,7 +42,8 @@ def _libpq_rebalancing(run: Run) -> RunAnswer:
         return RunAnswer(_NO, f"{why}: give pooled connections a limited lifetime.")
     return RunAnswer(
         _YES,
-        f"After {formatting.two_digits(row.even_s)} s it had half of its share: new connections were opened to it.",
+        f"After {formatting.format_two_significant_digits(row.even_s)} s it had half "
+        "of its share: new connections were opened to it.",
     )
 
 
@@ -68,7 +69,13 @@ def _build_chart(run: Run) -> Chart:
     most, charts = max(float(failures["bad_s"].max()), 1.0), []
     for kind, rows in failures.groupby("trouble", sort=False):
         bars = [
-            Bar(row.route, row.bad_s, f"{formatting.two_digits(row.bad_s)} s", f"{row.errors:,.0f} failed", tone="red")
+            Bar(
+                row.route,
+                row.bad_s,
+                f"{formatting.format_two_significant_digits(row.bad_s)} s",
+                f"{row.errors:,.0f} failed",
+                tone="red",
+            )
             for row in iter_rows(rows)
         ]
         charts.append(

@@ -76,9 +76,7 @@ def _why_not_rejoin(now: ClusterState, server: ServerState) -> str:
         return f"{now.manager} rejoins it as a replica."
     if not [primary for primary in now.reachable_primaries if primary != server]:
         return (
-            "{} is the only primary."
-            if server in now.reachable_primaries
-            else "There is no primary for {} to follow."
+            "{} is the only primary." if server in now.reachable_primaries else "There is no primary for {} to follow."
         )
     if any(primary.leads and primary.state == "up" and primary.cut for primary in now.primaries if primary != server):
         return "There are two primaries. Make one of them a replica first."

@@ -20,13 +20,13 @@ import psycopg
 
 from labkit._internal import interrupts
 from labkit._internal.progress import log
-from labkit.analysis.animation import ActionStatus, EventMark, Frame, bad
+from labkit.analysis.animation import ActionStatus, EventMark, Frame, failure_span
 from labkit.clusters.node import Node, role_or_none
 from labkit.course.playground import actions, frame_builder
 from labkit.course.playground.cluster_control import ControlFactory, unmanaged_cluster
 from labkit.course.playground.cluster_state import ClusterState
 from labkit.course.playground.monitor import ClusterMonitor, RunningAction
-from labkit.course.playground.orders import Customers
+from labkit.course.playground.orders import OrderWriters
 from labkit.course.playground.quests import QuestBoard
 from labkit.course.playground.settings import DELAY_MS, SWITCHES, Settings, selected_replication
 from labkit.errors import ClusterError, LabkitError
@@ -88,7 +88,7 @@ class PlaygroundEngine:
             self.machines = machines = cleanup.enter_context(self._create_cluster())
             self._waiting("opening the shop")
             self._customers = cleanup.enter_context(
-                contextlib.closing(Customers(machines.cluster, machines.links.folder))
+                contextlib.closing(OrderWriters(machines.cluster, machines.links.folder))
             )
             self._apply_switches(self._switches, self._customers.to[0])
             self._monitor = cleanup.enter_context(contextlib.closing(ClusterMonitor(machines, self._customers)))
@@ -249,7 +249,7 @@ class PlaygroundEngine:
                 log.error("the playground has stopped", exc_info=not isinstance(error, LabkitError))
                 with self._changed:
                     self._append_frame(
-                        Frame(time_s, (bad("The playground has stopped."),), (str(error).partition("\n")[0],))
+                        Frame(time_s, (failure_span("The playground has stopped."),), (str(error).partition("\n")[0],))
                     )
 
     def _make_frame(self, time_s: float) -> None:

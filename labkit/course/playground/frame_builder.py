@@ -14,7 +14,7 @@ from labkit.analysis.animation import (
     Switch,
     SwitchOption,
     Tone,
-    bad,
+    failure_span,
     format_count,
     format_loss,
 )
@@ -92,7 +92,9 @@ def _describe_missing_orders(server: ServerState) -> RichText:
         return (f"{format_count(server.lacks, 'order')} behind",)  # not red, which would suggest data loss
     # "up to", because the replica may have received more orders between its last response and its failure.
     return (
-        ("up to ", bad(format_count(server.lacks, "order")), " missing") if server.follows and not server.astray else ()
+        ("up to ", failure_span(format_count(server.lacks, "order")), " missing")
+        if server.follows and not server.astray
+        else ()
     )
 
 

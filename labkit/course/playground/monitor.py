@@ -25,7 +25,7 @@ from labkit.course.playground import orders
 from labkit.course.playground.cluster_control import ClusterControl
 from labkit.course.playground.cluster_state import AuditResult, ClusterState, ServerState
 from labkit.course.playground.order_tracker import OrderTracker
-from labkit.course.playground.orders import TABLE, Customers
+from labkit.course.playground.orders import TABLE, OrderWriters
 from labkit.errors import ClusterError
 from labkit.ha.failover import readback
 from labkit.ha.failover.liveness import enforce_timeout
@@ -218,7 +218,7 @@ class _PolledServer:
 class ClusterMonitor:
     """Builds a ClusterState from polls of all servers. Not thread-safe."""
 
-    def __init__(self, control: ClusterControl, customers: Customers) -> None:
+    def __init__(self, control: ClusterControl, customers: OrderWriters) -> None:
         self._control, self._customers, nodes = control, customers, control.cluster.nodes
         self._servers = {
             node.name: _PolledServer(node, NodeProbe(node, nodes), ServerState(node.name)) for node in nodes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from labkit._internal.units import count, join_and
-from labkit.analysis.animation import RichText, bad, good, strong
+from labkit.analysis.animation import RichText, bold_span, failure_span, success_span
 from labkit.course.playground import actions
 from labkit.course.playground.cluster_state import AuditResult, ClusterState, ServerState
 from labkit.course.playground.orders import WRITERS
@@ -28,23 +28,25 @@ def describe_state(now: ClusterState) -> RichText:
     """Describe the cluster's state in one or two sentences."""
     primary = now.primary
     if now.full:
-        return bad("The shop has closed."), " It opens when all three servers have every order."
+        return failure_span("The shop has closed."), " It opens when all three servers have every order."
     if now.is_split_brain:
         return _describe_split_brain(now)
     if primary.state != "up":
         effect = "Nobody gets a response." if primary.state == "frozen" else "Nobody can order."
-        return (bad(f"{primary.name} is {primary.state}. {effect}"),)
+        return (failure_span(f"{primary.name} is {primary.state}. {effect}"),)
     if not primary.leads:
-        return (bad("There is no primary. Nobody can order."),)
+        return (failure_span("There is no primary. Nobody can order."),)
     if now.reckoning and now.news and not primary.cut:
-        return _describe_audit(now.reckoning) + ((" ", bad("Every customer waits.")) if now.all_commits_blocked else ())
+        return _describe_audit(now.reckoning) + (
+            (" ", failure_span("Every customer waits.")) if now.all_commits_blocked else ()
+        )
     if now.all_commits_blocked:
         missing = "its first replica" if now.streaming_replicas else "a replica"
-        return f"{primary.name} gets no response from {missing}. ", bad("Every customer waits.")
+        return f"{primary.name} gets no response from {missing}. ", failure_span("Every customer waits.")
     if primary.cut and now.is_synchronous:
-        return f"{primary.name} is partitioned. ", bad("No replica can acknowledge its orders.")
+        return f"{primary.name} is partitioned. ", failure_span("No replica can acknowledge its orders.")
     if primary.cut:
-        return f"{primary.name} is partitioned, and ", bad("acknowledges orders that no replica gets.")
+        return f"{primary.name} is partitioned, and ", failure_span("acknowledges orders that no replica gets.")
     replicas = " ".join(_describe_replica(now, server) for server in now.replicas)
     if len(now.streaming_replicas) == len(now.replicas):
         replicas = f"{join_and(server.name for server in now.replicas)} replicate them."
@@ -65,14 +67,16 @@ def _describe_split_brain(now: ClusterState) -> RichText:
     old, new = now.primaries[0], now.primaries[-1]
     if old.state == new.state == "up":
         if now.is_synchronous and now.writers.waiting == WRITERS:
-            return bad("Two primaries!"), " Every customer waits at a primary that has no replica."
+            return failure_span("Two primaries!"), " Every customer waits at a primary that has no replica."
         if now.is_synchronous:
-            return bad("Two primaries!"), " Each acknowledges orders only if a replica follows it."
-        return bad("Two primaries!"), f" {old.name} and {new.name} acknowledge different orders."
+            return failure_span("Two primaries!"), " Each acknowledges orders only if a replica follows it."
+        return failure_span("Two primaries!"), f" {old.name} and {new.name} acknowledge different orders."
     out, other = (old, new) if old.state != "up" else (new, old)
     if other.state != "up":
-        return (bad("There are two primaries, and neither responds. Nobody can order."),)
-    return f"{other.name} is primary. {out.name} is {out.state}, ", bad("and will come back as a second primary.")
+        return (failure_span("There are two primaries, and neither responds. Nobody can order."),)
+    return f"{other.name} is primary. {out.name} is {out.state}, ", failure_span(
+        "and will come back as a second primary."
+    )
 
 
 def _describe_audit(audit: AuditResult) -> RichText:
@@ -84,8 +88,8 @@ def _describe_audit(audit: AuditResult) -> RichText:
     if audit.lost is None:
         return event, "Checking for lost orders."
     if audit.lost:
-        return event, bad(f"{count(audit.lost, 'acknowledged order is', 'acknowledged orders are')} gone.")
-    return event, good("No acknowledged order is lost.")
+        return event, failure_span(f"{count(audit.lost, 'acknowledged order is', 'acknowledged orders are')} gone.")
+    return event, success_span("No acknowledged order is lost.")
 
 
 def next_repair_step(now: ClusterState) -> NextStep:
@@ -99,7 +103,7 @@ def next_repair_step(now: ClusterState) -> NextStep:
     for replica in now.replicas:
         if replica.astray and not actions.refusal_reason(now, "rejoin", replica.name):
             why = "is dead" if replica.state == "dead" else f"does not follow {now.primary.name}"
-            hint = f"{replica.name} {why}. ", strong("Make it a replica.")
+            hint = f"{replica.name} {why}. ", bold_span("Make it a replica.")
             return NextStep(hint, ("rejoin", replica.name))
         if replica.unreachable_reason:
             enough = (
@@ -119,7 +123,7 @@ def suggest_recovery(server: ServerState, why: str) -> NextStep:
         return NextStep((f"{server.name} is starting and replaying its WAL.",))
     verb = {"dead": "start", "frozen": "thaw", "up": "reconnect"}[server.state]
     return NextStep(
-        (why, strong(f"{verb.capitalize()} {server.name}{' again' * (verb == 'start')}.")), (verb, server.name)
+        (why, bold_span(f"{verb.capitalize()} {server.name}{' again' * (verb == 'start')}.")), (verb, server.name)
     )
 
 
@@ -144,7 +148,7 @@ def _next_step_to_restore_primary(now: ClusterState) -> NextStep:
             undo = "Thaw it" if old.state == "frozen" else "Reconnect it"
             hint = (
                 f"{undo}, or " * bool(old.unreachable_reason),
-                strong(f"{'let' if old.unreachable_reason else 'Let'} a replica take over."),
+                bold_span(f"{'let' if old.unreachable_reason else 'Let'} a replica take over."),
             )
         return NextStep(hint, ("promote", best.name))
     if old.leads:
@@ -155,7 +159,7 @@ def _next_step_to_restore_primary(now: ClusterState) -> NextStep:
 
 
 def _next_step_under_manager(now: ClusterState) -> NextStep:
-    old, watch = now.primary, strong("Watch who takes over.")
+    old, watch = now.primary, bold_span("Watch who takes over.")
     unreachable = [server for server in (old, *now.replicas) if server.unreachable_reason]
     if now.vacant_s > _ELECTION_TIMEOUT_S and unreachable:
         return suggest_recovery(unreachable[0], f"{now.manager} finds no replica that is eligible to take over. ")
@@ -173,6 +177,6 @@ def _next_step_to_end_split_brain(now: ClusterState) -> NextStep:
     for server in (old, new):
         if not actions.refusal_reason(now, "rejoin", server.name):
             return NextStep(
-                ("One must discard its orders. ", strong(f"Make {server.name} a replica.")), ("rejoin", server.name)
+                ("One must discard its orders. ", bold_span(f"Make {server.name} a replica.")), ("rejoin", server.name)
             )
     return suggest_recovery(new, "One of the primaries must be reachable. ")

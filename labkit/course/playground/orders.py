@@ -71,7 +71,7 @@ class OrderWorkload(AppendRows):
             yield [key.to_bytes(8, "big"), describe_order(key).encode()]
 
 
-class Customers:
+class OrderWriters:
     """Ten writers that insert orders with no timeout, and their live statistics from the load's ledger.
 
     Raises ClusterError, LoadError, WaitTimeout.

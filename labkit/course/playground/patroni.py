@@ -11,14 +11,14 @@ from labkit._internal.replication import Replication
 from labkit.analysis.animation import LeaderLease
 from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
-from labkit.clusters.providers.declarations import EMBEDDED
+from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.waiting import wait_until
 from labkit.course.playground.cluster_control import SERVER_SETTINGS, ClusterControl
 from labkit.errors import ClusterError
-from labkit.ha import leases
+from labkit.ha import cluster_leases
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.declarations import FASTEST_PRESET
 from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.ha.managers.patroni import configuration
 from labkit.ha.managers.patroni.deployment import PatroniDeployment
 from labkit.ha.managers.patroni.manager import PatroniManager
@@ -125,10 +125,10 @@ class PatroniControl(ClusterControl):
 @contextlib.contextmanager
 def patroni_cluster(waiting: Callable[[str], object]) -> Iterator[ClusterControl]:
     """Create a temporary Patroni cluster with the shortest allowed lease. Raises ClusterError, ProviderUnavailable."""
-    name, manager = leases.unique_name(), PatroniManager()
+    name, manager = cluster_leases.unique_name(), PatroniManager()
     manager.check()
     waiting("creating three servers, each with its Patroni, and etcd (20 s)")
-    with leases.reserve_temporary(EMBEDDED.name, name):
+    with cluster_leases.reserve_temporary(EMBEDDED.name, name):
         spec = ManagedSpec(name, preset=FASTEST_PRESET, links=True, settings=factory.DEFAULT_SETTINGS | SERVER_SETTINGS)
         cluster, stored = manager.up(spec), manager_record.read(name)
         assert stored is not None

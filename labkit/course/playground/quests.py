@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from labkit.analysis.animation import Quest, strong
+from labkit.analysis.animation import Quest, bold_span
 from labkit.course.playground import narration
 from labkit.course.playground.cluster_state import ClusterState
 from labkit.course.playground.narration import NextStep
@@ -71,7 +71,7 @@ def _suggest_switch(now: ClusterState, name: str, value: str, lead: str) -> Next
     """Suggest setting a switch to `value`. Return None if it already has that value."""
     if now.switches[name] == value:
         return None
-    return NextStep((lead, strong(_SWITCH_LABELS[name][value]), "."), (name, value))
+    return NextStep((lead, bold_span(_SWITCH_LABELS[name][value]), "."), (name, value))
 
 
 def _suggest_long_distance(now: ClusterState) -> NextStep | None:
@@ -79,11 +79,11 @@ def _suggest_long_distance(now: ClusterState) -> NextStep | None:
 
 
 def _suggest_unplug(now: ClusterState, question: str) -> NextStep:
-    return NextStep((question.format(now.primary.name), strong("Pull its plug.")), ("unplug", now.primary.name))
+    return NextStep((question.format(now.primary.name), bold_span("Pull its plug.")), ("unplug", now.primary.name))
 
 
 def _suggest_partition(name: str, why: str) -> NextStep:
-    return NextStep((why, strong(f"Cut {name} off.")), ("cut", name))
+    return NextStep((why, bold_span(f"Cut {name} off.")), ("cut", name))
 
 
 def _next_step_to_lose_order(now: ClusterState, _: QuestHistory) -> NextStep | None:
@@ -139,7 +139,7 @@ def _next_step_to_split_brain(now: ClusterState, _: QuestHistory) -> NextStep | 
     if now.promotion_candidates and now.primary.leads and now.primary.state == "up":
         why = f"The replicas think that {now.primary.name} is dead. What if it is not fenced? "
         return NextStep(
-            (why, strong("Take over without fencing.")), ("promote_unfenced", now.promotion_candidates[0].name)
+            (why, bold_span("Take over without fencing.")), ("promote_unfenced", now.promotion_candidates[0].name)
         )
     if now.is_healthy:
         return async_step or _suggest_partition(now.primary.name, "What if the primary only seems dead? ")
@@ -225,7 +225,7 @@ QUEST_SPECS = {
         "11_failover.ipynb",
         lambda now, history: history.was_broken and now.is_healthy,
         lambda now, _: (
-            NextStep(("Break something first: ", strong("kill a replica.")), ("kill", now.replicas[-1].name))
+            NextStep(("Break something first: ", bold_span("kill a replica.")), ("kill", now.replicas[-1].name))
             if now.is_healthy
             else None
         ),

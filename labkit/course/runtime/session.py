@@ -17,7 +17,7 @@ from labkit.analysis.answers.html import add_no_break_spaces, render_inline_code
 from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
-from labkit.analysis.formatting import not_valid_sentences
+from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.report.run_summary import was_disturbed
 from labkit.analysis.report.template import CellExecutor, NotebookCell, read_cells
 from labkit.course import outline
@@ -356,7 +356,7 @@ class RunDisplay:
         answer = self.run.answer
         html = tag(
             "div.lk.lk-answer",
-            [tag("p.invalid", render_inline_code(problem)) for problem in not_valid_sentences(answer.problems)],
+            [tag("p.invalid", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)],
             tag("p.says", tag("strong", add_no_break_spaces(answer.says)), " ", add_no_break_spaces(answer.adds)),
             tag("p.doubt", render_inline_code(f"{answer.doubt}.")) if answer.doubt else "",
             self.chart.html() if self.chart else "",

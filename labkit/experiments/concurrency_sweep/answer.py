@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pandas as pd
 
 from labkit._internal.units import count
-from labkit.analysis.answers import caveats, formatting, read_loads
+from labkit.analysis.answers import caveats, formatting, read_load_summary
 from labkit.analysis.charts import Axis, Chart, Plot, Series
 from labkit.analysis.charts.markup import TONES
 from labkit.analysis.formatting import arm_label, arm_with_article
@@ -54,7 +54,7 @@ class _ThroughputCurve:
         return formatting.finite_or_none(self.levels[column].loc[users])
 
 
-@read_loads.inconclusive_on_failure
+@read_load_summary.inconclusive_on_failure
 def answer(run: Run) -> Answer:
     """Summarize the measured peaks. Report a knee only if the scalability law fits and throughput measurably fell."""
     curves = _throughput_curves(run)
@@ -84,7 +84,7 @@ def answer(run: Run) -> Answer:
         ),
         next=(
             *_latency_questions(first),
-            read_loads.bottleneck_follow_up(
+            read_load_summary.bottleneck_follow_up(
                 run, first.arm, f"What limited {arm_with_article(first.arm)} at {count(first.max_users, 'user')}?"
             ),
             _more_nodes_question(run),
@@ -114,7 +114,7 @@ def picture(run: Run) -> Chart | None:
 def _throughput_curves(run: Run) -> list[_ThroughputCurve]:
     return [
         _ThroughputCurve(str(arm), levels.set_index("vus"))
-        for arm, levels in findings.levels_with_intervals(run).groupby("arm", sort=False)
+        for arm, levels in findings.user_count_stats_with_intervals(run).groupby("arm", sort=False)
     ]
 
 
@@ -130,7 +130,7 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
         return "Too few levels of concurrency were measured to show a trend."
     if dead := [curve for curve in curves if not curve.value_at(curve.max_users, "requests_per_s")]:
         return f"With {count(dead[0].max_users, 'user')}, {arm_with_article(dead[0].arm)} served no requests."
-    laws = findings.laws(run)
+    laws = findings.fit_usl_per_arm(run)
     fell = [curve for curve in curves if _throughput_fell(run, curve)]
     if fell:
         it = "Throughput" if len(fell) == len(curves) else f"On {arm_with_article(fell[0].arm)}, throughput"
@@ -181,7 +181,7 @@ def _latency_questions(curve: _ThroughputCurve) -> list[FollowUp]:
 
 
 def _more_nodes_question(run: Run) -> FollowUp:
-    estimate = findings.more_nodes(run, run.parameter("up_to_nodes", int))
+    estimate = findings.extrapolate_to_more_nodes(run, run.parameter("up_to_nodes", int))
     if isinstance(estimate, str):
         text = f"Not estimated: {estimate}."
     else:

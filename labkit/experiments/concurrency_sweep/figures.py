@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
+from labkit._internal import deprecation
 from labkit._internal.units import count
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.plots.style import (
@@ -16,19 +17,19 @@ from labkit.analysis.plots.style import (
     Sheet,
     arm_colour,
     count_formatter,
-    new_sheet,
+    new_figure,
     set_log_axis,
 )
 from labkit.analysis.statistics import scalability_law
 
 
-def sweep(levels: pd.DataFrame, laws: dict[str, scalability_law.UslFit] | None = None) -> Sheet:
+def plot_concurrency_sweep(levels: pd.DataFrame, laws: dict[str, scalability_law.UslFit] | None = None) -> Sheet:
     """Plot throughput and p99 latency of all arms against the number of users.
 
     `laws` holds each arm's fitted Universal Scalability Law. It is drawn as a line, dotted if the fit is poor, with a
     star at the knee if there is one.
     """
-    with new_sheet(5.6) as sheet:
+    with new_figure(5.6) as sheet:
         above, below = sheet.subplots(2, 1, sharex=True)
         for (arm, arm_levels), marker in zip(levels.groupby("arm", sort=False), "osD^v", strict=False):
             colour = arm_colour(str(arm))
@@ -66,10 +67,10 @@ def _draw_fit(ax: Axes, law: scalability_law.UslFit, max_users: float, colour: s
     return ""
 
 
-def nodes(found: scalability_law.NodeExtrapolation) -> Sheet:
+def plot_throughput_by_node_count(found: scalability_law.NodeExtrapolation) -> Sheet:
     """Plot peak throughput against the number of nodes: measurements as points, the extrapolation as a dashed line."""
     few, many = found.measured
-    with new_sheet(3.2) as sheet:
+    with new_figure(3.2) as sheet:
         ax = sheet.subplots()
         inside = found.nodes <= many
         beyond = found.nodes >= many
@@ -97,3 +98,6 @@ def nodes(found: scalability_law.NodeExtrapolation) -> Sheet:
         sheet.legend(loc="outside upper center", ncols=4)
     sheet.alt = f"Highest throughput measured with {few} and {many} nodes, and extrapolated to {found.nodes[-1]:.0f}"
     return sheet
+
+
+deprecation.names(__name__)

@@ -32,7 +32,7 @@ validity = frames.validity
 
 def table(run: Run) -> pd.DataFrame:
     """Tabulate throughput, latency and errors for each arm and number of users."""
-    frame = levels(run)
+    frame = stats_by_user_count(run)
     return pd.DataFrame(
         {
             "arm": frame["arm"].map(arm_label),
@@ -67,7 +67,7 @@ def _format_coefficient(value: float, low: float, high: float, digits: str) -> s
     return f"at most {high:{digits}}" if low <= 0 else f"{value:{digits}} ({low:{digits}} … {high:{digits}})"
 
 
-def levels(run: Run) -> pd.DataFrame:
+def stats_by_user_count(run: Run) -> pd.DataFrame:
     """Return one row per arm and number of users, all rounds pooled: the columns of `headline`, and vus: int."""
     rows = []
     for workload, arm, measured in groups(run):
@@ -77,7 +77,7 @@ def levels(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def levels_with_intervals(run: Run) -> pd.DataFrame:
+def user_count_stats_with_intervals(run: Run) -> pd.DataFrame:
     """Return `levels` with a confidence interval for the throughput.
 
     rounds: int. low, high: float, the 95 % confidence interval of requests_per_s; NaN for too few rounds.
@@ -94,10 +94,12 @@ def levels_with_intervals(run: Run) -> pd.DataFrame:
                 float(high),
             )
         )
-    return levels(run).merge(pd.DataFrame(rows, columns=["arm", "vus", "rounds", "low", "high"]), how="left")
+    return stats_by_user_count(run).merge(
+        pd.DataFrame(rows, columns=["arm", "vus", "rounds", "low", "high"]), how="left"
+    )
 
 
-def laws(run: Run) -> dict[str, scalability_law.UslFit]:
+def fit_usl_per_arm(run: Run) -> dict[str, scalability_law.UslFit]:
     """Fit the Universal Scalability Law to all blocks of each arm; see `labkit.analysis.statistics.scalability_law`.
 
     An arm is left out if the run was interrupted before enough levels were measured on it.
@@ -119,9 +121,9 @@ def scalability(run: Run) -> pd.DataFrame:
     throughput falls, infinite if no fall is significant. half: float, users at which throughput per user is half that
     of a single user. peak_per_s: float, the highest throughput that the law predicts within the measured levels.
     """
-    all_levels = levels(run)
+    all_levels = stats_by_user_count(run)
     rows = []
-    for arm, law in laws(run).items():
+    for arm, law in fit_usl_per_arm(run).items():
         throughput = all_levels[all_levels["arm"] == arm].set_index("vus")["requests_per_s"]
         users = throughput.index.to_numpy(dtype=np.int64)
         row: dict[str, object] = {
@@ -140,7 +142,7 @@ def scalability(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | str:
+def extrapolate_to_more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | str:
     """Extrapolate throughput to `up_to` nodes, from the peaks of the first two arms that differ only in their nodes.
 
     Returns the reason as a string if that is impossible: there are no such arms, or the scalability law does not fit.
@@ -148,7 +150,7 @@ def more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | str:
     pairs = [pair for pair in compare.comparisons(run) if [what.thing for what in pair.differs] == [NODES]]
     if not pairs:
         return "no two arms differ only in their number of nodes"
-    fitted, best = laws(run), {}
+    fitted, best = fit_usl_per_arm(run), {}
     node_counts = blocks(run).groupby("arm")["nodes"].first()
     pair = next((each for each in pairs if node_counts.get(each.against) != node_counts.get(each.arm)), pairs[0])
     for arm in (pair.against, pair.arm):

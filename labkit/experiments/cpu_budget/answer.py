@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.units import count
-from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.answers.paired_changes import MAX_ROWS
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide, Stacked, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
@@ -42,7 +42,7 @@ class _BudgetComparison:
         return "shared CPU" if self.cpus is None else f"{self.cpus:g} CPU each"
 
 
-@read_loads.inconclusive_on_failure
+@read_load_summary.inconclusive_on_failure
 def answer(run: Run) -> Answer:
     """Summarize the first workload on the arm with the most nodes, starting with the per-node CPU quota."""
     cases = _budget_comparisons(run)
@@ -52,7 +52,7 @@ def answer(run: Run) -> Answer:
             says="Nothing was compared.",
             adds="No round measured both the primary alone and another arm.",
             short="nothing compared",
-            setup=read_loads.describe_load(run),
+            setup=read_load_summary.describe_load(run),
         )
     largest_arms = list({case.cell: case for case in cases}.values())
     first, *others = reported = sorted(
@@ -73,7 +73,7 @@ def answer(run: Run) -> Answer:
         says=says,
         adds=adds,
         short=short,
-        setup=read_loads.describe_load(run),
+        setup=read_load_summary.describe_load(run),
         rows=tuple(
             _labelled_row(case, several) for case in (cases if len(cases) <= MAX_ROWS else largest_arms)[:MAX_ROWS]
         ),
@@ -84,7 +84,7 @@ def answer(run: Run) -> Answer:
             _bottleneck_question(run, reported),
             *_original_report_questions(run, cases),
         ),
-        notes=tuple(read_loads.skipped_turns_notes(run)),
+        notes=tuple(read_load_summary.skipped_turns_notes(run)),
     )
 
 

@@ -6,16 +6,16 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit._internal import names
+from labkit._internal import deprecation, names
 from labkit.analysis.formatting import SMALL_FONT_PT, number, wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
-from labkit.analysis.plots.style import BLACK, BLUE, GREY, Sheet, new_sheet, wrap_text
+from labkit.analysis.plots.style import BLACK, BLUE, GREY, Sheet, new_figure, wrap_text
 from labkit.experiments.cpu_budget.findings import speedup
 from labkit.results.store import Run
 
 
-def ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
+def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw each arm's throughput as a multiple of the primary alone, with its 95 % CI and its requests/s.
 
     `frame` holds the rows of `speedup` for one workload. With fewer than three rounds there is no confidence interval,
@@ -38,16 +38,19 @@ def ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def figure(run: Run) -> Sheet:
+def plot_speedup_by_budget(run: Run) -> Sheet:
     """Draw the throughput ratios in one panel per CPU budget, on a common scale."""
     frame = with_workload_labels(run, speedup(run))
     workloads = list(dict.fromkeys(frame["workload"]))
     max_ratio = float(np.nanmax([frame["ratio"].max(), frame["high"].max()]))
-    with new_sheet(3.0 * ((len(workloads) + 1) // 2)) as sheet:
+    with new_figure(3.0 * ((len(workloads) + 1) // 2)) as sheet:
         axes = sheet.subplots((len(workloads) + 1) // 2, min(2, len(workloads)), squeeze=False, sharey=True).flat
         for ax, workload in zip(axes, workloads, strict=False):
-            ratios(frame[frame["workload"] == workload], ax)
+            draw_throughput_ratios(frame[frame["workload"] == workload], ax)
             ax.set_title(wrap_text(workload, 27))
             ax.set_ylim(0, max_ratio * 1.3)
     sheet.alt = f"Requests per second as a multiple of the primary alone, for {'; '.join(workloads)}"
     return sheet
+
+
+deprecation.names(__name__)

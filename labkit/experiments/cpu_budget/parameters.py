@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Literal
 
 from labkit._internal.names import GET_USER
 from labkit.clusters.capabilities import CpuLimitable
-from labkit.clusters.providers.declarations import EMBEDDED
+from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.experiments.load_parameters import ReadWorkload
 from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
 from labkit.experiments.parameters import Adjustment, param, param_like

@@ -142,7 +142,8 @@ def _latency_follow_up(run: Run) -> FollowUp:
     for waited, group in _split_by_waiting(undisturbed.assign(waited=is_synchronous(undisturbed))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
         spans.append(
-            f"{formatting.min_to_max(ms.tolist(), formatting.two_digits)} ms {'with' if waited else 'without'} waiting"
+            f"{formatting.min_to_max(ms.tolist(), formatting.format_two_significant_digits)} "
+            f"ms {'with' if waited else 'without'} waiting"
         )
     text = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial timed its commits."
     return FollowUp(

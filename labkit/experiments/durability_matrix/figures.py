@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.colors import LogNorm
 from matplotlib.lines import Line2D
 
+from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, percent
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import BLACK, GREY, Sheet, level_marker, mode_colour, style_context
@@ -17,7 +18,7 @@ from labkit.analysis.plots.style import BLACK, GREY, Sheet, level_marker, mode_c
 _WIDTH_IN = 7.3  # the width of figures in a report
 
 
-def durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
+def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
     """Plot durability against its cost, with one band per fault and one row per mode.
 
     `cells` and `trials` come from `findings`. On the left is a heat map of the largest loss of acknowledged rows, with
@@ -104,3 +105,6 @@ def _abbreviate_count(rows: float) -> str:
 
 def _distinct_values(cells: pd.DataFrame, column: str) -> list[str]:
     return [str(name) for name in dict.fromkeys(cells[column])]
+
+
+deprecation.names(__name__)

@@ -9,7 +9,7 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit._internal.percentiles import percentile
-from labkit._internal.units import amount
+from labkit._internal.units import format_amount
 from labkit.analysis import frames
 from labkit.analysis.formatting import UNKNOWN, TextTable, number, percent
 from labkit.analysis.frames.failover_trials import (
@@ -56,7 +56,7 @@ def table(run: Run) -> pd.DataFrame:
             "trials": f"{row.trials}",
             "that lost": f"{row.losing}" if row.judged else UNKNOWN,
             "rate at most": percent(row.bound, signed=False),
-            "rows lost, median": amount(row.lost_p50) if row.judged else UNKNOWN,
+            "rows lost, median": format_amount(row.lost_p50) if row.judged else UNKNOWN,
             "most": f"{row.lost_max:,}" if row.judged else UNKNOWN,
             "of rows": f"{row.acknowledged:,}" if row.judged else UNKNOWN,
             "outage p50, ms": number(row.rto_p50_ms),

@@ -31,7 +31,7 @@ _CHART_BINS = 70
 
 def answer(run: Run) -> Answer:
     """Summarize the audit and the outage. Row counts do not depend on CPU use by other programs."""
-    trial, audited = findings.facts(run), findings.audits(run)["promoted"]
+    trial, audited = findings.read_trial(run), findings.audits(run)["promoted"]
     says, short = _describe_loss(audited)
     outage = formatting.duration(trial.rto_ms)
     has_outage = trial.rto_ms is not None
@@ -159,7 +159,7 @@ def _notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> list[str]:
 
 def _outage_phases(run: Run) -> list[Segment]:
     """Split the outage into consecutive phases, starting at the last row that the old primary acknowledged."""
-    trial = findings.facts(run)
+    trial = findings.read_trial(run)
     if trial.last_before_ns is None or trial.first_after_ns is None:
         return []
     begin, end = ((ns - trial.fault_ns) / 1e6 for ns in (trial.last_before_ns, trial.first_after_ns))
@@ -172,7 +172,7 @@ def _outage_phases(run: Run) -> list[Segment]:
 
 def picture(run: Run) -> Chart | None:
     """Chart acknowledged rows per second around the fault, with lost rows in red, above the phases of the outage."""
-    trial, audited = findings.facts(run), findings.audits(run)["promoted"]
+    trial, audited = findings.read_trial(run), findings.audits(run)["promoted"]
     writes = ledger.read_writes(run)
     ok = writes[writes["outcome"] == "ok"]
     if not len(ok):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from labkit._internal import interrupts
 from labkit._internal.progress import Progress, print_notice, show_waiting
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import DrillStatus, StepSummary, summarize_step
@@ -22,7 +22,7 @@ from labkit.ha.failover import Policy
 from labkit.results import failover_steps
 from labkit.results.failover_steps import Step
 from labkit.results.schema.events import ClosingFailed
-from labkit.results.schema.trial_events import Decide
+from labkit.results.schema.trial_events import CandidateChosen
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
@@ -205,7 +205,7 @@ class FailoverDrill:
             replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old.name]
             if to not in replicas:
                 raise BadInput(f"to: {to!r} is not a replica; the replicas are: {', '.join(replicas)}")
-        decided = self.run.events_of(Decide)
+        decided = self.run.events_of(CandidateChosen)
         if not decided or decided[-1].chosen == to:
             return
         if self._steps is None or failover_steps.FENCE in self._completed:
@@ -221,7 +221,7 @@ class FailoverDrill:
                 self._run_step(step, **options)
         elif step not in self._completed and not self.parameters.run_id:
             reason = f"{step}() can no longer be called: the drill is closed"
-            raise ClusterError(reason, remedy=advice("begin another"))
+            raise ClusterError(reason, remedy=text_remedy("begin another"))
         self._not_shown.append(step)
         return summarize_step(self.run, step)
 

@@ -9,7 +9,7 @@ import numpy as np
 import psycopg
 
 from labkit._internal.units import count
-from labkit.analysis.animation import Frame, RichText, ServerView, WriterStats, bad, good, strong
+from labkit.analysis.animation import Frame, RichText, ServerView, WriterStats, bold_span, failure_span, success_span
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
@@ -95,7 +95,7 @@ def _caption(
             f"{server.name} lacks {count(server.lacks, 'acknowledged row')}" for server in servers if server.lacks
         ]
         hint = f"{', '.join(behind)}." if behind else "No replica lacks an acknowledged row."
-        return (bad(f"{old} is gone."), " No client can write."), (hint,)
+        return (failure_span(f"{old} is gone."), " No client can write."), (hint,)
     new = trial.new.name
     if not _has_reached(last, failover_steps.PROMOTE):
         return _choice_caption(trial)
@@ -106,7 +106,7 @@ def _caption(
                 f"{error.reason[:1].upper()}{error.reason[1:]}." for error in trial.failover.left_behind.values()
             )
             alone = "" if is_followed else f" New rows are on {new} alone."
-            return (f"{new} acknowledges {rate}, but ", bad(f"{left} cannot follow it.")), (why + alone,)
+            return (f"{new} acknowledges {rate}, but ", failure_span(f"{left} cannot follow it.")), (why + alone,)
         if (
             writers.per_s
             and last is failover_steps.REPOINT
@@ -115,12 +115,16 @@ def _caption(
         ):
             return (f"{new} has a replica again.",), ("The writers did not wait for that: no commit waits for one.",)
         if writers.per_s:
-            return (good(f"Writes have resumed: {new} acknowledges {rate}."),), ("But did every earlier row survive?",)
+            return (success_span(f"Writes have resumed: {new} acknowledges {rate}."),), (
+                "But did every earlier row survive?",
+            )
         if not _has_reached(last, failover_steps.ROUTE):
-            return (f"{new} is the primary, and ", bad("writes have not resumed.")), (
+            return (f"{new} is the primary, and ", failure_span("writes have not resumed.")), (
                 f"The writers still connect to {old}.",
             )
-        return (f"The writers reach {new}, and ", bad("their commits hang.")), ("Each commit waits for a replica.",)
+        return (f"The writers reach {new}, and ", failure_span("their commits hang.")), (
+            "Each commit waits for a replica.",
+        )
     if trial.facts is None:
         return ("The writers have stopped.",), ()
     audited = trial.run.events_of(happened.Audited)[-1]
@@ -134,8 +138,10 @@ def _caption(
         return ("Whether rows are lost is unknown.",), (audited.reason,)
     checked = (f"{count(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)
     if audited.lost:
-        return (bad(f"{count(audited.lost, 'acknowledged row is', 'acknowledged rows are')} lost."),), checked
-    return (good("No acknowledged row is lost.") if audited.verdict == "true" else bad(audited.reason),), checked
+        return (failure_span(f"{count(audited.lost, 'acknowledged row is', 'acknowledged rows are')} lost."),), checked
+    return (
+        success_span("No acknowledged row is lost.") if audited.verdict == "true" else failure_span(audited.reason),
+    ), checked
 
 
 def _choice_caption(trial: TrialSteps) -> tuple[RichText, RichText]:
@@ -152,5 +158,5 @@ def _choice_caption(trial: TrialSteps) -> tuple[RichText, RichText]:
         for name, n in bytes_ahead.items()
     ]
     is_behind = any(n > 0 for n in bytes_ahead.values())
-    verdict = bad(" Another replica received more WAL.") if is_behind else " No replica received more WAL."
-    return (strong(f"{new.name} is chosen."), verdict), (" ".join(comparisons),)
+    verdict = failure_span(" Another replica received more WAL.") if is_behind else " No replica received more WAL."
+    return (bold_span(f"{new.name} is chosen."), verdict), (" ".join(comparisons),)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import BLACK, GREY, WIDTH_IN, Sheet, count_formatter, node_style, style_context
 from labkit.results.failover_steps import event_classes
 
 
-def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
+def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
     """Plot acknowledged rows per second around the fault, one line per node, and mark the main steps.
 
     `rows` comes from `findings.acknowledged`, and `steps` from `findings.steps`.
@@ -45,3 +46,6 @@ def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
         sheet.legend(loc="outside upper right", title="acknowledged by", ncols=3)
     sheet.alt = "Acknowledged rows per second around the loss of the primary, with the steps of the failover"
     return sheet
+
+
+deprecation.names(__name__)

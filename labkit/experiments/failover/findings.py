@@ -43,7 +43,7 @@ ORIGINAL_REPORT_COUNTS = {"successful_tx_count": 355_766, "failed_tx_count": 350
 """The counts of the original report's write test: 10 users for 5 minutes, during which the primary was killed."""
 
 
-def facts(run: Run) -> TrialBlock:
+def read_trial(run: Run) -> TrialBlock:
     """Return the run's only trial. Raises RunUnreadable if the run has not reached `read_back`."""
     trials = run.blocks_of(TrialBlock)
     if not trials:
@@ -72,7 +72,7 @@ def steps(run: Run) -> pd.DataFrame:
     return the steps so far. Raises RunUnreadable if the primary has not been lost yet.
     """
     events = run.events_of(Event)
-    trial = facts(run) if run.blocks else None
+    trial = read_trial(run) if run.blocks else None
     fault_ns = trial.fault_ns if trial is not None else _fault_time_ns(run)
     rows = []
     for moment in event_classes():
@@ -113,7 +113,7 @@ def timeline(run: Run) -> pd.DataFrame:
 def decision(run: Run) -> pd.DataFrame:
     """Return each surviving replica's WAL positions and the managers that would choose it. Needs the `decide` step."""
     rows = []
-    for row in facts(run).decision if run.blocks else _latest_decision_table(run):
+    for row in read_trial(run).decision if run.blocks else _latest_decision_table(run):
         rows.append(
             {
                 "replica": row.node,
@@ -135,16 +135,18 @@ def _latest_decision_table(run: Run) -> list[CandidateRow]:
     """Return the latest decision table of a failover in progress. A refused decision has a table too."""
     decisions = [event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failed)]
     tables = [
-        event.table for event in decisions if isinstance(event, happened.Decide | happened.StepFailed) and event.table
+        event.table
+        for event in decisions
+        if isinstance(event, happened.CandidateChosen | happened.StepFailed) and event.table
     ]
     if not tables:
         raise _not_reached_error(run, DECIDE)
     return tables[-1]
 
 
-def written(run: Run) -> pd.DataFrame:
+def writes_by_outcome(run: Run) -> pd.DataFrame:
     """Count transactions and rows by the outcome that the writer saw, next to the original report's counts."""
-    block, writes = facts(run), ledger.read_writes(run)
+    block, writes = read_trial(run), ledger.read_writes(run)
     names = {
         "ok": "acknowledged",
         "ok-with-warning": "acknowledged with a warning: local only",
@@ -172,7 +174,7 @@ def written(run: Run) -> pd.DataFrame:
 @cache_per_run
 def _audit_new_primary(run: Run) -> audit.Audit:
     """Audit the rows that were read from the new primary again, from the run's stored tables."""
-    return audit.audit_run(run, facts(run).block)
+    return audit.audit_run(run, read_trial(run).block)
 
 
 @cache_per_run
@@ -182,7 +184,7 @@ def audits(run: Run) -> dict[View, audit.Audit]:
     The other replica and the old primary are checked only against the writes sent to the old primary, because they
     never received the later ones.
     """
-    block = facts(run)
+    block = read_trial(run)
     by_view: dict[View, audit.Audit] = {"promoted": _audit_new_primary(run)}
     writes = ledger.read_writes(run)
     others: tuple[View, ...] = ("other", "old")
@@ -205,9 +207,9 @@ def table(run: Run) -> pd.DataFrame:
     return TextTable(frame)
 
 
-def lost(run: Run, most: int = 20) -> pd.DataFrame:
+def lost_rows(run: Run, most: int = 20) -> pd.DataFrame:
     """Return the first `most` lost keys with their commits. Times count from the loss of the primary."""
-    block, lost_ms = facts(run).block, facts(run).fault_ns / 1e6
+    block, lost_ms = read_trial(run).block, read_trial(run).fault_ns / 1e6
     rows = audit.lost_rows(run, _audit_new_primary(run), block).head(most)
     if "commit_lsn" in rows:
         rows = rows.assign(commit_lsn=rows["commit_lsn"].map(_format_commit_lsn))
@@ -217,7 +219,7 @@ def lost(run: Run, most: int = 20) -> pd.DataFrame:
     return rows.rename(columns=names).set_index("key")
 
 
-def ghosts(run: Run) -> pd.DataFrame:
+def unreplicated_transactions(run: Run) -> pd.DataFrame:
     """Return one row per transaction that only the old primary has: xid, commit LSN and time, rows and key range.
 
     Raises RunUnreadable if the old primary has not been read yet.
@@ -239,9 +241,9 @@ def ghosts(run: Run) -> pd.DataFrame:
     )
 
 
-def acknowledged(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
+def acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
     """Return the write rate around the outage: at_ms (the bin's middle, since the fault), node and rows_per_s."""
-    block, writes = facts(run), ledger.read_writes(run)
+    block, writes = read_trial(run), ledger.read_writes(run)
     ok = writes[writes["outcome"] == "ok"]
     at = (ok["done_ns"] - block.fault_ns) / 1e6
     near = at.between(-1000, ((block.first_after_ns or block.fault_ns) - block.fault_ns) / 1e6 + 1000)
@@ -263,7 +265,7 @@ def headline(run: Run) -> pd.DataFrame:
     Columns: workload, arm, requests_per_s and p99_ms (before the fault), rto_ms, acknowledged, lost, recovered and gone
     (rows with an unknown outcome that are present and absent), verdict. Row counts are None if nothing was read back.
     """
-    block = facts(run)
+    block = read_trial(run)
     audited = _audit_new_primary(run)
     row = {
         "workload": APPEND_ROWS,
@@ -280,7 +282,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 def validity(run: Run) -> list[str]:
     """Return a problem if the audit failed or has no verdict. A loss that the replication mode allows is no problem."""
-    block = facts(run)
+    block = read_trial(run)
     audited = _audit_new_primary(run)
     other = audits(run).get("other") if skipped_better_replica(block) else None
     # If the skipped replica had every row, synchronous replication worked, and the choice of replica caused the loss.

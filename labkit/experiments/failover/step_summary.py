@@ -15,7 +15,7 @@ from labkit.analysis.formatting import number
 from labkit.results import failover_steps
 from labkit.results.failover_steps import Step
 from labkit.results.schema import Event
-from labkit.results.schema.trial_events import Synchronous
+from labkit.results.schema.trial_events import SyncReplicationConfigured
 from labkit.results.store import Run
 
 
@@ -103,7 +103,7 @@ def summarize_step(run: Run, step: Step) -> StepSummary:
 
 def _with_mode_and_level(event: Event, run: Run) -> Event:
     """Fill in mode and level from the run's parameters if an older labkit did not record them in the event."""
-    if isinstance(event, Synchronous) and event.mode is None:
+    if isinstance(event, SyncReplicationConfigured) and event.mode is None:
         return event.model_copy(update={name: run.parameter(name, str) for name in ("mode", "level")})
     return event
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import caveats, formatting, offered_rates, paired_changes, read_loads
+from labkit.analysis.answers import caveats, formatting, offered_rates, paired_changes, read_load_summary
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart
 from labkit.analysis.frames.measured_blocks import groups
 from labkit.analysis.frames.row_helpers import filter_rows, group_by, iter_rows
@@ -34,7 +34,11 @@ _AnswerTexts = tuple[str, str, str]
 
 def answer(run: Run) -> Answer:
     """Build the run's answer. With several sides, the first is the baseline for the others."""
-    return read_loads.inconclusive_on_failure(_build_answer)(run) if compare.comparisons(run) else _build_answer(run)
+    return (
+        read_load_summary.inconclusive_on_failure(_build_answer)(run)
+        if compare.comparisons(run)
+        else _build_answer(run)
+    )
 
 
 def _build_answer(run: Run) -> Answer:
@@ -198,7 +202,7 @@ def _describe_change(row: KeyFigure, *, named: bool = True) -> str:
     change, noun = row.change or 0.0, _NOUNS[row.measure]
     text = f"{formatting.abs_percent(change)} % {'higher' if change > 0 else 'lower'} {noun}"
     if change >= 1:
-        text = f"{formatting.two_digits(1 + change)} times the {noun}"
+        text = f"{formatting.format_two_significant_digits(1 + change)} times the {noun}"
     return f"{text} for {row.label}" if named and row.label != DEFAULT_WORKLOAD else text
 
 
@@ -224,7 +228,7 @@ def _warnings(run: Run, other_loads: Sequence[KeyFigure]) -> Iterator[Caveat]:
 def _precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
     text = "Each round counts as one value, so the confidence intervals include the noise between rounds."
     if factors := [block.widened_by for block in all_blocks if block.cut]:
-        times = formatting.min_to_max(factors, formatting.two_digits)
+        times = formatting.min_to_max(factors, formatting.format_two_significant_digits)
         text = f"Neighbouring pieces may be correlated, so the confidence intervals were made {times} times as wide."
         if times == "1":
             text = "Neighbouring pieces are not correlated, so the confidence intervals were hardly widened."
@@ -237,7 +241,7 @@ def _precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
 def _notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
     yield from dict.fromkeys(remark for block in all_blocks for remark in block.remarks)
     if sampled := [block.one_in for block in all_blocks if block.one_in > 1]:
-        one_in = formatting.min_to_max(sampled, formatting.two_digits)
+        one_in = formatting.min_to_max(sampled, formatting.format_two_significant_digits)
         yield f"The log samples one in {one_in} transactions: requests/s is scaled up, but counts are not."
     if not all(block.errors_recorded for block in all_blocks):
         yield "Failures were not recorded: errors are unknown, and all requests count as successful."

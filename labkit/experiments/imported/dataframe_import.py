@@ -107,7 +107,7 @@ def from_requests(
         table.names("workload", DEFAULT_WORKLOAD),
         table.rounds(),
     )
-    tick_ns = recording.coarse_tick_ns(time_ns)
+    tick_ns = recording.coarse_clock_resolution_ns(time_ns)
     turns = _rounds_from_turns(sides, time_ns, tick_ns)
     order = table.side_order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
     if baseline is not None and sanitize_name(baseline) not in order:

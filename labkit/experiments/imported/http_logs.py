@@ -42,7 +42,7 @@ def build_log(
     `cause_columns` name the columns of the HTTP status, the error message and, optionally, an assertion's message.
     `appends` means that the tool appends a new test to an existing file without any marker.
     """
-    tick_ns = recording.coarse_tick_ns(time_ns)
+    tick_ns = recording.coarse_clock_resolution_ns(time_ns)
     end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
     state, error = _error_columns(columns.rows[list(cause_columns)], succeeded)
     workload = columns.names(by) if by else DEFAULT_WORKLOAD

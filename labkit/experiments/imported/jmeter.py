@@ -64,7 +64,7 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     columns = replace(
         columns, rows=columns.rows.drop(columns=[name for name in ("timestamp", "elapsed") if name != by])
     )
-    if jmeter_duplicates.times_are_ends(columns, start_ns, latency_ns):
+    if jmeter_duplicates.has_end_timestamps(columns, start_ns, latency_ns):
         start_ns = start_ns - latency_ns - jmeter_duplicates.idle_ms(columns) * 1_000_000
         columns = replace(
             columns, remarks=(*columns.remarks, f"{columns.name}: timeStamp is read as the end of a sample.")

@@ -16,7 +16,7 @@ import pandas as pd
 
 from labkit._internal.units import count
 from labkit.experiments.imported.log_parsing import LogColumns
-from labkit.experiments.imported.recording import coarse_tick_ns
+from labkit.experiments.imported.recording import coarse_clock_resolution_ns
 
 Numbers = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
@@ -43,12 +43,12 @@ class _Timeline:
     thread: Numbers
 
 
-def times_are_ends(columns: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> bool:
+def has_end_timestamps(columns: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> bool:
     """Return whether `timeStamp` is the end of a sample, as with sampleresult.timestamp.start=false.
 
     Read the wrong way, consecutive rows of a thread overlap without one containing the other.
     """
-    if not _has_threads(columns) or coarse_tick_ns(time_ns):
+    if not _has_threads(columns) or coarse_clock_resolution_ns(time_ns):
         return False
     order = np.argsort(thread := _thread_numbers(columns), kind="stable")
     same_thread = np.diff(thread[order]) == 0
@@ -63,7 +63,7 @@ def times_are_ends(columns: LogColumns, time_ns: Numbers, latency_ns: Numbers) -
 
 def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> Duplicates:
     """Find the rows of a JTL file that would count a request twice."""
-    tick_ms = coarse_tick_ns(start_ns) // _MS
+    tick_ms = coarse_clock_resolution_ns(start_ns) // _MS
     timeline = _build_timeline(columns, start_ns, latency_ns, tick_ms)
     has_no_message, labels = (columns.rows["responsemessage"] == "").to_numpy(), columns.rows["label"]
     is_transaction = columns.matches("responsemessage", _TRANSACTION_MESSAGE)

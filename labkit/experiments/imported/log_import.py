@@ -85,7 +85,7 @@ def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> Log:
     return replace(log, remarks=(*log.remarks, f"{guessed}; if names look wrong, pass --encoding."))
 
 
-def split_side_argument(word: str) -> tuple[str | None, str]:
+def split_label_and_files(word: str) -> tuple[str | None, str]:
     """Split `SIDE=FILES` into its two parts. The side is None if the argument is only a path or a pattern."""
     side, equals, files = word.partition("=")
     return (sanitize_name(side), files) if equals and "/" not in side and not _exists(word) else (None, word)
@@ -103,7 +103,7 @@ def _files_by_side(words: Sequence[str], problems: list[str]) -> dict[str, dict[
     sides: dict[str, dict[Path, bool]] = {}
     side = DEFAULT_SIDE
     for word in words:
-        name, pattern = split_side_argument(word)
+        name, pattern = split_label_and_files(word)
         if name == "" or not pattern:
             problems.append(f"{word!r} is not SIDE=FILES, such as before='a.*'")
             continue

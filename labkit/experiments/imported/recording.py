@@ -111,7 +111,7 @@ def name_length_problems(names: Sequence[str]) -> list[str]:
     return [f"the name {long[0][:30]!r}… has more than {_MAX_NAME_LENGTH} characters; shorten it"] if long else []
 
 
-def coarse_tick_ns(time_ns: np.typing.NDArray[np.int64]) -> int:
+def coarse_clock_resolution_ns(time_ns: np.typing.NDArray[np.int64]) -> int:
     """Return the clock's resolution if the times are whole seconds or coarser and some repeat; otherwise 0."""
     if (time_ns % SECOND_NS).any() or len(times := np.unique(time_ns)) == len(time_ns):
         return 0

@@ -32,7 +32,7 @@ from labkit.experiments.imported.recording import (
     name_length_problems,
 )
 from labkit.results import layout
-from labkit.results.schema import DROPPED, IMPORTED, Comparison, Difference, ImportedBlock
+from labkit.results.schema import DROPPED, IMPORTED, Comparison, ImportedBlock, SettingDifference
 from labkit.results.store import Run, RunStore
 
 MAX_SIDES, MAX_WORKLOADS, MAX_BLOCKS = 12, 30, 2000
@@ -129,7 +129,7 @@ def store_run(
     zero_ns = min(each.from_ns for each in stretches)
     first, *others = sides
     compared = [
-        Comparison(arm=side, against=first, differs=[Difference(thing="side", before=first, after=side)])
+        Comparison(arm=side, against=first, differs=[SettingDifference(thing="side", before=first, after=side)])
         for side in others
     ]
     pauses = {id(each): _pause_warnings(side, each) for side, rounds in sides.items() for each in rounds.values()}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.charts import ChangeChart, Chart
 from labkit.analysis.formatting import arm_label, arm_with_article, capitalize_first
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -17,7 +17,7 @@ _MAX_OPERATIONS = 3
 
 def answer(run: Run) -> Answer:
     return (
-        read_loads.inconclusive_on_failure(_comparison_answer)(run)
+        read_load_summary.inconclusive_on_failure(_comparison_answer)(run)
         if compare.comparisons(run)
         else _single_target_answer(run)
     )
@@ -44,7 +44,7 @@ def _single_target_answer(run: Run) -> Answer:
         says=says if load.requests > load.errors else "No request succeeded.",
         adds=f"{during} {failed}".strip(),
         short=f"{load.workload} on {arm_label(load.arm)}: {rate}, p99 {p99}",
-        setup=read_loads.describe_load(run),
+        setup=read_load_summary.describe_load(run),
         rows=tuple(
             KeyFigure(label=load.workload, measure=measure, value=formatting.finite_or_none(getattr(load, metric)))
             for metric, (measure, _) in paired_changes.MEASURES.items()
@@ -69,11 +69,11 @@ def _comparison_answer(run: Run) -> Answer:
         says=says,
         adds=" ".join(adds),
         short=results[0] if results else "nothing compared",
-        setup=read_loads.describe_load(run),
+        setup=read_load_summary.describe_load(run),
         rows=tuple(rows[: paired_changes.MAX_ROWS]),
         sides=(arm_label(pairs[0].against), arm_label(pairs[0].arm) if len(pairs) == 1 else "other"),
         doubts=(*caveats.confounded_arms(run), *caveats.load_warnings(run)),
-        notes=tuple(read_loads.skipped_turns_notes(run)),
+        notes=tuple(read_load_summary.skipped_turns_notes(run)),
     )
 
 

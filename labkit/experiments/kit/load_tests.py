@@ -17,12 +17,12 @@ from labkit._internal import interrupts, names
 from labkit._internal.progress import Progress, print_notice
 from labkit.clusters import connection_reuse, operation_events
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
 from labkit.experiments import user_scripts
 from labkit.experiments.interleaved_turns import compare_arms
 from labkit.experiments.kit.arguments import LoadRequest, Targets, check_request
-from labkit.experiments.kit.seeding import precompute
+from labkit.experiments.kit.seeding import precompute_user_keys
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.offered_load import arrivals_of
 from labkit.experiments.read_load import ReadLoad, start_measurement
@@ -241,7 +241,7 @@ def _built_in_workload(request: LoadRequest, run: Run, data: DatasetSpec) -> Wor
         assert request.seeded is not None
         run.update(dataset=request.seeded)
         if request.executor is None:
-            precompute(data, "ids" if p.workload == names.GET_USER else "names")
+            precompute_user_keys(data, "ids" if p.workload == names.GET_USER else "names")
         return read_workload(p.workload, data, hit_ratio=p.hit_ratio)
     inserts = InsertWorkload(p.rows_per_tx, p.payload_bytes, load=run.path.name)
     (primary, *_), *_ = (each.nodes for each in request.serving.values())

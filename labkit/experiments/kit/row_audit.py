@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.units import count
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
@@ -123,4 +123,4 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
         wait_until(is_done, _REPLAY_TIMEOUT_S, "replay", node)
     except WaitTimeout as error:
         reason = "the node has received WAL that it has not replayed, so rows would wrongly count as lost"
-        raise ClusterError(reason, remedy=advice("promote it, or end the pause or delay of its replay")) from error
+        raise ClusterError(reason, remedy=text_remedy("promote it, or end the pause or delay of its replay")) from error

@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 from labkit._internal.progress import Progress
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import DatasetSpec
-from labkit.loadgen.generator.generator_pool import start_spares
+from labkit.loadgen.generator.generator_pool import start_spare_generators
 from labkit.results.schema import Seeding
 
 _MAX_PRECOMPUTED_USERS = 5_000_000
@@ -48,15 +48,15 @@ def seed(
     if isinstance(rows, bool) or not isinstance(rows, numbers.Real) or rows % 1:
         raise BadInput(f"users: {rows!r} is not a whole number", subject="dataset")
     seeded = dataset.seed(cluster, data := DatasetSpec(int(rows), locale, seed), progress)
-    start_spares()
-    precompute(data, "ids", "names")
+    start_spare_generators()
+    precompute_user_keys(data, "ids", "names")
     dataset.warm_caches(
         [cluster.primary(), *cluster.replicas()], is_own=PROVIDER_DECLARATIONS[cluster.provider].owns_servers
     )
     return seeded
 
 
-def precompute(data: DatasetSpec, *columns: str) -> None:
+def precompute_user_keys(data: DatasetSpec, *columns: str) -> None:
     """Compute the users' `ids` or `names` in this process, which caches them and passes them to its generators.
 
     Each generator would otherwise spend a second on a million users before its first request.

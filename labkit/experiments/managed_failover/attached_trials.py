@@ -12,7 +12,7 @@ import time
 
 from labkit._internal import interrupts
 from labkit._internal.progress import Progress, print_notice
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.cluster import Cluster
@@ -24,7 +24,6 @@ from labkit.experiments.managed_failover.trial import TrialObserver
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import run_on_existing_cluster
 from labkit.ha.managers import client_endpoint
-from labkit.ha.managers.declarations import DEFAULT_PRESET, MANAGER_DECLARATIONS
 from labkit.ha.managers.external import (
     TABLE,
     attach_cluster,
@@ -33,6 +32,7 @@ from labkit.ha.managers.external import (
     scratch_table,
     wait_healthy,
 )
+from labkit.ha.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
 from labkit.ha.managers.user_commands import UserCommand, node_variables
 from labkit.loadgen.generator import server_limits
 from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -233,7 +233,10 @@ class UserCommandTrial:
             raise ClusterError(
                 f"fault_command had no visible effect: for {p.command_s:g} s after it {observer.old.name} stayed the "
                 "only primary, and no write failed or stalled",
-                remedy=[advice("check the command"), advice("set watch_s for a fault that may have no visible effect")],
+                remedy=[
+                    text_remedy("check the command"),
+                    text_remedy("set watch_s for a fault that may have no visible effect"),
+                ],
             )
 
     def _run_repair(self) -> None:
@@ -271,6 +274,6 @@ class UserCommandTrial:
             observer.load.wait_acknowledged(p.writers + 1, p.return_s)
         except WaitTimeout as error:
             check = "check repair_command" if self._repair else "specify a repair_command"
-            error.remedies = (advice(check), advice("raise return_s"))
+            error.remedies = (text_remedy(check), text_remedy("raise return_s"))
             raise
         observer.run.note(events.ClusterHealthy(block=observer.block))

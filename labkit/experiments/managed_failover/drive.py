@@ -28,8 +28,8 @@ from labkit.experiments.managed_failover.trial import ManagedTrial
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_custom_clusters, save_logs
 from labkit.ha import managers
-from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.results.sanitize import anonymize_paths
 from labkit.results.schema import FaultKind, ManagerPreset, SkippedCase, events
@@ -78,7 +78,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         bar.update(len(done))
         queue = TrialQueue([(number, cell) for number, cell in plan if number not in done], len(p.cells), len(names))
 
-        def work(lane: Lane) -> None:
+        def work(lane: TrialWorker) -> None:
             while trials := queue.take(lane.arm):
                 for number, cell in trials:
                     if queue.closed:
@@ -86,7 +86,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
                     _run_trial(p, number, cell, run, lane, recreate)
                     bar.update(len(run.blocks))
 
-        run_lanes([Lane(name, workers.enter_context(GeneratorPool())) for name in names], work, queue)
+        run_trial_workers([TrialWorker(name, workers.enter_context(GeneratorPool())) for name in names], work, queue)
     return run
 
 
@@ -98,7 +98,7 @@ def _start_cluster(p: ManagedFailover, name: str, cell: TrialKind) -> ManagedClu
 
 
 def _run_trial(
-    p: ManagedFailover, number: int, cell: TrialKind, run: Run, lane: Lane, recreate: RecreateCluster
+    p: ManagedFailover, number: int, cell: TrialKind, run: Run, lane: TrialWorker, recreate: RecreateCluster
 ) -> None:
     """Run a trial and record it. Retry on a new cluster if the cluster or the trial fails before the fault."""
     for attempt in range(1, _MAX_ATTEMPTS + 1):
@@ -113,7 +113,7 @@ def _run_trial(
                 cluster,
                 lane.generators.pids,
                 interval_s=_CPU_SAMPLE_INTERVAL_S,
-                beside=OtherLanePids(lane),
+                beside=OtherWorkerPids(lane),
                 block=number,
             ) as sampler:
                 trial = ManagedTrial(p, run, number, cell, cluster)
@@ -213,22 +213,22 @@ class TrialQueue:
 
 
 @dataclass
-class Lane:
+class TrialWorker:
     """A worker that runs trials on one cluster at a time. The cluster is recreated if a trial leaves it unhealthy."""
 
     name: str
     generators: GeneratorPool
     cluster: ManagedCluster | None = None  # None: the next trial creates a new cluster
     arm: Arm | None = None
-    others: list[Lane] = field(default_factory=list)
+    others: list[TrialWorker] = field(default_factory=list)
     ended: bool = False
     """True once another lane has failed or the run was interrupted. The cluster is then removed and not recreated."""
 
 
-class OtherLanePids(Sequence[int]):
+class OtherWorkerPids(Sequence[int]):
     """The postmaster PIDs of the other lanes' clusters, including those still starting. Read anew on every access."""
 
-    def __init__(self, lane: Lane) -> None:
+    def __init__(self, lane: TrialWorker) -> None:
         self._lane = lane
 
     def _pids(self) -> Iterator[int]:
@@ -253,7 +253,7 @@ def cluster_names(p: ManagedFailover) -> list[str]:
     return [p.cluster, *(f"{p.cluster}-{number}" for number in range(2, p.at_once + 1))]
 
 
-def run_lanes(lanes: Sequence[Lane], work: Callable[[Lane], None], queue: TrialQueue) -> None:
+def run_trial_workers(lanes: Sequence[TrialWorker], work: Callable[[TrialWorker], None], queue: TrialQueue) -> None:
     """Call `work` for all lanes in parallel. If one fails, stop the others, wait for them, and re-raise its error."""
     if len(lanes) == 1:
         work(lanes[0])

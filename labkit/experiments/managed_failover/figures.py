@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
+from labkit._internal import deprecation
 from labkit._internal.replication import ASYNC
 from labkit._internal.units import count
 from labkit.analysis.formatting import SMALL_FONT_PT, UNKNOWN, format_integer, number
@@ -45,7 +46,7 @@ _SEGMENT_COLOURS = dict(zip(PHASES, (VERMILLION, ORANGE, SKY), strict=True)) | {
 _NO_OUTAGE = "None of these faults stopped writes."
 
 
-def outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> Sheet:
+def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> Sheet:
     """Plot the outage of every manager and preset, with one panel per fault and the shortest outage first.
 
     `trials` and `cells` come from `findings`. With `fatal`, show the faults that the old primary did not survive;
@@ -151,7 +152,7 @@ def _draw_documented_ranges(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFr
             ax.plot([low, high], [at, at], "|-", color=BLACK, linewidth=1, markersize=5)
 
 
-def price(arms: pd.DataFrame) -> Sheet:
+def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
     """Plot each arm's outage next to its share of trials with a needless failover and with lost acknowledged rows.
 
     `arms` comes from `findings.arms`. The arms are sorted by outage.
@@ -212,7 +213,7 @@ def _draw_share(ax: Axes, lane: float, hits: int, total: int, colour: str, heigh
     )
 
 
-def primaries(block: ManagedBlock) -> Sheet:
+def plot_split_brain(block: ManagedBlock) -> Sheet:
     """Plot when each node reported itself as primary, and when it acknowledged rows, in one trial.
 
     `block` is usually `findings.most_divided(run)`.
@@ -286,3 +287,6 @@ def _placeholder_sheet(words: str) -> Sheet:
     draw_message(sheet.subplots(), words)
     sheet.alt = words
     return sheet
+
+
+deprecation.names(__name__)

@@ -35,7 +35,17 @@ from labkit.results.store import Run
 
 deprecation.names(__name__)
 
-__all__ = ["arms", "cells", "headline", "most_divided", "outcomes", "restarts", "table", "trials", "validity"]
+__all__ = [
+    "arms",
+    "cells",
+    "headline",
+    "outcomes",
+    "restarts",
+    "table",
+    "trials",
+    "validity",
+    "worst_split_brain_trial",
+]
 _CELL_COLUMNS = ["manager", "preset", "arm", "fault", "mode", "level"]
 _TOLERANCE_MS = 100.0
 """Tolerance when an outage is compared with a documented range, which is given in whole seconds."""
@@ -223,7 +233,7 @@ def restarts(run: Run) -> pd.DataFrame:
     )
 
 
-def most_divided(run: Run) -> ManagedBlock:
+def worst_split_brain_trial(run: Run) -> ManagedBlock:
     """Return the trial with the worst split brain: the most rows acknowledged by two nodes at the same time.
 
     If there are no such rows, return the trial in which two nodes claimed to be primary for longest. Raises

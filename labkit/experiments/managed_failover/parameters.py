@@ -19,8 +19,8 @@ from labkit.experiments.parameter_types import OneOrMore, TextForm, join_list, o
 from labkit.experiments.parameters import param, param_like
 from labkit.experiments.server_parameters import ServerParameters, SyncMode, sync_mode_problems
 from labkit.experiments.spec import Experiment
-from labkit.ha.managers.declarations import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
 from labkit.ha.managers.fault import FAULT_TYPES, ManagedFault
+from labkit.ha.managers.manager_metadata import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
 from labkit.results.schema import ManagedBlock, SkippedCase
 
 EXTERNAL: names.Manager = "external"

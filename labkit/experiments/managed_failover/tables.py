@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, number, percent
 from labkit.analysis.frames.managed_trials import PHASES, manager_declarations, trials
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -96,7 +97,7 @@ def phases(run: Run) -> pd.DataFrame:
     return build_cell_table(run, of_cell)
 
 
-def primaries(run: Run) -> pd.DataFrame:
+def split_brain_counts(run: Run) -> pd.DataFrame:
     """Count the trials in which two nodes claimed to be primary, and those in which both acknowledged rows."""
     return build_cell_table(
         run,
@@ -109,7 +110,7 @@ def primaries(run: Run) -> pd.DataFrame:
     )
 
 
-def returns(run: Run) -> pd.DataFrame:
+def needless_failovers_and_rejoins(run: Run) -> pd.DataFrame:
     """Count needless failovers, and the trials in which the old primary came back by itself."""
     return build_cell_table(
         run,
@@ -122,7 +123,7 @@ def returns(run: Run) -> pd.DataFrame:
     )
 
 
-def decision(run: Run) -> pd.DataFrame:
+def recommendations(run: Run) -> pd.DataFrame:
     """Return the recommended manager and preset for each goal, or one row saying that there is nothing to compare."""
     rows = {choice.want: {"take": choice.take, "because": choice.because} for choice in recommend_managers(arms(run))}
     nothing = {"nothing to choose": {"take": UNKNOWN, "because": "fewer than two managers or presets were tried"}}
@@ -169,3 +170,6 @@ def _format_upper_bound(hits: int, total: int) -> str:
 
 def _format_range(low: str, high: str) -> str:
     return UNKNOWN if UNKNOWN in (low, high) else f"{low} … {high}"
+
+
+deprecation.names(__name__)

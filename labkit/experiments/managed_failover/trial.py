@@ -14,8 +14,8 @@ from labkit.errors import ClusterError, LoadError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialKind
 from labkit.ha.failover import readback
 from labkit.ha.managers import client_endpoint
-from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
 from labkit.ha.managers.managed_cluster import ManagedCluster, streaming_replicas
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.ha.managers.role_monitor import RoleMonitor
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool

@@ -15,7 +15,7 @@ from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.blocks import PlannedBlock, read_latencies_ms
 from labkit.results.checkers import offered_load
-from labkit.results.schema import DROPPED, Cell, LoadBlock
+from labkit.results.schema import DROPPED, LoadBlock, PlanPosition
 from labkit.results.store import Run
 
 
@@ -43,7 +43,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
         blocks = replace(reads, warmup_s=warmup_s)
 
         def holds(rate: float, phase: str) -> bool:
-            cell = Cell(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
+            cell = PlanPosition(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
             arrivals = OpenLoop(rate, p.arrival, p.max_in_flight)
             block = blocks.run_block(PlannedBlock(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
             reasons = _failure_reasons(run, block, p.p99_limit_ms)

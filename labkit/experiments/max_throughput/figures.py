@@ -5,6 +5,7 @@ from __future__ import annotations
 import pandas as pd
 from matplotlib.ticker import MaxNLocator
 
+from labkit._internal import deprecation
 from labkit.analysis.formatting import number
 from labkit.analysis.plots.style import (
     BLACK,
@@ -15,14 +16,14 @@ from labkit.analysis.plots.style import (
     VERMILLION,
     Sheet,
     count_formatter,
-    new_sheet,
+    new_figure,
     set_log_axis,
 )
 
 
-def search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> Sheet:
+def plot_rate_search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> Sheet:
     """Plot each trial's p99 latency against its offered rate, and the offered rates in the order of the trials."""
-    with new_sheet(5.2) as sheet:
+    with new_figure(5.2) as sheet:
         above, below = sheet.subplots(2, 1, height_ratios=[3, 2])
         for holds, colour, marker, label in ((True, GREEN, "o", "passed"), (False, VERMILLION, "x", "failed")):
             subset = trials[trials["holds"] == holds]
@@ -45,3 +46,6 @@ def search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> 
         sheet.legend(*above.get_legend_handles_labels(), loc="outside upper center", ncols=2)
     sheet.alt = f"p99 latency against the offered rate, with the limit of {limit_ms:g} ms, and the order of the trials"
     return sheet
+
+
+deprecation.names(__name__)

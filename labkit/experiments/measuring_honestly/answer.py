@@ -83,7 +83,7 @@ def picture(run: Run) -> Chart | None:
     plots = []
     for arm, load in loads.items():
         title, tone = _TITLES[arm]
-        spans = findings.moments(run, arm, load.measured_s / _CHART_COLUMNS)
+        spans = findings.latency_by_time_bin(run, arm, load.measured_s / _CHART_COLUMNS)
         series = Series("slowest request", spans["second"].tolist(), spans["max_ms"].tolist(), tone, "columns")
         marks = [Annotation(f"p99: {formatting.duration(load.p99_ms)}", y=load.p99_ms, tone=tone)]
         if when := findings.stall(run, arm):
@@ -128,7 +128,10 @@ def _comparison_row(label: str, measure: str, closed: float, opened: float) -> K
 def _averaging_questions(run: Run, loads: dict[str, Any]) -> list[FollowUp]:
     if OPEN not in loads or not loads[OPEN].requests:
         return []
-    worst = max(iter_rows(findings.averaged(run, OPEN)), key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)))
+    worst = max(
+        iter_rows(findings.compare_averaged_p99(run, OPEN)),
+        key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)),
+    )
     text = (
         f"No. The mean p99 of {worst.span_s:g} s spans was {formatting.duration(worst.averaged_ms)}; "
         f"the p99 of all requests was {formatting.duration(worst.pooled_ms)}."

@@ -20,7 +20,7 @@ from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
 from labkit.loadgen.generator.blocks import PlannedBlock
 from labkit.loadgen.routing.arms import PRIMARY_ONLY
 from labkit.results.checkers.comparisons import CLOSED, OPEN, SELF_COMPARISON
-from labkit.results.schema import Cell
+from labkit.results.schema import PlanPosition
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run
 
@@ -44,12 +44,14 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
         def run_block(
             arm: str, arrivals: Arrivals, duration_s: float, r: int = 0, warmup_s: float = p.warmup_s
         ) -> None:
-            cell, alone = Cell(workload=name, arm=arm, round=r), reads.serving[PRIMARY_ONLY]
+            cell, alone = PlanPosition(workload=name, arm=arm, round=r), reads.serving[PRIMARY_ONLY]
             replace(reads, warmup_s=warmup_s).run_block(PlannedBlock(cell, load, alone, arrivals, duration_s))
 
         single_block_arms = ("cold start", CLOSED, OPEN, *(count(users, "user") for users in p.little_levels))
         block_counts = dict.fromkeys(single_block_arms, 1) | dict.fromkeys(SELF_COMPARISON, p.comparisons * p.pairs)
-        run.update(planned={Cell(workload=name, arm=arm, round=0).name: blocks for arm, blocks in block_counts.items()})
+        run.update(
+            planned={PlanPosition(workload=name, arm=arm, round=0).name: blocks for arm, blocks in block_counts.items()}
+        )
         primary, paced = cluster.primary(), OpenLoop(p.rate, "constant")
         primary.control.stop()
         primary.control.start()

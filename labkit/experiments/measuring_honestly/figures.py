@@ -5,15 +5,25 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit._internal.percentiles import percentile
 from labkit._internal.units import count
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import BLACK, BLUE, ORANGE, PLAIN_FORMATTER, VERMILLION, Sheet, new_sheet, set_log_axis
+from labkit.analysis.plots.style import (
+    BLACK,
+    BLUE,
+    ORANGE,
+    PLAIN_FORMATTER,
+    VERMILLION,
+    Sheet,
+    new_figure,
+    set_log_axis,
+)
 
 
-def moments(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = None) -> Sheet:
+def plot_latency_over_time(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = None) -> Sheet:
     """Plot the maximum and median latency against the time at which requests were due, with one panel per block."""
-    with new_sheet(1.9 * len(sides) + 0.5) as sheet:
+    with new_figure(1.9 * len(sides) + 0.5) as sheet:
         panels = sheet.subplots(len(sides), 1, sharex=True, sharey=True, squeeze=False)[:, 0]
         for (arm, frame), ax in zip(sides.items(), panels, strict=True):
             ax.plot(frame["second"], frame["max_ms"], ".-", color=VERMILLION, markersize=3, label="slowest request")
@@ -29,9 +39,9 @@ def moments(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = 
     return sheet
 
 
-def self_comparisons(frame: pd.DataFrame) -> Sheet:
+def plot_self_comparisons(frame: pd.DataFrame) -> Sheet:
     """Plot each comparison of the server with itself, with its 95 % CI. Intervals that exclude zero are red."""
-    with new_sheet(0.095 * len(frame) + 1.3) as sheet:
+    with new_figure(0.095 * len(frame) + 1.3) as sheet:
         ax = sheet.subplots()
         for place, row in enumerate(iter_rows(frame)):
             colour = VERMILLION if row.differs else BLUE
@@ -48,7 +58,8 @@ def self_comparisons(frame: pd.DataFrame) -> Sheet:
         ax.set_yticks([])
         ax.grid(visible=False, axis="y")
     false_positives = int(frame["differs"].sum())
-    sheet.alt = (
-        f"{count(len(frame), 'comparison')} of a server with itself, {false_positives} of them false positives"
-    )
+    sheet.alt = f"{count(len(frame), 'comparison')} of a server with itself, {false_positives} of them false positives"
     return sheet
+
+
+deprecation.names(__name__)

@@ -39,7 +39,7 @@ WARM_AFTER_S = 1.0
 """The first seconds after a restart, which `cold_table` shows separately."""
 
 
-def cold_table(run: Run) -> pd.DataFrame:
+def cold_start_table(run: Run) -> pd.DataFrame:
     """Tabulate the latencies of the first second after the restart, and of the rest of that block."""
     parts = list(_block_of_arm(run, COLD).rows())
     latency = np.concatenate([rows.successful_ms("latency") for rows in parts])
@@ -54,9 +54,9 @@ def cold_table(run: Run) -> pd.DataFrame:
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-def averaged_table(run: Run) -> pd.DataFrame:
+def averaged_p99_table(run: Run) -> pd.DataFrame:
     """Tabulate the open workload's true p99 beside the mean of the p99s of short time spans."""
-    frame = averaged(run, OPEN)
+    frame = compare_averaged_p99(run, OPEN)
     return pd.DataFrame(
         {
             "span, s": frame["span_s"].map("{:g}".format),
@@ -76,7 +76,7 @@ def _block_of_arm(run: Run, arm: str) -> MeasuredBlock:
     raise RunUnreadable(f"{run.id} was interrupted before its {arm} was measured")
 
 
-def moments(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFrame:
+def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFrame:
     """Return the latencies of an arm's block in short time spans, grouped by the time at which requests were due.
 
     second: float, the middle of the span. requests: int. p50_ms, max_ms: float, latency; service_max_ms: float, the
@@ -100,7 +100,7 @@ def count_slower_than(run: Run, arm: str, than_ms: float) -> int:
     return sum(int((rows.successful_ms("latency") > than_ms).sum()) for rows in _block_of_arm(run, arm).rows())
 
 
-def averaged(run: Run, arm: str) -> pd.DataFrame:
+def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
     """Compare the mean of the p99s of short time spans with the p99 of all requests.
 
     One row per span length: span_s: float. averaged_ms: float, the mean of the spans' p99. pooled_ms: float, the p99 of

@@ -6,7 +6,7 @@ from labkit._internal.units import count
 from labkit.analysis.charts import Chart, GridCell, GridChart, Tone
 from labkit.analysis.formatting import UNKNOWN
 from labkit.experiments.promotion_crash import findings
-from labkit.results.schema import AttemptBlock, TamperingCause
+from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
@@ -28,7 +28,7 @@ _AVOIDANCE_FOLLOW_UP = FollowUp(
 
 def answer(run: Run) -> Answer:
     """Summarize the crashes. Blame standby.signal only if the server log names it for every crash."""
-    attempts, tried = run.blocks_of(AttemptBlock), findings.tried_setups(run)
+    attempts, tried = run.blocks_of(PromotionAttemptBlock), findings.tried_setups(run)
     crashed, left_out = [block for block in tried if block.crashed], [block for block in attempts if not block.tried]
     how_often = f"crashed in {len(crashed) or 'none'} of {count(len(tried), 'set-up')}"
     says, adds, short = f"pg_promote() {how_often}.", "", how_often
@@ -55,12 +55,12 @@ def answer(run: Run) -> Answer:
     )
 
 
-def _row(block: AttemptBlock) -> KeyFigure:
+def _row(block: PromotionAttemptBlock) -> KeyFigure:
     crashes, remark = (int(block.crashed), findings.describe_outcome(block)) if block.tried else (None, "not tried")
     return KeyFigure(label=_CAUSE_LABELS[block.cause], measure="crashes", value=crashes, remark=remark)
 
 
-def _client_message_follow_up(crashed: list[AttemptBlock]) -> FollowUp:
+def _client_message_follow_up(crashed: list[PromotionAttemptBlock]) -> FollowUp:
     same = sum(findings.ORIGINAL_REPORT_ERROR in block.client for block in crashed)
     text = f"In {same} of {count(len(crashed), 'crash', 'crashes')}: “{findings.ORIGINAL_REPORT_ERROR}”."
     return FollowUp(
@@ -70,7 +70,7 @@ def _client_message_follow_up(crashed: list[AttemptBlock]) -> FollowUp:
     )
 
 
-def _preflight_follow_up(tried: list[AttemptBlock]) -> FollowUp:
+def _preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
     failed = [block for block in tried if not block.promoted]
     warned, repaired = sum(bool(b.preflight) for b in failed), sum(b.repaired == "primary" for b in failed)
     text = (
@@ -86,13 +86,13 @@ def _preflight_follow_up(tried: list[AttemptBlock]) -> FollowUp:
 
 def picture(run: Run) -> Chart | None:
     """Return a grid with the outcome of each set-up."""
-    rows = {_CAUSE_LABELS[block.cause]: _grid_cells(block) for block in run.blocks_of(AttemptBlock)}
+    rows = {_CAUSE_LABELS[block.cause]: _grid_cells(block) for block in run.blocks_of(PromotionAttemptBlock)}
     return GridChart(
         "What was done to standby.signal, and what happened", ["pg_promote()", "preflight", "after a repair"], rows
     )
 
 
-def _grid_cells(block: AttemptBlock) -> list[GridCell]:
+def _grid_cells(block: PromotionAttemptBlock) -> list[GridCell]:
     if not block.tried:
         return [GridCell("not tried"), GridCell(UNKNOWN), GridCell(UNKNOWN)]
     tone: Tone = "green" if block.promoted else "red" if block.crashed else "yellow"

@@ -14,17 +14,17 @@ from dataclasses import dataclass
 import psycopg
 
 from labkit._internal.progress import Progress
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.units import count
 from labkit.clusters import promotion, sql
-from labkit.clusters.capabilities import Damageable, Repairable
+from labkit.clusters.capabilities import SupportsFileDamage, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
 from labkit.experiments.run_setup import open_recorded_run, run_on_fresh_clusters
-from labkit.results.schema import AttemptBlock, TamperingCause
+from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.store import Run
 
 _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
@@ -63,7 +63,7 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
     return run
 
 
-def _test_cause(number: int, cause: TamperingCause, cluster: Cluster) -> AttemptBlock:
+def _test_cause(number: int, cause: TamperingCause, cluster: Cluster) -> PromotionAttemptBlock:
     replica = cluster.replicas()[0]
     try:
         with damaged_standby_signal(replica, cause):
@@ -74,8 +74,8 @@ def _test_cause(number: int, cause: TamperingCause, cluster: Cluster) -> Attempt
             result = attempt_promotion(replica)
             alive = replica.control.running()
     except DamageNotPermitted as reason:
-        return AttemptBlock(block=number, cause=cause, tried=False, reason=str(reason))
-    block = AttemptBlock(
+        return PromotionAttemptBlock(block=number, cause=cause, tried=False, reason=str(reason))
+    block = PromotionAttemptBlock(
         block=number,
         cause=cause,
         tried=True,
@@ -97,7 +97,7 @@ def _restart_and_promote(replica: Node) -> str:
 
 def start_as_replica(replica: Node) -> None:
     """Put an ordinary standby.signal back, and start the server. Raises ClusterError, WaitTimeout."""
-    assert isinstance(replica.control, Repairable)
+    assert isinstance(replica.control, SupportsOfflineFileAccess)
     replica.control.put("standby.signal", "")
     replica.control.start()
     replica.wait_ready(60)
@@ -115,8 +115,8 @@ def damaged_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[Non
     """
     if cause not in CAUSES:
         raise BadInput(f"cause: {cause!r} is not among {', '.join(CAUSES)}")
-    if not isinstance(replica.control, Damageable):
-        remedy = advice("use provider embedded or docker")
+    if not isinstance(replica.control, SupportsFileDamage):
+        remedy = text_remedy("use provider embedded or docker")
         raise BadInput(f"{replica.name}: labkit cannot access its data directory", remedy=remedy)
     try:
         damage_standby_signal(replica, cause)
@@ -132,12 +132,12 @@ def damaged_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[Non
 
 def damage_standby_signal(replica: Node, cause: TamperingCause) -> None:
     """Put standby.signal into the state that `cause` names. Raises ClusterError."""
-    assert isinstance(replica.control, Damageable)
+    assert isinstance(replica.control, SupportsFileDamage)
     replica.control.run_as_root(_DAMAGE_COMMANDS[cause][0].format(owner=replica.control.owner))
 
 
 def _undo_damage(replica: Node, cause: TamperingCause) -> None:
-    assert isinstance(replica.control, Damageable)
+    assert isinstance(replica.control, SupportsFileDamage)
     replica.control.run_as_root(_DAMAGE_COMMANDS[cause][1].format(owner=replica.control.owner))
 
 

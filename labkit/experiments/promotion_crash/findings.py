@@ -6,7 +6,7 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis.formatting import UNKNOWN, TextTable
-from labkit.results.schema import AttemptBlock, TamperingCause
+from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.store import Run
 
 deprecation.names(__name__)
@@ -23,12 +23,12 @@ ORIGINAL_REPORT_ERROR = "terminating connection because of crash of another serv
 """The first line of the error that the original report's author saw and could not explain."""
 
 
-def tried_setups(run: Run) -> list[AttemptBlock]:
+def tried_setups(run: Run) -> list[PromotionAttemptBlock]:
     """Return the set-ups that this machine allowed."""
-    return [block for block in run.blocks_of(AttemptBlock) if block.tried]
+    return [block for block in run.blocks_of(PromotionAttemptBlock) if block.tried]
 
 
-def describe_outcome(block: AttemptBlock) -> str:
+def describe_outcome(block: PromotionAttemptBlock) -> str:
     """Describe the result of pg_promote(): promoted, crashed or refused."""
     return "promoted" if block.promoted else "crashed" if block.crashed else "refused; it stays a replica"
 
@@ -36,7 +36,7 @@ def describe_outcome(block: AttemptBlock) -> str:
 def table(run: Run) -> pd.DataFrame:
     """Return one row per set-up: the preflight's verdict, the result of pg_promote(), and the role after repair."""
     rows = {}
-    for block in run.blocks_of(AttemptBlock):
+    for block in run.blocks_of(PromotionAttemptBlock):
         if not block.tried:
             rows[CAUSE_DESCRIPTIONS[block.cause]] = {"pg_promote()": f"not tried: {block.reason}"}
             continue

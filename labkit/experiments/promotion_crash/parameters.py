@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import get_args
 
-from labkit.clusters.capabilities import Damageable
+from labkit.clusters.capabilities import SupportsFileDamage
 from labkit.experiments.parameter_types import OneOrMore
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import ServerParameters
 from labkit.experiments.spec import Experiment
-from labkit.results.schema import AttemptBlock, TamperingCause
+from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 
 CAUSES: tuple[TamperingCause, ...] = get_args(TamperingCause)
 
@@ -24,7 +24,7 @@ class PromotionCrash(ServerParameters):
     causes: OneOrMore[TamperingCause] = param(",".join(CAUSES), "which set-ups to try")
 
     def needs(self) -> Mapping[type, str]:
-        return {Damageable: "causes: damage to a data directory"}
+        return {SupportsFileDamage: "causes: damage to a data directory"}
 
 
 EXPERIMENT = Experiment(
@@ -33,5 +33,5 @@ EXPERIMENT = Experiment(
     notebook="13_the_promotion_that_crashed.ipynb",
     duration="ten seconds",
     key_parameters=("causes",),
-    blocks=AttemptBlock,
+    blocks=PromotionAttemptBlock,
 )

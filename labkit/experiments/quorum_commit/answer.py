@@ -87,7 +87,7 @@ def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
 
 
 def _format_latencies(rows: Sequence[KeyFigure]) -> str:
-    return f"{formatting.min_to_max((row.value or 0.0 for row in rows), formatting.two_digits)} ms"
+    return f"{formatting.min_to_max((row.value or 0.0 for row in rows), formatting.format_two_significant_digits)} ms"
 
 
 def _limit_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
@@ -98,7 +98,7 @@ def _limit_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
 
 
 def _largest_step_follow_up(run: Run) -> FollowUp:
-    steps = list(iter_rows(findings.steps(run)))
+    steps = list(iter_rows(findings.latency_cost_per_level(run)))
     text = "No step from one level to the next has a significant cost."
     if costly := [step for step in steps if step.low > 1]:
         step = max(costly, key=lambda step: step.ratio)

@@ -23,7 +23,7 @@ from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.checkers import outages
 from labkit.results.checkers.comparisons import list_comparisons
-from labkit.results.schema import CostBlock, Demonstration, WriteFigures
+from labkit.results.schema import QuorumCommitBlock, StoppedReplicaCommit, WriteStats
 from labkit.results.store import Run
 
 _DEADLINE_S = 60.0
@@ -63,7 +63,7 @@ def _measure_block(
     number: int,
     round_number: int,
     replication: Replication,
-) -> CostBlock:
+) -> QuorumCommitBlock:
     workload = AppendRows()
     states = cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
     write_load.create_table(cluster, workload, _DEADLINE_S)
@@ -83,7 +83,7 @@ def _measure_block(
     writes = run.table("writes", block=number)
     warm_until_ns = load.result.from_ns + int(p.warmup_s * 1e9)
     figures = outages.outage(writes[writes["intent_ns"] >= warm_until_ns], load.result.to_ns)
-    return CostBlock(
+    return QuorumCommitBlock(
         block=number,
         round=round_number,
         mode=str(replication),
@@ -92,16 +92,16 @@ def _measure_block(
         from_ns=load.result.from_ns,
         warm_until_ns=warm_until_ns,
         to_ns=load.result.to_ns,
-        **figures.model_dump(include=set(WriteFigures.model_fields)),
+        **figures.model_dump(include=set(WriteStats.model_fields)),
     )
 
 
-def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[Demonstration]:
+def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[StoppedReplicaCommit]:
     """Commit a row in each mode with no, one and all replicas stopped. Cancel the blocked commit under `ANY 1`."""
     primary = cluster.primary()
     replicas = cluster.replicas()
     write_load.create_table(cluster, AppendRows(), _DEADLINE_S)
-    results: list[Demonstration] = []
+    results: list[StoppedReplicaCommit] = []
     key = 0
     for replication in (Replication("FIRST", 1), Replication("ANY", 1), Replication("ANY", 2)):
         for stopped in (replicas[:0], replicas[:1], replicas):
@@ -111,7 +111,7 @@ def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[Dem
                 key += 1
                 commit = _PendingCommit(primary, key)
                 waited_ms = commit.wait(p.deadline_s)
-                result = Demonstration(
+                result = StoppedReplicaCommit(
                     mode=str(replication),
                     stopped=[node.name for node in stopped],
                     states=_sync_states(primary),

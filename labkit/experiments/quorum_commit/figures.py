@@ -5,17 +5,18 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import Sheet, count_formatter, mode_colour, new_sheet
+from labkit.analysis.plots.style import Sheet, count_formatter, mode_colour, new_figure
 
 
-def quorum(costs: pd.DataFrame) -> Sheet:
+def plot_commit_costs(costs: pd.DataFrame) -> Sheet:
     """Plot each setting's mean commit latency and rows per second, with 95 % confidence intervals over rounds.
 
     `costs` comes from `findings.costs`.
     """
     columns = {"commit_p50_ms": "commit latency p50, ms", "rate_per_s": "acknowledged rows/s"}
-    with new_sheet(0.4 * len(costs) + 1.0) as sheet:
+    with new_figure(0.4 * len(costs) + 1.0) as sheet:
         axes = sheet.subplots(1, 2, sharey=True)
         for ax, (column, words) in zip(axes, columns.items(), strict=True):
             for place, row in enumerate(iter_rows(costs)):
@@ -32,3 +33,6 @@ def quorum(costs: pd.DataFrame) -> Sheet:
         axes[0].set_ylim(len(costs) - 0.5, -0.5)
     sheet.alt = "Commit latency and throughput of each mode and level of replication, with 95 % intervals"
     return sheet
+
+
+deprecation.names(__name__)

@@ -12,7 +12,7 @@ from labkit.analysis.formatting import TextTable, count, format_interval, number
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.errors import RunUnreadable
-from labkit.results.schema import CostBlock
+from labkit.results.schema import QuorumCommitBlock
 from labkit.results.store import Run
 
 deprecation.names(__name__)
@@ -48,7 +48,7 @@ def rounds(run: Run) -> pd.DataFrame:
     return pd.DataFrame(
         [
             {"label": f"{b.mode}/{b.level}"} | {name: getattr(b, name) for name in names}
-            for b in run.blocks_of(CostBlock)
+            for b in run.blocks_of(QuorumCommitBlock)
         ]
     )
 
@@ -70,7 +70,7 @@ def costs(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def steps(run: Run) -> pd.DataFrame:
+def latency_cost_per_level(run: Run) -> pd.DataFrame:
     """Return the latency cost of each step to a safer setting: before, after (labels), ratio, low and high.
 
     The steps go from async/off to async/local, from there to each mode's first level, and then from level to level.
@@ -100,7 +100,7 @@ def step_table(run: Run) -> pd.DataFrame:
             "95 % interval": format_interval(row.low, row.high),
             "slower": _describe_slowdown(row.low, row.high),
         }
-        for row in iter_rows(steps(run))
+        for row in iter_rows(latency_cost_per_level(run))
     }
     index = pd.MultiIndex.from_tuples(rows, names=["from", "to"])
     return TextTable(pd.DataFrame(rows.values(), index=index))
@@ -128,7 +128,7 @@ def table(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def stopped(run: Run) -> pd.DataFrame:
+def commits_with_stopped_replicas(run: Run) -> pd.DataFrame:
     """Return one row per mode and set of stopped replicas, with each sync_state and whether a commit returned."""
     rows = []
     for demonstration in run.record.demonstrations:
@@ -147,7 +147,7 @@ def stopped(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame(rows).set_index(["mode", "stopped"]))
 
 
-def cancelled(run: Run) -> pd.DataFrame:
+def cancelled_commit_outcome(run: Run) -> pd.DataFrame:
     """Return the server's response to cancelling a blocked commit, and whether the row is on the primary."""
     rows = [
         {
@@ -160,7 +160,7 @@ def cancelled(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame(rows, index=[s.mode for s in run.record.demonstrations if s.cancelled is not None]))
 
 
-def safety() -> pd.DataFrame:
+def data_loss_by_level() -> pd.DataFrame:
     """Return which failures can lose commits at each synchronous_commit level, if the best replica is promoted.
 
     The best replica is the one that has received the most WAL.
@@ -180,7 +180,7 @@ def slowdown_limits(run: Run) -> tuple[float, float] | None:
 
     Return None if there are too few rounds.
     """
-    first = [row for row in iter_rows(steps(run)) if row.before == BASELINE_SETTING and row.low > 0]
+    first = [row for row in iter_rows(latency_cost_per_level(run)) if row.before == BASELINE_SETTING and row.low > 0]
     return (min(row.low for row in first), max(row.high for row in first)) if first else None
 
 
@@ -188,7 +188,7 @@ def validity(run: Run) -> list[str]:
     """Return a problem for each block in which a transaction had an outcome other than `ok`."""
     return [
         f"block {b.block} ({b.mode}/{b.level}): {count(n, 'transaction')} ended as {how}"
-        for b in run.blocks_of(CostBlock)
+        for b in run.blocks_of(QuorumCommitBlock)
         for how, n in b.transactions.items()
         if how != "ok" and n
     ]

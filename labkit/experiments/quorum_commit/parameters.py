@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from labkit._internal.replication import LEVELS, REMOTE_LEVELS, Level, Replication
-from labkit.clusters.providers.declarations import Owned
+from labkit.clusters.providers.provider_metadata import SupportsServerControl
 from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param, param_like
 from labkit.experiments.server_parameters import ClusterParameters, SyncMode, sync_mode_problems
 from labkit.experiments.spec import Experiment
-from labkit.results.schema import CostBlock
+from labkit.results.schema import QuorumCommitBlock
 
 
 class QuorumCommit(ClusterParameters):
@@ -38,7 +38,7 @@ class QuorumCommit(ClusterParameters):
         return super().conflicts() + sync_mode_problems("modes", self.modes, self.replicas)
 
     def needs(self) -> Mapping[type, str]:
-        return {Owned: "deadline_s: a replica that is stopped"}
+        return {SupportsServerControl: "deadline_s: a replica that is stopped"}
 
     @property
     def arms(self) -> list[Replication]:
@@ -57,5 +57,5 @@ EXPERIMENT = Experiment(
     notebook="10_quorum_commit.ipynb",
     duration="a minute",
     key_parameters=("modes", "levels", "writers", "rounds"),
-    blocks=CostBlock,
+    blocks=QuorumCommitBlock,
 )

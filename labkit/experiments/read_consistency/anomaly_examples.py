@@ -14,7 +14,7 @@ from labkit.results.store import Run
 
 
 @dataclass(frozen=True)
-class Witness:
+class AnomalyExample:
     """The operations that demonstrate one anomaly in one block, in time order.
 
     Commits are ordered by their start and reads by their end, so a read follows every commit that it saw, even if they
@@ -47,7 +47,7 @@ class Witness:
         return dict(sorted((commits[r][0], version >= commits[r][1]) for r, version in moment.versions.items()))
 
 
-def witness(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = None) -> Witness | None:
+def find_worst_example(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = None) -> AnomalyExample | None:
     """Return the worst example of an anomaly, optionally under one policy; None if the anomaly never occurred.
 
     The worst example is the read that missed the oldest commit. Examples from the steady scenario are preferred.
@@ -63,7 +63,7 @@ def witness(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = None) -> Wit
         return None
     block, worst = max(examples, key=lambda example: (example[0].scenario == "steady", example[1].worst_ms or 0))
     moments = sorted(worst.witness, key=lambda moment: moment.start_ns if moment.did == "wrote" else moment.end_ns)
-    return Witness(anomaly, block.policy, _node_roles(block, moments), tuple(moments))
+    return AnomalyExample(anomaly, block.policy, _node_roles(block, moments), tuple(moments))
 
 
 def _node_roles(block: ConsistencyBlock, moments: Sequence[ExampleOperation]) -> dict[str, str]:

@@ -28,9 +28,9 @@ from labkit.experiments.read_consistency.policy_frames import (
     anomaly_rate_ratio,
     blocks,
     costs,
-    first_reads,
     first_scenario,
     pool_anomaly_counts,
+    stale_first_read_rates,
     stalls,
 )
 from labkit.results.checkers.comparisons import ROUND_ROBIN
@@ -166,7 +166,7 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
 
 def _describe_rates_by_level(run: Run, main: Any) -> str:
     """List the rate of missed first reads per synchronous_commit level, since a mixed rate applies to no level."""
-    frame = first_reads(run)
+    frame = stale_first_read_rates(run)
     policy_rows = frame[(frame["scenario"] == main.scenario) & (frame["policy"] == main.policy)]
     shares = [
         f"{formatting.percent(row.share) if row.missed else 'none'} at {row.level}" for row in iter_rows(policy_rows)
@@ -288,9 +288,7 @@ def _remote_apply_notes(run: Run) -> list[str]:
     first = [block for block in blocks(run) if block.scenario == blocks(run)[0].scenario]
     plain, applied = ({b.round: b for b in first if b.policy == policy} for policy in (ROUND_ROBIN, _REMOTE_APPLY))
     if applied and any(len(set(block.levels)) > 1 for block in first):
-        return [
-            f"{_REMOTE_APPLY} cannot be compared with the other policies: they mix commit levels, and it does not."
-        ]
+        return [f"{_REMOTE_APPLY} cannot be compared with the other policies: they mix commit levels, and it does not."]
     pairs = [(plain[r], applied[r]) for r in applied if r in plain]
     if not any(pool_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):
         return []

@@ -17,7 +17,7 @@ from labkit._internal.replication import Level, Replication
 from labkit._internal.units import count
 from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declarations import EMBEDDED, PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import user_scripts

@@ -13,6 +13,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import FuncFormatter
 
+from labkit._internal import deprecation
 from labkit._internal.names import REGISTERS, Anomaly
 from labkit._internal.units import number
 from labkit.analysis.formatting import SMALL_FONT_PT
@@ -28,12 +29,12 @@ from labkit.analysis.plots.style import (
     VERMILLION,
     Sheet,
     count_formatter,
-    message_sheet,
-    new_sheet,
+    message_figure,
+    new_figure,
     set_log_axis,
     wrap_text,
 )
-from labkit.experiments.read_consistency.anomaly_examples import Witness
+from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample
 from labkit.experiments.read_consistency.guarantees import ANOMALY_LABELS
 from labkit.experiments.read_consistency.policy_frames import pauses
 from labkit.results.schema import ConsistencyBlock, ExampleOperation
@@ -64,7 +65,7 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
     costs = costs[costs["scenario"] == costs["scenario"].iloc[0]].sort_values("reads_per_s", ascending=False)
     anomalies = anomalies[anomalies["scenario"] == anomalies["scenario"].iloc[0]]
     policies, workload = list(costs["policy"]), costs["workload"].iloc[0]
-    with new_sheet(0.42 * len(policies) + 1.5) as sheet:
+    with new_figure(0.42 * len(policies) + 1.5) as sheet:
         axes = sheet.subplots(1, 3, sharey=True, width_ratios=(2, 2, 5))
         for ax, column, words in zip(axes, ("reads_per_s", "commit_p50_ms"), ("reads/s", "commit, ms"), strict=False):
             for place, row in enumerate(iter_rows(costs)):
@@ -125,16 +126,16 @@ def _describe_commit_levels(anomalies: pd.DataFrame) -> str:
     return f"synchronous_commit = {usual}{others}."
 
 
-def witness(found: Witness | None) -> Sheet:
+def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
     """Draw an example of an anomaly: a lane per node, operations from left to right, and the commits each read saw.
 
     Each operation is labelled with its start and end, relative to the start of the first. Distances are not to scale.
     """
     if found is None:
-        return message_sheet("This anomaly was not seen.")
+        return message_figure("This anomaly was not seen.")
     nodes = sorted(found.roles, key=lambda node: (found.roles[node] == "replica", node))
     max_registers = max(len(moment.versions) for moment in found.moments)
-    with new_sheet((0.75 + 0.25 * max_registers) * len(nodes) + 0.6) as sheet:
+    with new_figure((0.75 + 0.25 * max_registers) * len(nodes) + 0.6) as sheet:
         ax = sheet.subplots()
         begins = min(moment.start_ns for moment in found.moments)
         for lane, node in enumerate(nodes):
@@ -185,7 +186,7 @@ def _draw_operation(
         )
 
 
-def _commit_labels(found: Witness, moment: ExampleOperation) -> list[tuple[str, str]]:
+def _commit_labels(found: AnomalyExample, moment: ExampleOperation) -> list[tuple[str, str]]:
     if moment.did == "wrote":
         answers = found.anomaly == "reply-before-original" and "B" in found.seen(moment)
         return [("B replies to A" if answers else f"commits {commit}", BLUE) for commit in found.seen(moment)]
@@ -195,7 +196,7 @@ def _commit_labels(found: Witness, moment: ExampleOperation) -> list[tuple[str, 
     ]
 
 
-def _describe_operation(found: Witness, moment: ExampleOperation) -> str:
+def _describe_operation(found: AnomalyExample, moment: ExampleOperation) -> str:
     seen = found.seen(moment)
     if moment.did == "wrote":
         return f"{moment.who} commits {', '.join(seen)} on {moment.node}"
@@ -204,7 +205,7 @@ def _describe_operation(found: Witness, moment: ExampleOperation) -> str:
     )
 
 
-def standstills(blocks: Sequence[ConsistencyBlock]) -> Sheet:
+def plot_stalls(blocks: Sequence[ConsistencyBlock]) -> Sheet:
     """Plot when reads and commits completed during each fault, with a lane per policy. Gaps are stalls.
 
     `blocks` comes from `findings.blocks`. Each scenario gets a panel, which shows the first round of each policy.
@@ -214,9 +215,9 @@ def standstills(blocks: Sequence[ConsistencyBlock]) -> Sheet:
         if block.disturbances:
             panels.setdefault(block.scenario, {}).setdefault(block.policy, block)
     if not panels:
-        return message_sheet("No fault was injected in this run.")
+        return message_figure("No fault was injected in this run.")
     lanes = [len(policies) for policies in panels.values()]
-    with new_sheet(0.42 * sum(lanes) + 0.75 * len(lanes) + 0.5) as sheet:
+    with new_figure(0.42 * sum(lanes) + 0.75 * len(lanes) + 0.5) as sheet:
         axes = sheet.subplots(len(lanes), 1, squeeze=False, height_ratios=lanes)[:, 0]
         for ax, policies in zip(axes, panels.values(), strict=True):
             _draw_stall_panel(ax, list(policies.values()))
@@ -256,3 +257,6 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
     ax.set_xlim(0, max(block.to_ns - block.from_ns for block in blocks) / 1e9)
     ax.grid(visible=False, axis="y")
     ax.set_title(wrap_text("; ".join(causes), 66), loc="left")
+
+
+deprecation.names(__name__)

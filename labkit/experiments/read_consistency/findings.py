@@ -8,7 +8,7 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit._internal.names import PRIMARY_ONLY
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.experiments.read_consistency.anomaly_examples import witness as witness
+from labkit.experiments.read_consistency.anomaly_examples import find_worst_example as find_worst_example
 from labkit.experiments.read_consistency.guarantees import ANOMALIES
 from labkit.experiments.read_consistency.policy_frames import (
     anomalies,
@@ -22,7 +22,7 @@ from labkit.experiments.read_consistency.policy_frames import (
 from labkit.experiments.read_consistency.tables import table as table
 from labkit.results.store import Run
 
-__all__ = ["anomalies", "blocks", "costs", "headline", "pauses", "table", "validity", "witness"]
+__all__ = ["anomalies", "blocks", "costs", "find_worst_example", "headline", "pauses", "table", "validity"]
 
 
 def headline(run: Run) -> pd.DataFrame:

@@ -7,8 +7,8 @@ from typing import Literal
 
 from labkit._internal.names import PRIMARY_ONLY, ReadPolicy, ReadScenario
 from labkit._internal.replication import Level
-from labkit.clusters.capabilities import Killable, Repairable
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS, Owned
+from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, SupportsServerControl
 from labkit.experiments.load_parameters import OBSERVER_CONNECTIONS, SCRIPTS_HELP, ScriptParameters
 from labkit.experiments.parameter_types import OneOrMore, Parsed, ZeroOrMore, join_list
 from labkit.experiments.parameters import Adjustment, param, param_like
@@ -19,10 +19,10 @@ from labkit.results.schema import ConsistencyBlock
 
 Expected = ZeroOrMore[ReadPolicy]
 _REQUIRED_CAPABILITY: dict[ReadScenario, type] = {
-    "replica-behind": Owned,
-    "replay-held": Owned,
+    "replica-behind": SupportsServerControl,
+    "replay-held": SupportsServerControl,
     "replica-dies": Killable,
-    "failover": Repairable,
+    "failover": SupportsOfflineFileAccess,
 }
 CONTROL: ReadPolicy = PRIMARY_ONLY
 """The control policy, which shows that the anomaly checkers report no false positives."""
@@ -157,7 +157,7 @@ class ReadConsistency(ScriptParameters):
         return self.sessions * (2 if self.own else 1) + OBSERVER_CONNECTIONS
 
     def needs(self) -> Mapping[type, str]:
-        delayed: dict[type, str] = {Owned: f"delay_s: {self.delay_s:g}"} if self.delay_s else {}
+        delayed: dict[type, str] = {SupportsServerControl: f"delay_s: {self.delay_s:g}"} if self.delay_s else {}
         return delayed | {
             _REQUIRED_CAPABILITY[each]: f"scenarios: {each}"
             for each in reversed(self.scenarios)

@@ -116,7 +116,7 @@ def first_scenario(frame: pd.DataFrame) -> pd.DataFrame:
     return first
 
 
-def first_reads(run: Run) -> pd.DataFrame:
+def stale_first_read_rates(run: Run) -> pd.DataFrame:
     """Return how often the first read after a session's write missed it, by scenario, policy and commit level.
 
     scenario, policy, level: str. reads, missed: int. share, low, high: float, the rate and its 95 % confidence interval

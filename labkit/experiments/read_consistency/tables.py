@@ -9,18 +9,18 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal import names
+from labkit._internal import deprecation, names
 from labkit.analysis.answers import formatting
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, format_interval, number, placeholder_table
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.experiments.read_consistency.anomaly_examples import Witness
-from labkit.experiments.read_consistency.anomaly_examples import witness as worst_example
+from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample
+from labkit.experiments.read_consistency.anomaly_examples import find_worst_example as worst_example
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS, is_allowed_after_fallback
 from labkit.experiments.read_consistency.policy_frames import (
     anomalies,
     costs,
-    first_reads,
     first_scenario,
+    stale_first_read_rates,
     staleness,
     stalls,
 )
@@ -47,7 +47,7 @@ def table(run: Run) -> pd.DataFrame:
     )
 
 
-def price(run: Run) -> pd.DataFrame:
+def policy_costs(run: Run) -> pd.DataFrame:
     """Tabulate each policy's throughput and latency, with 95 % confidence intervals over rounds."""
 
     def format_policy(row: Any, _: dict[str, Any]) -> dict[str, str]:
@@ -66,7 +66,7 @@ def price(run: Run) -> pd.DataFrame:
     return _table_by_policy(run, format_policy)
 
 
-def seen(run: Run) -> pd.DataFrame:
+def anomaly_rates(run: Run) -> pd.DataFrame:
     """Tabulate each anomaly's rate with its 95 % confidence interval, or an upper bound if it never occurred."""
     return _table_by_policy(
         run,
@@ -76,7 +76,7 @@ def seen(run: Run) -> pd.DataFrame:
     )
 
 
-def by_level(run: Run) -> pd.DataFrame:
+def stale_reads_by_commit_level(run: Run) -> pd.DataFrame:
     """Tabulate, per synchronous_commit level, how soon the first read followed a write and how often it missed it."""
     rows = {
         (row.scenario, row.policy, row.level): {
@@ -84,14 +84,14 @@ def by_level(run: Run) -> pd.DataFrame:
             "pause before them, ms": number(row.pause_ms),
             "missed the write": _format_rate(row, row.missed, row.reads) if row.missed else NONE,
         }
-        for row in iter_rows(first_reads(run))
+        for row in iter_rows(stale_first_read_rates(run))
     }
     if not rows:
         return placeholder_table("first reads", "not counted in this run")
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def behind(run: Run) -> pd.DataFrame:
+def read_staleness(run: Run) -> pd.DataFrame:
     """Tabulate how stale the reads were in every scenario, in versions and in milliseconds."""
     levels = {(row.scenario, row.policy): row.levels for row in iter_rows(anomalies(run))}
     rows = {
@@ -109,7 +109,7 @@ def behind(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def promises(run: Run) -> pd.DataFrame:
+def guarantees_and_anomalies(run: Run) -> pd.DataFrame:
     """Tabulate the anomalies that each policy should rule out, beside those that occurred."""
 
     def format_policy(_: Any, seen: dict[str, Any]) -> dict[str, str]:
@@ -197,7 +197,7 @@ def expectations(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def standstills(run: Run) -> pd.DataFrame:
+def longest_stalls(run: Run) -> pd.DataFrame:
     """Tabulate the longest time without a commit, and without a session's read, during each fault."""
     rows = {
         (scenario, policy): {
@@ -215,12 +215,14 @@ def standstills(run: Run) -> pd.DataFrame:
 def examples(run: Run) -> pd.DataFrame:
     """Tabulate the operations of the worst example of each anomaly that occurred."""
     tables = {
-        ANOMALY_LABELS[anomaly]: witness(found) for anomaly in ANOMALIES if (found := worst_example(run, anomaly))
+        ANOMALY_LABELS[anomaly]: anomaly_example_operations(found)
+        for anomaly in ANOMALIES
+        if (found := worst_example(run, anomaly))
     }
-    return TextTable(pd.concat(tables).droplevel(1)) if tables else witness(None)
+    return TextTable(pd.concat(tables).droplevel(1)) if tables else anomaly_example_operations(None)
 
 
-def witness(found: Witness | None) -> pd.DataFrame:
+def anomaly_example_operations(found: AnomalyExample | None) -> pd.DataFrame:
     """Tabulate an example's operations in time order, with their session, their node and the commits that they saw."""
     if found is None:
         return TextTable(pd.DataFrame({"who": ["this anomaly was not seen"]}))
@@ -292,3 +294,6 @@ def _format_with_interval(row: Any, name: str) -> str:
 
 def _format_list(items: Any) -> str:
     return ", ".join(ANOMALY_LABELS.get(word, word) for word in items) or NONE
+
+
+deprecation.names(__name__)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS
 from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.charts import ChangeChart, Chart
 from labkit.analysis.formatting import arm_label, arm_with_article
 from labkit.analysis.frames import interleaved_turns, search_hit_ratio
@@ -16,7 +16,7 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.experiments.read_scaling import slowdown_causes
 from labkit.results.checkers.comparisons import NODES
-from labkit.results.schema import Comparison, Interleaved
+from labkit.results.schema import Comparison, InterleavedResult
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
@@ -41,7 +41,7 @@ def answer(run: Run) -> Answer:
     return summary
 
 
-@read_loads.inconclusive_on_failure
+@read_load_summary.inconclusive_on_failure
 def _build_summary(run: Run) -> Answer:
     pair = _main_comparison(run)
     if pair is None:
@@ -58,22 +58,22 @@ def _build_summary(run: Run) -> Answer:
     limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
-        read_loads.precision_follow_up(first, "Did the replicas serve more requests?"),
-        read_loads.bottleneck_follow_up(run, pair.against, limit_question),
+        read_load_summary.precision_follow_up(first, "Did the replicas serve more requests?"),
+        read_load_summary.bottleneck_follow_up(run, pair.against, limit_question),
     ]
     summary = Answer(
         question=f"{does} {arm_with_article(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
         says=gain.says,
         adds=gain.adds,
         short=f"{arm}: {gain.short}",
-        setup=read_loads.describe_load(run),
+        setup=read_load_summary.describe_load(run),
         rows=(*first, *(row for rows in others for row in rows)),
         sides=(arm_label(pair.against), arm),
         doubts=(*caveats.confounded_arms(run), *_cpu_limit_warnings(run), *caveats.load_warnings(run)),
         next=_add_explanation(run, pair, [*first, *(row for rows in others for row in rows)], follow_ups),
         notes=(
-            *read_loads.early_stopping_notes(run),
-            *read_loads.skipped_turns_notes(run),
+            *read_load_summary.early_stopping_notes(run),
+            *read_load_summary.skipped_turns_notes(run),
             *_more_connections_notes(run, pair, metrics[0]),
             *_script_latency_notes(run),
             *(f"EXPLAIN of {each.measured.statement}: {each}" for each in slowdown_causes.explanations(run)),
@@ -117,7 +117,7 @@ def picture(run: Run) -> Chart | None:
     """Chart each change with its confidence interval and its individual rounds."""
     summary = answer(run)
     if not summary.sides[0]:
-        return read_loads.throughput_bars(summary.rows)
+        return read_load_summary.throughput_bars(summary.rows)
     return ChangeChart(paired_changes.rows_to_plot(summary.rows), summary.sides)
 
 
@@ -169,11 +169,14 @@ def _summary_without_comparison(run: Run) -> Answer:
         says="Nothing was compared.",
         adds="Only one arm was measured: list two in `arms`." if alone else "No round was measured on two arms.",
         short="one arm: nothing compared" if alone else "nothing compared",
-        setup=read_loads.describe_load(run),
+        setup=read_load_summary.describe_load(run),
         rows=tuple(rows),
         doubts=tuple(caveats.load_warnings(run)),
         next=(
-            *(read_loads.bottleneck_follow_up(run, arm, "What was the limit?") for arm in figures["arm"].head(1)),
+            *(
+                read_load_summary.bottleneck_follow_up(run, arm, "What was the limit?")
+                for arm in figures["arm"].head(1)
+            ),
             _WHEN_REPLICAS_HELP,
         ),
         notes=tuple(_script_latency_notes(run)),
@@ -206,7 +209,7 @@ def _original_report_notes(run: Run, pair: Comparison) -> list[str]:
     if (
         (pair.against, pair.arm) != compare.ARMS
         or frames.is_open(run)
-        or not (result := read_loads.describe_original_effect(run))
+        or not (result := read_load_summary.describe_original_report_gain(run))
     ):
         return []
     return [f"The original report saw {result}, in one run each and with more connections to its replicas."]
@@ -289,7 +292,7 @@ def _describe_skipped_quota(run: Run) -> str:
     )
 
 
-def _quota_comparison(run: Run) -> Interleaved | None:
+def _quota_comparison(run: Run) -> InterleavedResult | None:
     """Return the extra comparison that `quota_cpus` requests: the one without blocks of continuous load."""
     workloads = {block.workload for block in counted_blocks(run)}
     return next((each for each in run.record.interleaved if each.node_cpus and each.workload not in workloads), None)

@@ -7,12 +7,12 @@ import math
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 
-from labkit._internal.progress import print_unreported, show_waiting
+from labkit._internal.progress import print_outside_report, show_waiting
 from labkit._internal.units import count
 from labkit.analysis.answers import formatting, paired_changes
 from labkit.analysis.statistics import intervals
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
 from labkit.experiments import cpu_quota, explain_statements
 from labkit.experiments.bottleneck_interventions import run_interventions
@@ -27,7 +27,7 @@ from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.checkers import offered_load
 from labkit.results.checkers.comparisons import NODES, list_comparisons
-from labkit.results.schema import Cell, Comparison, Interleaved, LoadBlock
+from labkit.results.schema import Comparison, InterleavedResult, LoadBlock, PlanPosition
 from labkit.results.schema.events import ExplainSkipped, RoundsEnded, StopReason
 from labkit.results.store import Run
 
@@ -83,7 +83,7 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
     arrivals = arrivals_of(p)
     arms = [
         PlannedBlock(
-            Cell(workload=workload, arm=str(arm), round=0),
+            PlanPosition(workload=workload, arm=str(arm), round=0),
             load,
             cpu_quota.with_connections(nodes, per_node),
             arrivals,
@@ -101,7 +101,9 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
 
 
 def _record_skipped(run: Run, workload: str, cpus: float, reason: str) -> None:
-    run.update(interleaved=[*run.record.interleaved, Interleaved(workload=workload, node_cpus=cpus, skipped=reason)])
+    run.update(
+        interleaved=[*run.record.interleaved, InterleavedResult(workload=workload, node_cpus=cpus, skipped=reason)]
+    )
 
 
 def _run_explain(
@@ -158,9 +160,9 @@ def _rounds_until_early_stop(
         widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
         elapsed = f"{count(done, 'round')} after {_elapsed_s(run):.0f} s"
         if pair is None or len(widths) < len(rows) or p.rate:
-            print_unreported(f"{elapsed}.")
+            print_outside_report(f"{elapsed}.")
         else:
-            print_unreported(f"{elapsed}: the change has a CI of about ± {formatting.abs_percent(max(widths))} %.")
+            print_outside_report(f"{elapsed}: the change has a CI of about ± {formatting.abs_percent(max(widths))} %.")
         if why:
             run.note(RoundsEnded(why=why, rounds=done))
             reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)

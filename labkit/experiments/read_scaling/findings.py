@@ -21,7 +21,7 @@ differences = compare.arms
 validity = frames.validity
 
 
-def explained(run: Run) -> pd.DataFrame:
+def explain_results_table(run: Run) -> pd.DataFrame:
     """Tabulate why a replica is slower or faster: a row for each statement and for each server-wide cause."""
     rows = []
     for explanation in explanations(run):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit.clusters.capabilities import MIN_CPUS
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
     InterventionParameters,

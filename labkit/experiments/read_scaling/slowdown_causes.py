@@ -120,7 +120,7 @@ def _statement_causes(run: Run) -> Iterator[SlowdownCause]:
         if causes:
             side = replica if explained.ratio > 1 else explained.measured.primary
             takes = (
-                f"{name} takes {formatting.two_digits(max(explained.ratio, 1 / explained.ratio))} "
+                f"{name} takes {formatting.format_two_significant_digits(max(explained.ratio, 1 / explained.ratio))} "
                 f"times as long on {side.node}"
             )
             yield SlowdownCause(
@@ -135,7 +135,8 @@ def _cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
         times, low, _ = map(float, intervals.paired_ratio(fast.crowd_ms, slow.crowd_ms))
         if low > _MIN_CPU_SLOWDOWN:
             takes = (
-                f"a statement that reads no table takes {formatting.two_digits(times)} times as long as on {fast.node}"
+                f"a statement that reads no table takes {formatting.format_two_significant_digits(times)} "
+                f"times as long as on {fast.node}"
             )
             sentence = f"{slow.node} has less CPU: in {count(compared.sessions, 'session')} at once, {takes}."
             yield SlowdownCause("less CPU", slow is compared.replica, sentence)

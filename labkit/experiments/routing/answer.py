@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import pandas as pd
 
-from labkit._internal.units import count, name_or_count
+from labkit._internal.units import count, format_names_or_count
 from labkit.analysis import frames
-from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.charts import Axis, ChangeChart, Chart, Plot, Series, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.experiments.routing.failure_stats import disrupted_seconds, failure_summary, is_write_trial, route_tradeoffs
@@ -42,18 +42,20 @@ def answer(run: Run) -> Answer:
     subject = compared[0].label if len(compared) == 1 else "balancers" if balancers else "other routes"
     reads = _describe_throughput(compared)
     # If the routes' results differ, `reads` already names the routes.
-    route_suffix = "" if " with " in reads else f" with {name_or_count([row.label for row in compared], 'route')}"
+    route_suffix = (
+        "" if " with " in reads else f" with {format_names_or_count([row.label for row in compared], 'route')}"
+    )
     return Answer(
         question=f"Does {'a balancer' if balancers else 'another route'} do better than client-side {ROUND_ROBIN}?",
         says=f"{_CONDITION_PHRASES[condition]}{load}: {reads}{route_suffix}." if rows else "Nothing was compared.",
         adds=_describe_disruption(run, compared) if rows else f"List {ROUND_ROBIN} and another route in `routes`.",
         short=f"{subject} against {ROUND_ROBIN}: {reads}" if rows else "nothing compared",
-        setup=read_loads.describe_load(run),
+        setup=read_load_summary.describe_load(run),
         rows=tuple(_add_disruption_remark(row, bad_s) for row in rows[:_MAX_ROWS]),
         sides=(ROUND_ROBIN, "this route"),
         doubts=(*_no_interval_warning(compared), *caveats.generator_busy(run), *_few_trials_warning(run)),
         next=(*_slow_replica_follow_up(run), *_disruption_follow_up(run), *_stale_reads_follow_up(run))
-        or (read_loads.precision_follow_up(rows, _STEADY_STATE_SECTION),),
+        or (read_load_summary.precision_follow_up(rows, _STEADY_STATE_SECTION),),
         notes=(*mutex.summary_notes(run), *_skipped_notes(run)),
     )
 
@@ -106,7 +108,7 @@ def _describe_throughput(rows: Sequence[KeyFigure]) -> str:
     if not groups or len(groups[0]) == len(rows):
         return paired_changes.assess_gain(rows).short
     return ", ".join(
-        f"{paired_changes.assess_gain(group).short} with {name_or_count([row.label for row in group], 'route')}"
+        f"{paired_changes.assess_gain(group).short} with {format_names_or_count([row.label for row in group], 'route')}"
         for group in groups
     )
 
@@ -116,7 +118,7 @@ def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
     durations = [bad_s[row.label] for row in rows if row.label in bad_s]
     if not durations or ROUND_ROBIN not in bad_s:
         return "No failure was injected."
-    span = formatting.min_to_max(durations, formatting.two_digits)
+    span = formatting.min_to_max(durations, formatting.format_two_significant_digits)
     return (
         f"{_describe_trials(run)}, reads failed or hung for {span} s instead of {_format_seconds(bad_s[ROUND_ROBIN])}."
     )
@@ -195,7 +197,8 @@ def _describe_extremes(figures: dict[str, tuple[float, str]]) -> str:
     """
     ends = dict.fromkeys(pick(figures.values())[1] for pick in (min, max))
     return ", ".join(
-        f"{end} with {name_or_count([r for r, (_, text) in figures.items() if text == end], 'route')}" for end in ends
+        f"{end} with {format_names_or_count([r for r, (_, text) in figures.items() if text == end], 'route')}"
+        for end in ends
     )
 
 

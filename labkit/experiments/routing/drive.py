@@ -15,7 +15,7 @@ from labkit._internal.progress import print_notice
 from labkit._internal.units import count
 from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.reservation import abandoned_by, guard_teardown, reserve_cluster
+from labkit.clusters.reservation import ensure_teardown_if_killed, find_abandoning_run, reserve_cluster
 from labkit.errors import BadInput, ProviderUnavailable
 from labkit.experiments.read_load import CATCHUP_TIMEOUT_S, ReadLoad, prepare_read_load
 from labkit.experiments.routing.failure_trials import FAILOVERS, run_trial
@@ -26,8 +26,8 @@ from labkit.experiments.run_sampling import ExtraSampling, sample_host_cpu
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster, save_logs
 from labkit.experiments.user_scripts import create_tables
 from labkit.ha import managers, up_down
-from labkit.ha.managers.declarations import FASTEST_PRESET, PATRONI
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.loadgen import dataset
 from labkit.loadgen.routing.policy_benchmark import measure_pick_costs
 from labkit.loadgen.routing.routes import ReadRoute
@@ -46,7 +46,7 @@ def check_requirements(p: Routing) -> list[SkippedCase]:
     reason, name = "", _cluster_name(p)
     if not p.makes_tables and not (p.own and p.own.is_built_in):
         reason = "your queries need tables on a second cluster; `setup` creates them"
-    if up_down.find(name, provider=p.provider) and not abandoned_by(p.provider, name):
+    if up_down.find(name, provider=p.provider) and not find_abandoning_run(p.provider, name):
         reason = f"it would take the name of your cluster {name}"
     try:
         managers.get_manager(PATRONI.name).check()
@@ -70,7 +70,7 @@ def start_cluster(p: Routing, reads: ReadLoad, pids: Sequence[int]) -> Iterator[
     """
     run, name = reads.run, _cluster_name(p)
     provider = providers.get_provider(p.provider)
-    with reserve_cluster(p.provider, name), guard_teardown(p.provider, run.id, name):
+    with reserve_cluster(p.provider, name), ensure_teardown_if_killed(p.provider, run.id, name):
         provider.down(name, purge=True)  # left over if an earlier run was killed
         try:
             cluster = managers.get_manager(PATRONI.name).up(ManagedSpec(name, p.replicas, preset=FASTEST_PRESET))

@@ -39,7 +39,7 @@ from labkit.loadgen.workloads.base import Workload
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import layout
 from labkit.results.checkers import fault_impact as checker
-from labkit.results.schema import Cell, FaultImpact, LoadBlock
+from labkit.results.schema import FaultImpact, LoadBlock, PlanPosition
 from labkit.results.schema.events import TrialSetupFailed
 from labkit.results.store import Run
 
@@ -129,7 +129,7 @@ def _attempt_trial(
             results = future.result(p.timeout_s + _START_TIMEOUT_S)
     facts = {"trouble": failure, "node": fault.node, "trouble_ns": fault.from_ns, "back_ns": fault.back_ns}
     load_blocks = [
-        blocks.build_block(run, spec, Cell(workload=load.name, arm=str(route), round=number), [result], **facts)
+        blocks.build_block(run, spec, PlanPosition(workload=load.name, arm=str(route), round=number), [result], **facts)
         for (route, _, load), spec, result in zip(streams, specs, results, strict=True)
     ]
     checked_blocks = [

@@ -6,9 +6,10 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
+from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, number
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, Sheet, draw_message, new_sheet, wrap_text
+from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, Sheet, draw_message, new_figure, wrap_text
 from labkit.experiments.routing.failure_stats import error_timeline, failure_title, route_tradeoffs
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.results.checkers.comparisons import ROUND_ROBIN
@@ -18,12 +19,12 @@ _ROW_HEIGHT_IN = 0.26
 _CONDITIONS = {"alike": (BLUE, "replicas alike"), "slowed": (VERMILLION, "one slowed"), "behind": (GREEN, "one behind")}
 
 
-def peace(run: Run) -> Sheet:
+def plot_steady_state_throughput(run: Run) -> Sheet:
     """Plot each route's requests/s relative to round-robin in normal operation, per workload, with 95 % CIs."""
     frame = cost_per_route(run)
     frame = frame[frame["route"] != ROUND_ROBIN].assign(load=frame["workload"].str.partition(", ")[0])
     loads, routes = list(dict.fromkeys(frame["load"])), list(dict.fromkeys(frame["route"]))
-    with new_sheet(_ROW_HEIGHT_IN * 1.6 * len(routes) + 1.2) as sheet:
+    with new_figure(_ROW_HEIGHT_IN * 1.6 * len(routes) + 1.2) as sheet:
         axes = sheet.subplots(1, len(loads), sharey=True, squeeze=False)[0]
         for ax, load in zip(axes, loads, strict=True):
             _plot_workload(ax, frame[frame["load"] == load], routes)
@@ -37,10 +38,10 @@ def peace(run: Run) -> Sheet:
     return sheet
 
 
-def price(run: Run) -> Sheet:
+def plot_cpu_against_disruption(run: Run) -> Sheet:
     """Plot each route's CPU per request against its seconds of disruption. The best routes are at the lower left."""
     frame = route_tradeoffs(run).dropna().sort_values("bad_s", kind="stable", ignore_index=True)
-    with new_sheet(3.6) as sheet:
+    with new_figure(3.6) as sheet:
         ax = sheet.subplots()
         if frame.empty:
             draw_message(ax, "No failure was injected, or the CPU per request is unknown.")
@@ -75,7 +76,7 @@ def _label_points(ax: Axes, frame: pd.DataFrame) -> None:
         ax.text(at, place, f" {row.route}", va="center", fontsize=SMALL_FONT_PT)
 
 
-def through(run: Run) -> Sheet:
+def plot_failure_timeline(run: Run) -> Sheet:
     """Plot when requests failed or hung, in 0.1 s bins, with a panel per kind of failure and a row per route."""
     frame = error_timeline(run)
     kinds = list(dict.fromkeys(frame["trouble"]))
@@ -85,7 +86,7 @@ def through(run: Run) -> Sheet:
         if rows["bad"].any()
     }
     heights = [0.2 * len(routes) + 0.45 for routes in lanes.values()] or [1.0]
-    with new_sheet(sum(heights) + 0.6) as sheet:
+    with new_figure(sum(heights) + 0.6) as sheet:
         axes = sheet.subplots(len(heights), 1, sharex=True, squeeze=False, height_ratios=heights)[:, 0]
         if not lanes:
             draw_message(axes[0], "No request failed or hung." if kinds else "No failure was injected.")
@@ -126,3 +127,6 @@ def _plot_workload(ax: Axes, rows: pd.DataFrame, routes: list[str]) -> None:
     for lane in range(1, len(routes)):
         ax.axhline(lane - 0.5, color=GREY, linewidth=0.3)
     ax.grid(visible=False, axis="y")
+
+
+deprecation.names(__name__)

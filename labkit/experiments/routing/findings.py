@@ -47,7 +47,7 @@ def table(run: Run) -> pd.DataFrame:
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-def trouble(run: Run) -> pd.DataFrame:
+def failure_trials_table(run: Run) -> pd.DataFrame:
     """Return the means per failure trial, formatted for display, with a row per kind of failure and route."""
     rows = {
         (failure_title(row.trouble), row.route): {
@@ -72,7 +72,7 @@ def _format_rebalance_time(row: Any) -> str:
     return number(row.even_s)
 
 
-def decision(run: Run) -> pd.DataFrame:
+def recommended_routes(run: Run) -> pd.DataFrame:
     """Return the recommended route for each goal, with the reason."""
     rows = {choice.want: {"take": choice.take, "because": choice.because} for choice in recommend_routes(run)}
     return TextTable(pd.DataFrame.from_dict(rows or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))

@@ -21,7 +21,7 @@ from labkit.loadgen.generator.blocks import PlannedBlock, TargetProvider
 from labkit.loadgen.routing.routes import ReadRoute
 from labkit.loadgen.workloads.base import Workload
 from labkit.results.checkers.comparisons import ROUND_ROBIN
-from labkit.results.schema import Cell, LoadBlock
+from labkit.results.schema import LoadBlock, PlanPosition
 
 LAG_DETECTION_S = 1.5
 """The time that balancers and the replica watcher get to detect lag. They check every few tenths of a second."""
@@ -84,7 +84,11 @@ def _plan_round(
     number = 1 + max((block.round for block in _workload_blocks(reads, name)), default=-1)
     return [
         PlannedBlock(
-            Cell(workload=name, arm=str(route), round=number, phase=state), load, target, ClosedLoop(p.vus), p.block_s
+            PlanPosition(workload=name, arm=str(route), round=number, phase=state),
+            load,
+            target,
+            ClosedLoop(p.vus),
+            p.block_s,
         )
         for route, target in order_in_round(r, targets.items())
     ]

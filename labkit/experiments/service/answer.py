@@ -6,14 +6,14 @@ from typing import Any
 
 from labkit._internal.names import direct_arm, multiprocess_arm
 from labkit._internal.units import count
-from labkit.analysis.answers import caveats, formatting, paired_changes, read_loads
+from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, Stacked, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import http_service
 from labkit.analysis.frames.host_cpu import summarize_disturbance
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.experiments.service import attribution, mutex, pool_size
-from labkit.experiments.service.findings import PRIMARY, REPLICAS, process_count_label, through
+from labkit.experiments.service.findings import PRIMARY, REPLICAS, filter_service_arms, process_count_label
 from labkit.results.schema.answer import Answer, Caveat, FollowUp
 from labkit.results.store import Run
 
@@ -30,7 +30,7 @@ _PART_STYLES: dict[http_service.LatencyPart, tuple[str, Tone]] = {
 }
 
 
-@read_loads.inconclusive_on_failure
+@read_load_summary.inconclusive_on_failure
 def answer(run: Run) -> Answer:
     """Summarise the single-process service. Further rows show the multi-process service."""
     rates = paired_changes.arm_rows(run, REPLICAS, PRIMARY, _RATE)
@@ -47,12 +47,12 @@ def answer(run: Run) -> Answer:
         says=f"{capitalize_first(gain.short)}." if breakdown and gain.shown in ("no gain", "nothing") else gain.says,
         adds=breakdown or gain.adds,
         short=f"replicas behind a service: {gain.short}",
-        setup=read_loads.describe_load(run),
+        setup=read_load_summary.describe_load(run),
         rows=(*rates, *multi_process, *paired_changes.arm_rows(run, REPLICAS, PRIMARY, "p99_ms")),
         sides=_ARM_LABELS,
         doubts=(*_breakdown_warnings(run), *caveats.load_warnings(run)),
         next=(_bottleneck_follow_up(run), *_pool_wait_follow_up(run), pool_size_follow_up(run)),
-        notes=(*read_loads.skipped_turns_notes(run), *_original_report_notes(run), *mutex.summary_notes(run)),
+        notes=(*read_load_summary.skipped_turns_notes(run), *_original_report_notes(run), *mutex.summary_notes(run)),
     )
 
 
@@ -130,13 +130,16 @@ def _describe_direct_speedup(run: Run) -> str:
     rows = paired_changes.arm_rows(run, direct_arm(REPLICAS), REPLICAS, _RATE)
     if not rows or any(row.shows != "better" for row in rows):
         return ""
-    times = formatting.min_to_max((1 + (row.change or 0.0) for row in rows), formatting.two_digits)
+    times = formatting.min_to_max((1 + (row.change or 0.0) for row in rows), formatting.format_two_significant_digits)
     return f"Without the service, the replicas serve {times} times as many."
 
 
 def _pool_wait_follow_up(run: Run) -> list[FollowUp]:
     """Explain why requests wait while connections are idle, so that the reader does not enlarge the pool."""
-    parts, pools = attribution.latency_breakdown(run), through(http_service.pools(run)).dropna(subset=["busy", "size"])
+    parts, pools = (
+        attribution.latency_breakdown(run),
+        filter_service_arms(http_service.pools(run)).dropna(subset=["busy", "size"]),
+    )
     if parts.empty or pools.empty or _breakdown_warnings(run):
         return []
     longest = parts.loc[parts.groupby(["workload", "arm"])["share"].idxmax(), "part"]
@@ -157,9 +160,7 @@ def pool_size_follow_up(run: Run) -> FollowUp:
     if sizes.possible == largest:
         text = f"At least {largest} per node: smaller pools were slower, and larger ones were not tested."
     elif sizes.shown is None:
-        text = (
-            f"Inconclusive after {count(len(per_s), 'round')}: {sizes.possible} per node may or may not be enough."
-        )
+        text = f"Inconclusive after {count(len(per_s), 'round')}: {sizes.possible} per node may or may not be enough."
     else:
         min_gain = formatting.percent(pool_size.MIN_GAIN)
         text = f"{sizes.shown} per node: no pool size up to {largest} adds over {min_gain} throughput."
@@ -174,5 +175,5 @@ def pool_size_follow_up(run: Run) -> FollowUp:
 
 
 def _original_report_notes(run: Run) -> list[str]:
-    text = read_loads.describe_original_effect(run)
+    text = read_load_summary.describe_original_report_gain(run)
     return [f"The original report saw {text}, in one run each."] if text else []

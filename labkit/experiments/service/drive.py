@@ -32,7 +32,7 @@ from labkit.loadgen.workloads.base import Workload
 from labkit.metrics.service_probe import ServiceProbe
 from labkit.results import layout
 from labkit.results.checkers.host_cpu import SERVICE
-from labkit.results.schema import Cell
+from labkit.results.schema import PlanPosition
 from labkit.results.store import Run
 
 _PROGRESS_LABEL = "reading through the service and directly, interleaved"
@@ -103,7 +103,7 @@ def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
     rounds = {(load, arm): p.rounds for load in p.workloads for arm in arms}
     if p.step_s:
         rounds |= {(p.workloads[0], arm): p.step_rounds for arm in (*map(pool_size_arm, p.pool_sizes), *p.policies)}
-    return Counter({Cell(workload=load, arm=arm, round=0).name: n for (load, arm), n in rounds.items()})
+    return Counter({PlanPosition(workload=load, arm=arm, round=0).name: n for (load, arm), n in rounds.items()})
 
 
 def _estimate_seconds(p: ThroughAService) -> float:
@@ -192,7 +192,7 @@ class _Services:
         """Plan the rounds of a workload for `targets`, keyed by arm name. Every other round runs in reverse order."""
         for r in range(rounds):
             for arm, target in order_in_round(r, targets.items()):
-                cell = Cell(workload=load.name, arm=arm, round=r, phase=phase)
+                cell = PlanPosition(workload=load.name, arm=arm, round=r, phase=phase)
                 if isinstance(target, _Service):
                     cell = cell.changed(pools=dict(target.pools), policy=target.policy)
                 before = functools.partial(

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from matplotlib.axes import Axes
 
+from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, number, percent, wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
@@ -20,7 +21,7 @@ from labkit.analysis.plots.style import (
     VERMILLION,
     Sheet,
     draw_message,
-    new_sheet,
+    new_figure,
 )
 from labkit.experiments.service import attribution
 from labkit.results.store import Run
@@ -34,7 +35,7 @@ Bar = tuple[str, Mapping[str, tuple[float, str]]]
 """A bar's label, and the length and text of each of its segments."""
 
 
-def time(run: Run) -> Sheet:
+def plot_latency_breakdown(run: Run) -> Sheet:
     """Plot the mean latency of each workload and service arm, broken down into its parts."""
     rows = with_workload_labels(run, attribution.latency_breakdown(run))
     bars: list[Bar] = [
@@ -47,7 +48,7 @@ def time(run: Run) -> Sheet:
     return _stacked_bar_figure(bars, _PART_COLOURS, "mean latency, ms", "Latency breakdown of a request")
 
 
-def cpu(run: Run) -> Sheet:
+def plot_cpu_per_request(run: Run) -> Sheet:
     """Plot the CPU per request of servers, service and load generator, through the service and directly."""
     rows = with_workload_labels(run, attribution.cpu_breakdown(run))
     bars: list[Bar] = [
@@ -61,7 +62,7 @@ def cpu(run: Run) -> Sheet:
 
 
 def _stacked_bar_figure(bars: Sequence[Bar], colours: Mapping[str, str], unit: str, title: str) -> Sheet:
-    with new_sheet(0.62 * max(2, len(bars)) + (1.4 if len(colours) > 3 else 1.1)) as sheet:
+    with new_figure(0.62 * max(2, len(bars)) + (1.4 if len(colours) > 3 else 1.1)) as sheet:
         ax = sheet.subplots()
         if bars:
             _plot_bars(ax, bars, colours)
@@ -94,3 +95,6 @@ def _plot_bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> Non
 def _text_colour(colour: str) -> str:
     """Return the text colour for a background: black on light colours, white on dark ones."""
     return BLACK if colour in (SKY, ORANGE) else "white"
+
+
+deprecation.names(__name__)

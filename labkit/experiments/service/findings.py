@@ -31,14 +31,14 @@ def table(run: Run) -> pd.DataFrame:
     return tables.headline(run, compare.ARMS)
 
 
-def through(frame: pd.DataFrame) -> pd.DataFrame:
+def filter_service_arms(frame: pd.DataFrame) -> pd.DataFrame:
     """Return the rows of `frame` for the two arms that go through the service, as in the original report."""
     return frame[frame["arm"].isin(compare.ARMS)].reset_index(drop=True)
 
 
 def resources(run: Run) -> pd.DataFrame:
     """Return `frames.resources` for the two service arms, plus the wait for a connection as the metric acquire_ms."""
-    usage = through(frames.resources(run))
+    usage = filter_service_arms(frames.resources(run))
     return pd.concat([usage, http_service.acquire_times(usage)], ignore_index=True)
 
 
@@ -68,7 +68,7 @@ def process_count_label(run: Run) -> str:
 
 def pools(run: Run) -> pd.DataFrame:
     """Check Little's law for each pool: throughput × mean time = connections in use, or requests waiting."""
-    pool_stats = through(http_service.pools(run))
+    pool_stats = filter_service_arms(http_service.pools(run))
     if pool_stats.empty:
         return placeholder_table("pools", "the pools were not sampled")
     columns = {

@@ -23,7 +23,7 @@ LOCKED_POLICY: Policy = "round-robin-locked"
 
 
 @dataclass(frozen=True)
-class OriginalRates:
+class OriginalReportRates:
     """The original report's get-user requests/s: from the primary, and from the replicas through the mutex."""
 
     before_per_s: float
@@ -40,16 +40,16 @@ class OriginalRates:
         return 1e9 * min_added_service_s(self.before_per_s, self.after_per_s)
 
 
-def original_rates() -> OriginalRates:
+def original_report_rates() -> OriginalReportRates:
     """Return the original report's get-user rates. Raises RunUnreadable if they are missing."""
     rates = frames.reference().set_index(["workload", "arm"])["requests_per_s"]
     before, after = (float(rates[names.GET_USER, arm]) for arm in compare.ARMS)
-    return OriginalRates(before, after)
+    return OriginalReportRates(before, after)
 
 
 def table(run: Run) -> pd.DataFrame:
     """Return each policy's cost per pick (median, 95 % CI), and the multiple of it that would explain the loss."""
-    needed_ns = original_rates().needed_ns
+    needed_ns = original_report_rates().needed_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(PickCost):
         middle, low, high = intervals.median(cost.pick_ns)
@@ -79,7 +79,7 @@ def summary_notes(run: Run) -> list[str]:
     """Return a note on how much of the original loss the slowest mutex picks explain. Empty if none was timed."""
     if (slowest_ns := slowest_pick_ns(run)) is None:
         return []
-    original = original_rates()
+    original = original_report_rates()
     explained = slowest_ns / original.needed_ns
     verb = f"explains at most {formatting.percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [

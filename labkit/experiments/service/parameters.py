@@ -10,7 +10,7 @@ from pydantic import Field
 
 from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
     MultiProcessParameters,

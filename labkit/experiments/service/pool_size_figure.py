@@ -15,7 +15,7 @@ from labkit.analysis.plots.style import (
     count_formatter,
     darken_for_text,
     draw_message,
-    new_sheet,
+    new_figure,
     set_log_axis,
 )
 from labkit.experiments.service.pool_size import (
@@ -31,7 +31,7 @@ from labkit.results.store import Run
 def pool_size(run: Run) -> Sheet:
     """Plot throughput and latency against connections per node, with the sufficient size and the queueing model."""
     stats = stats_by_size(run)
-    with new_sheet(5.6) as sheet:
+    with new_figure(5.6) as sheet:
         if stats.empty:
             draw_message(sheet.subplots(), "no pool sizes were tried")
             sheet.alt = "No pool sizes were tried"

@@ -14,7 +14,7 @@ from labkit._internal.units import MIB, count
 from labkit.analysis.answers import formatting
 from labkit.analysis.answers.caveats import unflushed_commits
 from labkit.analysis.charts import Axis, Bar, BarChart, Chart, Plot, Series, SideBySide, Tone
-from labkit.experiments.streaming_replication.findings import missed_for_ms, require_events
+from labkit.experiments.streaming_replication.findings import invisible_duration_ms, require_events
 from labkit.results.schema import Event
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.schema.events import CommitLatencies, RecoveryConflict, ReplicaRebuilt, SlotSample, Visibility
@@ -113,7 +113,7 @@ def _reads_by_level(run: Run) -> list[_LevelReads]:
     visibilities, levels = _events(run, Visibility), []
     for commits in _events(run, CommitLatencies):
         if missed := {
-            visibility.node: missed_for_ms(visibility)
+            visibility.node: invisible_duration_ms(visibility)
             for visibility in visibilities
             if visibility.level == commits.level
         }:
@@ -147,10 +147,8 @@ def _remote_apply_follow_up(run: Run) -> list[FollowUp]:
     waited_for = {commits.synchronous for commits in run.events_of(CommitLatencies) if commits.level == _REMOTE_APPLY}
     for visibility in run.events_of(Visibility):
         if visibility.level == _REMOTE_APPLY and visibility.node in waited_for:
-            missed = missed_for_ms(visibility)
-            text = (
-                f"{guarantee} On {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed the row."
-            )
+            missed = invisible_duration_ms(visibility)
+            text = f"{guarantee} On {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed the row."
             return [FollowUp(question=question, answer=text, section="How stale is a read on a replica?")]
     return [
         FollowUp(

@@ -25,7 +25,7 @@ from labkit.errors import ClusterError
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
-from labkit.results.schema import LessonBlock
+from labkit.results.schema import StreamingReplicationBlock
 from labkit.results.schema.events import (
     CommitLatencies,
     LagSample,
@@ -184,7 +184,7 @@ def _time_visibility(run: Run, cluster: Cluster, p: StreamingReplication, number
             )
         )
     run.note_block(
-        LessonBlock(
+        StreamingReplicationBlock(
             block=number,
             workload="commit",
             arm=level,

@@ -22,9 +22,9 @@ from labkit.analysis.plots.style import (
     VERMILLION,
     Sheet,
     level_style,
-    new_sheet,
+    new_figure,
 )
-from labkit.experiments.streaming_replication.findings import missed_for_ms, require_events
+from labkit.experiments.streaming_replication.findings import invisible_duration_ms, require_events
 from labkit.results.schema.events import CommitLatencies, LagSample, Visibility
 from labkit.results.store import Run
 
@@ -41,13 +41,13 @@ def plot_bytes_behind(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def positions(run: Run) -> Sheet:
+def plot_wal_positions(run: Run) -> Sheet:
     """Plot sent, written, flushed and replayed WAL under write load, one panel per replica."""
     alt = "WAL positions of each replica behind the primary under write load"
     return _stack_panels(_positions_by_replica(run), plot_bytes_behind, _TIME_LABEL, alt)
 
 
-def lags(run: Run) -> Sheet:
+def plot_replication_lag(run: Run) -> Sheet:
     """Plot write_lag, flush_lag and replay_lag from pg_stat_replication, one panel per replica."""
 
     def draw(of_node: pd.DataFrame, ax: Axes) -> Axes:
@@ -71,17 +71,17 @@ def _positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
     return [(str(node), of_node) for node, of_node in frame.astype(dict.fromkeys(numbers, float)).groupby("node")]
 
 
-def visible(run: Run) -> Sheet:
+def plot_row_visibility(run: Run) -> Sheet:
     """Plot the share of rows that a read found, by the time between the commit and the read.
 
     There is one panel per replica and one line per level, based on `missed_for_ms`. The value at 0 is the share that
     the table reports as found at once.
     """
-    longest_ms = max(1.0, *(missed_for_ms(visibility).max() for visibility in require_events(run, Visibility)))
+    longest_ms = max(1.0, *(invisible_duration_ms(visibility).max() for visibility in require_events(run, Visibility)))
 
     def draw(of_node: Sequence[Visibility], ax: Axes) -> Axes:
         for visibility in of_node:
-            missed = np.sort(missed_for_ms(visibility))
+            missed = np.sort(invisible_duration_ms(visibility))
             at_once = int((missed == 0).sum())
             share = np.arange(at_once, len(missed) + 1) / len(missed)
             x, y = [0.0, *missed[at_once:], longest_ms], [*share, 1.0]
@@ -104,7 +104,7 @@ def visible(run: Run) -> Sheet:
 
 def _stack_panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], xlabel: str, alt: str) -> Sheet:
     """Stack one panel per group, with shared axes."""
-    with new_sheet(1.9 * len(groups) + 0.8) as sheet:
+    with new_figure(1.9 * len(groups) + 0.8) as sheet:
         axes = sheet.subplots(len(groups), 1, squeeze=False, sharex=True, sharey=True)[:, 0]
         for ax, (name, data) in zip(axes, groups, strict=True):
             draw(data, ax)

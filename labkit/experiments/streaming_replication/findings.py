@@ -64,7 +64,7 @@ def differences(run: Run) -> pd.DataFrame:
     synchronous = {commits.level: commits.synchronous for commits in require_events(run, CommitLatencies)}
     rows = []
     for visibility in require_events(run, Visibility):
-        missed = missed_for_ms(visibility)
+        missed = invisible_duration_ms(visibility)
         p50, p95, p99, slowest = percentiles(missed, 50, 95, 99, 100).tolist()
         rows.append(
             {
@@ -79,7 +79,7 @@ def differences(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def missed_for_ms(seen: Visibility) -> npt.NDArray[np.float64]:
+def invisible_duration_ms(seen: Visibility) -> npt.NDArray[np.float64]:
     """Return how long after its commit each row was still missed by a read, or 0 if no later read missed it.
 
     This differs from `stale_ms`, the time of the first response that contained the row. Reads take time and run one
@@ -154,7 +154,7 @@ def _format_mib(size_bytes: int | None) -> str:
     return UNKNOWN if size_bytes is None else number(size_bytes / MIB)
 
 
-def broken(run: Run) -> pd.DataFrame:
+def lost_slot_outcome(run: Run) -> pd.DataFrame:
     """Return the error that the replica logged after it lost its slot, and how long rebuilding it took."""
     failure, rebuilt = require_events(run, SlotLost)[0], require_events(run, ReplicaRebuilt)[0]
     facts = {"node": failure.node, "its log": failure.line.strip(), "role meanwhile": failure.role}

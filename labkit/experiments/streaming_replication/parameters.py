@@ -10,7 +10,7 @@ from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param, param_like
 from labkit.experiments.server_parameters import ClusterParameters
 from labkit.experiments.spec import Experiment
-from labkit.results.schema import LessonBlock
+from labkit.results.schema import StreamingReplicationBlock
 
 
 class StreamingReplication(ClusterParameters):
@@ -38,5 +38,5 @@ EXPERIMENT = Experiment(
     notebook="06_streaming_replication.ipynb",
     duration="half a minute",
     key_parameters=("provider", "replicas", "commits", "levels"),
-    blocks=LessonBlock,
+    blocks=StreamingReplicationBlock,
 )

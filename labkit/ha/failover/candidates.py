@@ -26,12 +26,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit._internal.replication import Replication
 from labkit._internal.units import MIB
 from labkit.ha.failover import rules
 from labkit.ha.failover.policy import Policy
-from labkit.ha.failover.rules import Loss, Rule
+from labkit.ha.failover.rules import Rule, UnreplicatedWal
 from labkit.ha.failover.rules import SurveyedReplica as SurveyedReplica
 from labkit.results.schema import CandidateRow
 
@@ -62,8 +62,8 @@ class Decision:
     impossible: tuple[str, ...] = ()
     remedies: tuple[Remedy, ...] = ()
     primary_lsn: int | None = None
-    loss: Loss | None = None
-    unconfirmed: Loss | None = None
+    loss: UnreplicatedWal | None = None
+    unconfirmed: UnreplicatedWal | None = None
     unproven: str = ""
 
     def table(self) -> list[CandidateRow]:
@@ -102,12 +102,12 @@ class PrimaryEvidence:
     promised: Sequence[Replication] = ()
     timeline: int | None = None
     is_end: bool = True
-    lacks: Callable[[SurveyedReplica], Loss | None] | None = None
+    lacks: Callable[[SurveyedReplica], UnreplicatedWal | None] | None = None
     rivals: Sequence[str] = ()
-    why_unproven: Callable[[Loss | None], str] | None = None
+    why_unproven: Callable[[UnreplicatedWal | None], str] | None = None
 
 
-def decide(
+def choose_candidate(
     survivors: Sequence[SurveyedReplica],
     replication: Replication,
     primary_lsn: int | None = None,
@@ -130,7 +130,7 @@ def decide(
     promised = known.promised or (replication,)
     behind = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
     timeline_problems = rules.timeline_refusals(chosen, survivors, known.timeline)
-    loss = known.lacks(chosen) if known.lacks else Loss(behind) if behind else None
+    loss = known.lacks(chosen) if known.lacks else UnreplicatedWal(behind) if behind else None
     unconfirmed, unproven = None, ""
     # The quorum only guarantees that the replica with the most WAL has every commit, and that one may be ineligible.
     has_most = not rules.replicas_ahead_of(chosen, survivors)
@@ -157,16 +157,16 @@ def decide(
         refusals.append(f"a failover would lose {lost}: {loss}")
     if known.rivals:
         refusals = [*refusals, rules.second_primary_refusal(known.rivals)]
-        loss = Loss(0, node=" or ".join(sorted({*known.rivals, *([loss.node] if loss else [])})))
+        loss = UnreplicatedWal(0, node=" or ".join(sorted({*known.rivals, *([loss.node] if loss else [])})))
     missing = [s.name for s in survivors if not s.answers]
-    suggestions = [advice("start the old primary again")] if timeline_problems else []
-    suggestions += [advice(f"start {' and '.join(missing)}")] if refusals and missing else []
+    suggestions = [text_remedy("start the old primary again")] if timeline_problems else []
+    suggestions += [text_remedy(f"start {' and '.join(missing)}")] if refusals and missing else []
     suggestions += [
-        advice(f"let {name} replay all of its WAL")
+        text_remedy(f"let {name} replay all of its WAL")
         for name in rules.replicas_with_unknown_wal(survivors, chosen)
         if refusals
     ]
-    suggestions += [advice(f"choose {best.name}")] if refusals and best and best.has > chosen.has else []
+    suggestions += [text_remedy(f"choose {best.name}")] if refusals and best and best.has > chosen.has else []
     return Decision(
         chosen,
         tuple(survivors),
@@ -205,7 +205,7 @@ def prefer_pending_promotion(decision: Decision, promoting: str | None) -> Decis
         f"{pending.name} was being promoted by an earlier failover that was interrupted, and does not respond: it may "
         "have acknowledged commits since"
     )
-    refusals, suggestions = (Rule.ELIGIBILITY.cite(reason), *decision.refusals), advice(f"start {pending.name}")
+    refusals, suggestions = (Rule.ELIGIBILITY.cite(reason), *decision.refusals), text_remedy(f"start {pending.name}")
     return replace(decision, refusals=refusals, remedies=(suggestions, *decision.remedies))
 
 
@@ -214,16 +214,19 @@ def _explain_no_candidate(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[s
     responsive = [s for s in survivors if s.answers]
     if not responsive:
         reason = "no replica responds: there is nothing to promote"
-        return (Rule.ELIGIBILITY.cite(reason),), (advice("start a replica"), advice("start the primary again"))
+        return (Rule.ELIGIBILITY.cite(reason),), (
+            text_remedy("start a replica"),
+            text_remedy("start the primary again"),
+        )
     reasons = "; ".join(f"{s.name}: {s.why_paused if s.replay_paused else 'its priority is 0'}" for s in responsive)
     suggestions = [s.resume_remedy("makes it eligible") for s in responsive if s.replay_paused]
-    suggestions += [advice(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]
+    suggestions += [text_remedy(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]
     return (Rule.ELIGIBILITY.cite(f"no replica is eligible ({reasons})"),), tuple(suggestions)
 
 
 def _explain_ineligible(name: str, best: SurveyedReplica) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
     reason = f"{name} is not eligible: it does not respond, its replay is paused, or its priority is 0"
-    return (Rule.ELIGIBILITY.cite(reason),), (advice(f"choose {best.name}"),)
+    return (Rule.ELIGIBILITY.cite(reason),), (text_remedy(f"choose {best.name}"),)
 
 
 def _labkit_choice(

@@ -70,7 +70,7 @@ def _has_primary_data(node: Node) -> bool:
     return offline_state.has_standby_signal(node) is False
 
 
-def find_rival_nodes(cluster: Cluster, diverged: set[str], unresponsive: Iterable[Node], last: Node) -> list[str]:
+def find_split_brain_nodes(cluster: Cluster, diverged: set[str], unresponsive: Iterable[Node], last: Node) -> list[str]:
     """Return the `diverged` and `unresponsive` nodes that have commits of a second primary, not yet abandoned."""
     abandoned = {name for name in read_diverged(cluster) if not _has_primary_data(cluster.node(name))}
     earlier = {node.name for node in unresponsive if _has_unabandoned_commits(node, last)}

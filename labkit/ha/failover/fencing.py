@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from labkit.clusters.capabilities import Killable, Repairable
+from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.node import Node, role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -33,7 +33,7 @@ def cancel_promotion(node: Node) -> None:
 
     The server may have run for a moment before it was killed, and deleted standby.signal.
     """
-    if isinstance(control := node.control, Repairable):
+    if isinstance(control := node.control, SupportsOfflineFileAccess):
         control.remove_file(offline_state.PROMOTE_FILE)
         control.put("standby.signal", "")
 
@@ -65,7 +65,7 @@ def could_be_primary(node: Node, *, promote_requested: bool) -> bool:
 def write_standby_signal(node: Node) -> str:
     """Create standby.signal on the node. Return "" on success, otherwise why it could restart as a second primary."""
     control = node.control
-    if not isinstance(control, Repairable):
+    if not isinstance(control, SupportsOfflineFileAccess):
         return f"{node.name} cannot be fenced by its provider: it could come back as a second primary"
     try:
         control.put("standby.signal", "")
@@ -79,7 +79,7 @@ def remove_standby_signal(node: Node) -> bool:
 
     Returns False if the file cannot be removed, or if the node is already running as a replica.
     """
-    if role_or_none(node) == "replica" or not isinstance(node.control, Repairable):
+    if role_or_none(node) == "replica" or not isinstance(node.control, SupportsOfflineFileAccess):
         return False
     try:
         node.control.remove_file("standby.signal")

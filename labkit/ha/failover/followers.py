@@ -123,8 +123,7 @@ def why_replay_stalls(node: Node, session: sql.Connection, new: Node, source: sq
     if has_apply_delay(session):
         statement = f"ALTER SYSTEM SET {APPLY_DELAY_SETTING} = 0; SELECT pg_reload_conf()"
         return ClusterError(
-            f"the replica delays WAL replay ({APPLY_DELAY_SETTING}), "
-            "and follows once it has replayed its backlog",
+            f"the replica delays WAL replay ({APPLY_DELAY_SETTING}), and follows once it has replayed its backlog",
             node=node.name,
             remedy=Remedy("sql", "removes the delay", statement=statement),
         )

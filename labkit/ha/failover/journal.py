@@ -12,11 +12,11 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from labkit._internal import files
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import pending_sync_config
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
 
 
@@ -128,7 +128,7 @@ def describe_unfinished(cluster: Cluster) -> ClusterError | None:
 def failover_lock(cluster: Cluster) -> AbstractContextManager[None]:
     """Return the lock that allows one failover or rejoin at a time. Entering raises ClusterError if it is held."""
     reason = f"a failover or rejoin of cluster {cluster.name} is already in progress"
-    busy = ClusterError(reason, remedy=advice("wait until it ends"))
+    busy = ClusterError(reason, remedy=text_remedy("wait until it ends"))
     return files.hold_lock(_root(cluster) / f".{cluster.name}.failover.lock", lambda _: busy)
 
 

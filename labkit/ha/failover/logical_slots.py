@@ -6,7 +6,7 @@ import contextlib
 
 from labkit._internal.progress import log
 from labkit._internal.units import join_and
-from labkit.clusters.capabilities import Repairable
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.ha.failover import offline_state
@@ -19,7 +19,7 @@ _DATABASE_OFFSET = 16 + 64
 def read_slot_names(node: Node) -> list[str]:
     """Return the names of a node's logical slots, from its files: the server may be down."""
     control = node.control
-    if isinstance(control, Repairable):
+    if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError):
             others = [name for name in offline_state.read_slot_names(node) if not name.removeprefix("pg").isdigit()]
             return sorted(n for n in others if any(control.read_file(f"pg_replslot/{n}/state", _DATABASE_OFFSET, 4)))

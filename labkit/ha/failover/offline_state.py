@@ -20,13 +20,13 @@ from labkit._internal.lsn import parse_lsn
 from labkit._internal.replication import REMOTE_LEVELS, Replication
 from labkit._internal.units import join_and
 from labkit.clusters import wal
-from labkit.clusters.capabilities import Repairable
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
 from labkit.clusters.timeline_history import TimelineHistory, read_from_files
 from labkit.clusters.wal import PAGE_BYTES, header_bytes, is_segment
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover.rules import Loss, SurveyedReplica
+from labkit.ha.failover.rules import SurveyedReplica, UnreplicatedWal
 
 _REDO = re.compile(r"^Latest checkpoint's REDO location:\s+([0-9A-F]+/[0-9A-F]+)$", re.MULTILINE)
 _SEGMENT = re.compile(r"^Bytes per WAL segment:\s+(\d+)$", re.MULTILINE)
@@ -164,7 +164,7 @@ def read_primary_wal_end(node: Node) -> int | None:
 def _read_to_end(node: Node) -> tuple[int | None, bool]:
     """Return the LSN at which reading the node's WAL stops, and whether there is more WAL after it."""
     control = node.control
-    if not isinstance(control, Repairable):
+    if not isinstance(control, SupportsOfflineFileAccess):
         return None, False
     with contextlib.suppress(ClusterError):
         controldata = control.program("pg_controldata", f"--pgdata={control.data}")
@@ -191,7 +191,7 @@ def _find_end_of_valid_wal(
     last = _LAST_VALID_RECORD.search(message)
     if last is None or (record := _RECORD.search(dump((parse_lsn(last[1]), end), "--limit=1"))) is None:
         return None, False
-    stop = record_end(parse_lsn(last[1]), int(record[1]), segment_bytes)
+    stop = wal_record_end_lsn(parse_lsn(last[1]), int(record[1]), segment_bytes)
     if _DAMAGED.search(message):
         return stop, True
     # A zeroed range looks like the end of WAL, so check the following pages. It may cover the next page's header too.
@@ -201,7 +201,7 @@ def _find_end_of_valid_wal(
     return stop, False
 
 
-def record_end(start: int, length: int, segment_bytes: int) -> int:
+def wal_record_end_lsn(start: int, length: int, segment_bytes: int) -> int:
     """Return the end LSN of the WAL record that begins at `start`.
 
     This adds the headers of the pages that the record crosses, and aligns to 8 bytes (XLogDecodeNextRecord in
@@ -214,15 +214,19 @@ def record_end(start: int, length: int, segment_bytes: int) -> int:
     return -(-(at + left) // 8) * 8
 
 
-def measure_loss(node: Node, end: int | None, survivor: SurveyedReplica) -> Loss | None:
+def measure_loss(node: Node, end: int | None, survivor: SurveyedReplica) -> UnreplicatedWal | None:
     """Return the WAL and commits that a failed primary has, up to LSN `end`, and `survivor` lacks.
 
     Returns None if the survivor lacks nothing, or if the primary's files cannot be read.
     """
     control, replica_end = node.control, survivor.has
     if survivor.stray:
-        return Loss(0, node=node.name)
-    if end is None or not isinstance(control, Repairable) or (primary_history := read_history(node)) is None:
+        return UnreplicatedWal(0, node=node.name)
+    if (
+        end is None
+        or not isinstance(control, SupportsOfflineFileAccess)
+        or (primary_history := read_history(node)) is None
+    ):
         return None
     newest = primary_history.timeline
     if survivor.timeline is not None and survivor.timeline < newest:
@@ -230,7 +234,7 @@ def measure_loss(node: Node, end: int | None, survivor: SurveyedReplica) -> Loss
             [replica_end, *(fork.at for number, fork in primary_history.forks.items() if number > survivor.timeline)]
         )
         if not primary_history.includes_timeline(survivor.timeline):
-            return Loss(0, node=node.name)
+            return UnreplicatedWal(0, node=node.name)
     if replica_end >= end:
         return None
     try:
@@ -238,21 +242,21 @@ def measure_loss(node: Node, end: int | None, survivor: SurveyedReplica) -> Loss
         # Read from the start of the segment: the survivor may have only the first part of a record.
         text = wal.run_waldump(control, size, newest, ((replica_end - 1) // size * size, end), "--rmgr=Transaction")
     except ClusterError:
-        return Loss(end - replica_end, node=node.name)
+        return UnreplicatedWal(end - replica_end, node=node.name)
     commits = [record for record in _RECORD.finditer(text) if record[3] in _COMMITS]
     times = [
         parse_timestamp(record[4])
         for record in commits
-        if record_end(parse_lsn(record[2]), int(record[1]), size) > replica_end
+        if wal_record_end_lsn(parse_lsn(record[2]), int(record[1]), size) > replica_end
     ]
     oldest = None if None in times else min(filter(None, times), default=None)
-    return Loss(end - replica_end, len(times), node.name, oldest)
+    return UnreplicatedWal(end - replica_end, len(times), node.name, oldest)
 
 
 def read_history(node: Node) -> TimelineHistory | None:
     """Return the node's timeline history from pg_wal, or None if its files cannot be read."""
     control = node.control
-    if isinstance(control, Repairable):
+    if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError, ValueError):
             return read_from_files(control.list_files("pg_wal"), control.read_file)
     return None
@@ -261,7 +265,7 @@ def read_history(node: Node) -> TimelineHistory | None:
 def read_slot_names(node: Node) -> list[str]:
     """Return the names of the node's replication slots, or an empty list if its files cannot be read."""
     control = node.control
-    if isinstance(control, Repairable):
+    if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError):
             return control.list_files("pg_replslot")
     return []
@@ -270,7 +274,7 @@ def read_slot_names(node: Node) -> list[str]:
 def read_timeline(node: Node) -> int | None:
     """Return the newest timeline in the node's pg_wal, or None if its files cannot be read."""
     control = node.control
-    if isinstance(control, Repairable):
+    if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError):
             return max((int(name[:8], 16) for name in control.list_files("pg_wal") if is_segment(name)), default=None)
     return None
@@ -279,7 +283,7 @@ def read_timeline(node: Node) -> int | None:
 def has_standby_signal(node: Node) -> bool | None:
     """Return whether the node has standby.signal, and so runs or would start as a replica; None if unreadable."""
     control = node.control
-    if isinstance(control, Repairable):
+    if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError):
             return "standby.signal" in control.list_files(".")
     return None
@@ -288,7 +292,7 @@ def has_standby_signal(node: Node) -> bool | None:
 def has_promote_request(node: Node) -> bool:
     """Return whether a replica has a pending promote request, or is in the middle of a promotion."""
     control = node.control
-    if isinstance(control, Repairable):
+    if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError):
             if PROMOTE_FILE in control.list_files("."):
                 return True
@@ -318,12 +322,12 @@ def promotion_crashed(node: Node) -> bool:
     return bool(request and _STARTUP_FAILED.search(since)) and "ready to accept connections" not in since
 
 
-def run_waldump(control: Repairable, timeline: int, start: int, end: int, *options: str) -> str:
+def run_waldump(control: SupportsOfflineFileAccess, timeline: int, start: int, end: int, *options: str) -> str:
     """Return the output of pg_waldump for the WAL between two LSNs. Raises ClusterError."""
     return wal.run_waldump(control, _segment_bytes(control), timeline, (start, end), *options)
 
 
-def _segment_bytes(control: Repairable) -> int:
+def _segment_bytes(control: SupportsOfflineFileAccess) -> int:
     size = _SEGMENT.search(control.program("pg_controldata", f"--pgdata={control.data}"))
     assert size is not None
     return int(size[1])
@@ -352,7 +356,7 @@ def segment_range(names: Iterable[str], timeline: int, segment_bytes: int) -> tu
 def read_sync_setting(node: Node) -> Replication | None:
     """Return the synchronous replication setting in the node's configuration files, or None if they are unreadable."""
     control = node.control
-    if not isinstance(control, Repairable):
+    if not isinstance(control, SupportsOfflineFileAccess):
         return None
     try:
         names, level = control.read_setting("synchronous_standby_names"), control.read_setting("synchronous_commit")

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from labkit._internal import replication
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import pending_sync_config, sql, sync_replication, timeline_history
 from labkit.clusters.cluster import Cluster
@@ -64,10 +64,10 @@ def check_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: 
     is_running = old.control.running()
     role = role_or_none(old) if is_running else None
     if role == "primary":
-        remedies = advice("stop the server first, or fencing would kill it")
+        remedies = text_remedy("stop the server first, or fencing would kill it")
         raise ClusterError(Rule.FENCING.cite("it is still running as the primary"), node=old.name, remedy=remedies)
     if role == "replica" and not fenced:
-        remedies = advice("specify the node that was the primary")
+        remedies = text_remedy("specify the node that was the primary")
         raise ClusterError(Rule.FENCING.cite("it is a replica, and is running"), node=old.name, remedy=remedies)
     if is_running and role is None:
         check_unresponsive(old)
@@ -79,7 +79,7 @@ def check_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: 
         reason = "it has a standby.signal file, so the primary is another node, and may be alive"
         named = [Remedy("again", f"names {name}, which could be the primary", old=name) for name in possible_primaries]
         unnamed = [
-            advice("specify the node that was the primary"),
+            text_remedy("specify the node that was the primary"),
             Remedy("again", "continues anyway", accept_data_loss=True),
         ]
         raise ClusterError(Rule.FENCING.cite(reason), node=old.name, remedy=named or unnamed)
@@ -89,7 +89,7 @@ def check_unresponsive(node: Node) -> None:
     """Raise ClusterError if a server responds, even with an error: no replica may be promoted while it is alive."""
     if is_responding(node):
         reason = "it responds, though it may refuse connections: it is not dead"
-        remedies = advice("wait until it accepts connections, or stop it first")
+        remedies = text_remedy("wait until it accepts connections, or stop it first")
         raise ClusterError(Rule.FENCING.cite(reason), node=node.name, remedy=remedies)
 
 
@@ -187,7 +187,7 @@ class OldPrimary:
         was_last = promoted or timelines[newest.name] == max(timelines.values())
         end = ends[newest] if was_last and ends[self.node] is not None else None
         lacks = partial(offline_state.measure_loss, newest, end)
-        rivals = divergence.find_rival_nodes(cluster, self.diverged, ends, promoted or newest)
+        rivals = divergence.find_split_brain_nodes(cluster, self.diverged, ends, promoted or newest)
         if promoted and rivals == [self.node.name]:  # `decide_after_promotion` counts its commits
             rivals = []
         why_unproven = partial(
@@ -207,7 +207,7 @@ class OldPrimary:
     def decide(self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int, to: str | None = None) -> Decision:
         """Decide which survivor may replace the old primary."""
         assert self.sync_setting is not None
-        return candidates.decide(survivors, self.sync_setting, self.lsn, max_lag_bytes, self._evidence, to)
+        return candidates.choose_candidate(survivors, self.sync_setting, self.lsn, max_lag_bytes, self._evidence, to)
 
     def decide_after_promotion(self, decision: Decision, promoted: sql.Connection, *, by_hand: bool) -> Decision:
         """Update the decision for a node that is already promoted, counting the loss from where the timelines fork.
@@ -226,7 +226,7 @@ class OldPrimary:
         if fork_lsn is None:  # it has rejoined already
             return decision
         end = offline_state.read_primary_wal_end(self.node)
-        loss: rules.Loss | None = rules.Loss(0, node=self.node.name)
+        loss: rules.UnreplicatedWal | None = rules.UnreplicatedWal(0, node=self.node.name)
         if fork_lsn and end is not None:
             loss = offline_state.measure_loss(
                 self.node, end, SurveyedReplica("", received=fork_lsn, timeline=self._timeline)
@@ -260,7 +260,9 @@ def _replayed_until(survivors: Sequence[SurveyedReplica], sessions: Mapping[str,
     return None if seconds is None else float(seconds)
 
 
-def _why_unproven(log: SyncHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.Loss | None) -> str:
+def _why_unproven(
+    log: SyncHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.UnreplicatedWal | None
+) -> str:
     """Explain why the quorum may not cover what a replica lacks; return "" if it does."""
     if not wal_was_read:  # no commit is known to be missing, and a lost disk usually takes the log with it
         return log.evidence_against(replayed_until)

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from labkit._internal.progress import log
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit._internal.units import count
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.capabilities import Isolatable
@@ -35,7 +35,10 @@ def fail_over(
                 on_promoted(new)
 
         if not failed and journal.read_failover(cluster) is None and "primary" in cluster.roles().values():
-            remedies = [advice("kill, freeze or partition it first"), advice("`cluster.switchover()` replaces it")]
+            remedies = [
+                text_remedy("kill, freeze or partition it first"),
+                text_remedy("`cluster.switchover()` replaces it"),
+            ]
             serving = next(name for name, role in cluster.roles().items() if role == "primary")
             raise ClusterError(
                 "the node is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
@@ -107,7 +110,7 @@ def check_all_reachable(cluster: Cluster, consequence: str) -> None:
     for node in cluster.nodes:
         cluster.check_connected(node, consequence)
         if node.is_frozen():
-            remedies = advice("its `resume()` unfreezes it")
+            remedies = text_remedy("its `resume()` unfreezes it")
             raise ClusterError(f"the node is frozen, so {consequence}", node=node.name, remedy=remedies)
 
 
@@ -120,7 +123,7 @@ def _check_quorum_survives(cluster: Cluster, primary: Node) -> None:
         reason = f"a switchover would lower {setting}: {count(left, 'replica')} would follow the new primary"
         remedies = [
             *(rejoin_remedy(cluster, node) for node in not_streaming),
-            advice("`cluster.synchronous()` can require fewer replicas"),
+            text_remedy("`cluster.synchronous()` can require fewer replicas"),
         ]
         raise ClusterError(reason, remedy=remedies)
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from psycopg.sql import SQL, Identifier
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import connection_reuse, sql
 from labkit.clusters.capabilities import SignalTiming
@@ -55,7 +55,7 @@ def read_primary_rows(node: Node, table: str = AppendRows.table) -> tuple[Int64A
             raise ClusterError(
                 "the node is still in recovery: rows that it has not replayed yet would count as lost",
                 node=node.name,
-                remedy=advice("promote it first"),
+                remedy=text_remedy("promote it first"),
             )
         return read_rows(connection, table)
 
@@ -124,7 +124,7 @@ class TrialRecorder:
         setting = self.replication
         states = cluster.synchronous(setting.mode, setting.k, setting.level, deadline_s)
         write_load.create_table(cluster, workload, deadline_s)
-        self.record_step(trial_events.Synchronous, mode=str(setting), level=setting.level, states=states)
+        self.record_step(trial_events.SyncReplicationConfigured, mode=str(setting), level=setting.level, states=states)
 
     def record_fault(self, node: Node, done: SignalTiming) -> None:
         self.done = done

@@ -14,7 +14,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import replication
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import (
     connection_reuse,
@@ -25,7 +25,7 @@ from labkit.clusters import (
     timeline_history,
 )
 from labkit.clusters.base_backup_capability import SupportsBaseBackup
-from labkit.clusters.capabilities import Isolatable, Repairable
+from labkit.clusters.capabilities import Isolatable, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
@@ -59,12 +59,12 @@ def rejoin(
     """
     control = _stop_for_rejoin(old, new)
     if _lacks_program(old, "pg_rewind"):
-        check_can_copy(old, new)
+        check_can_rebuild(old, new)
     divergence.refresh_diverged(cluster, new)
     progress = journal.read_rejoin(cluster, old.name)
     if keep is not None and progress.kept != str(keep):
         if progress.replacing:
-            remedy = advice("do not ask for a copy")
+            remedy = text_remedy("do not ask for a copy")
             raise ClusterError("its old data is gone: a rejoin was interrupted", node=old.name, remedy=remedy)
         control.copy_to(keep)
     kept = str(keep) if keep else progress.kept
@@ -96,7 +96,7 @@ def rejoin(
         if log is not None:
             log(trial_events.RewindFailed.default_kind(), reason=str(error))
         new.role()  # raises if the new primary has failed meanwhile, before any data is deleted
-        check_can_copy(old, new)
+        check_can_rebuild(old, new)
         method = "a copy" if _lacks_program(old, "pg_basebackup") else "pg_basebackup"
         journal.write_rejoin(cluster, old.name, replace(progress, replacing=True))
         _replace_with_base_backup(new, old, control)
@@ -112,7 +112,7 @@ def rejoin(
     return method
 
 
-def check_can_copy(old: Node, new: Node) -> None:
+def check_can_rebuild(old: Node, new: Node) -> None:
     """Raise ClusterError if the data directory of `old` cannot be replaced with a copy of `new`."""
     if isinstance(old.control, SupportsBaseBackup):
         with new.session() as connection:
@@ -271,7 +271,7 @@ def restoring_sync_afterwards(cluster: Cluster, old: Node, new: Node) -> Iterato
     journal.remove_rejoin(cluster, old.name)
 
 
-def _stop_for_rejoin(old: Node, new: Node) -> Repairable:
+def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
     """Stop `old` and return its control.
 
     Raises WaitTimeout. Raises ClusterError, without stopping the node, if it cannot rejoin.
@@ -279,11 +279,13 @@ def _stop_for_rejoin(old: Node, new: Node) -> Repairable:
     if old.name == new.name or new.role() != "primary":
         what = "itself" if old.name == new.name else f"{new.name}, which is not a primary"
         raise ClusterError(
-            f"the node cannot become a replica of {what}", node=old.name, remedy=advice("promote another node first")
+            f"the node cannot become a replica of {what}",
+            node=old.name,
+            remedy=text_remedy("promote another node first"),
         )
     control = old.control
-    if not isinstance(control, Repairable):
-        remedy = advice("rebuild it by hand")
+    if not isinstance(control, SupportsOfflineFileAccess):
+        remedy = text_remedy("rebuild it by hand")
         raise ClusterError("its provider cannot access its files", node=old.name, remedy=remedy)
     if isinstance(control, Isolatable):
         control.rejoin_network()
@@ -306,7 +308,7 @@ def _timeline_shows_divergence(old: Node, new: Node) -> bool:
     )
 
 
-def _stop_cleanly(old: Node, control: Repairable, deadline_s: float) -> None:
+def _stop_cleanly(old: Node, control: SupportsOfflineFileAccess, deadline_s: float) -> None:
     """Bring the data directory into a cleanly shut down state, which pg_rewind requires.
 
     A server that was killed is started once more, as a replica without a primary. Raises ClusterError, WaitTimeout.
@@ -322,7 +324,7 @@ def _stop_cleanly(old: Node, control: Repairable, deadline_s: float) -> None:
     old.control.stop("fast")
 
 
-def _rewind(new: Node, control: Repairable) -> None:
+def _rewind(new: Node, control: SupportsOfflineFileAccess) -> None:
     """Run pg_rewind against `new`. Raises ClusterError if it fails, which may leave the data unusable."""
     source = conninfo_to_dict(new.conninfo("admin")) | {"host": new.upstream[0], "port": new.upstream[1]}
     password = str(source.pop("password"))
@@ -340,7 +342,7 @@ def _no_sync_option(new: Node) -> list[str]:
     return ["--no-sync"] if new.settings(["fsync"])["fsync"] == "off" else []
 
 
-def _replace_with_base_backup(new: Node, old: Node, control: Repairable) -> None:
+def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFileAccess) -> None:
     """Replace the data directory of `old` with a base backup of `new`."""
     old.control.stop("immediate")
     control.clear()
@@ -366,7 +368,7 @@ def _replace_with_base_backup(new: Node, old: Node, control: Repairable) -> None
 
 
 def _start_following(
-    old: Node, new: Node, control: Repairable, deadline_s: float, on_consistent: Callable[[], None]
+    old: Node, new: Node, control: SupportsOfflineFileAccess, deadline_s: float, on_consistent: Callable[[], None]
 ) -> None:
     """Start `old` as a replica of `new`, and wait until it streams steadily.
 

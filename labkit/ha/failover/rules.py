@@ -82,7 +82,7 @@ class SurveyedReplica:
 
 
 @dataclass(frozen=True)
-class Loss:
+class UnreplicatedWal:
     """The WAL and commits that exist only on `node`, the last primary.
 
     `commits` is None and `wal_bytes` is 0 if they cannot be counted. `oldest_commit_at` is in seconds since the epoch,
@@ -188,7 +188,7 @@ def data_loss_refusals(
     survivors: Sequence[SurveyedReplica],
     promised: Sequence[Replication],
     primary_end: int | None,
-    loss: Loss | None,
+    loss: UnreplicatedWal | None,
 ) -> list[str]:
     """Return the reasons why promoting `chosen` may lose acknowledged commits.
 

@@ -6,7 +6,7 @@ import contextlib
 from dataclasses import dataclass
 
 from labkit._internal.lsn import parse_lsn
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters import sql, timeline_history, wal
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -62,7 +62,7 @@ def build_error(cluster: Cluster, competing: list[CompetingPrimary]) -> ClusterE
     ]
     return ClusterError(
         f"cluster {cluster.name} has more than one primary: {facts}",
-        remedy=rejoins if len(competing) == 2 else advice("stop all but the one to keep, and rejoin the others"),
+        remedy=rejoins if len(competing) == 2 else text_remedy("stop all but the one to keep, and rejoin the others"),
     )
 
 

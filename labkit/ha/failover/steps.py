@@ -19,7 +19,7 @@ from typing import NoReturn, TypeVar
 
 import psycopg
 
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import promotion, replay_blockers, sql, sync_replication
 from labkit.clusters.cluster import Cluster
@@ -311,13 +311,13 @@ class FailoverSteps:
 
     def _chosen(self) -> Node:
         if self.new is None:
-            raise ClusterError("no candidate is chosen yet", remedy=advice("survey() and decide() come first"))
+            raise ClusterError("no candidate is chosen yet", remedy=text_remedy("survey() and decide() come first"))
         return self.new
 
     def _wanted_replication(self) -> Replication:
         if self.replication is None:
             raise ClusterError(
-                "the synchronous replication setting is not known yet", remedy=advice("survey() comes first")
+                "the synchronous replication setting is not known yet", remedy=text_remedy("survey() comes first")
             )
         return self.replication
 
@@ -346,7 +346,7 @@ class FailoverSteps:
         """Return the survivor that is already a primary, if any, as after an interrupted failover."""
         primaries = [survivor.name for survivor in surveyed if survivor.role == "primary"]
         if len(primaries) > 1:
-            suggested = advice("stop the outdated primary")
+            suggested = text_remedy("stop the outdated primary")
             raise ClusterError(f"{' and '.join(primaries)} are both primaries", remedy=suggested)
         return self.cluster.node(primaries[0]) if primaries else None
 
@@ -380,7 +380,7 @@ class FailoverSteps:
         if decision.chosen is None or decision.chosen.name != self._chosen().name:
             reason = f"{self._chosen().name} no longer has the most WAL"
             self._refuse(
-                [Rule.ELIGIBILITY.cite(reason)], overridable=False, remedies=[advice("run the failover again")]
+                [Rule.ELIGIBILITY.cite(reason)], overridable=False, remedies=[text_remedy("run the failover again")]
             )
         if decision.refusals and not self.policy.accept_data_loss:
             suggested = self.cluster.remedy("up", f"starts {self.old.name} again, which has all commits")
@@ -482,5 +482,5 @@ def _find_promotion_problems(
     for node in others:
         if offline_state.has_begun_promotion(node):
             problems.append(f"{node.name} is being promoted, and would be a second primary")
-            remedies.append(advice(f"wait until {node.name} is the primary, or restart it"))
+            remedies.append(text_remedy(f"wait until {node.name} is the primary, or restart it"))
     return problems, remedies

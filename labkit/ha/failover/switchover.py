@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from labkit._internal.progress import log as logger
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
@@ -21,7 +21,7 @@ def priorities_for_successor(cluster: Cluster, to: str) -> dict[str, int]:
 def check_successor(cluster: Cluster, old: Node, to: str) -> None:
     """Raise ClusterError if `to` is given and cannot replace `old`, so that `old` is not stopped in vain."""
     if to and cluster.node(to) is old:
-        raise ClusterError("the node is the primary already", node=to, remedy=advice("specify another node"))
+        raise ClusterError("the node is the primary already", node=to, remedy=text_remedy("specify another node"))
     if to:
         cluster.node(to).role()
 

@@ -10,7 +10,7 @@ import numpy as np
 from labkit._internal.lsn import parse_lsn
 from labkit.clusters import sql
 from labkit.clusters.base_backup_capability import SupportsBaseBackup
-from labkit.clusters.capabilities import Isolatable, Repairable
+from labkit.clusters.capabilities import Isolatable, SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.ha.failover import readback
@@ -71,7 +71,7 @@ def find(
 
 
 def _read_commit_records(old: Node, start: int, end: int, timeline: int) -> dict[int, tuple[int, str]]:
-    assert isinstance(old.control, Repairable)
+    assert isinstance(old.control, SupportsOfflineFileAccess)
     if isinstance(old.control, SupportsBaseBackup) and not old.control.has_program("pg_waldump"):
         return {}
     text = run_waldump(old.control, timeline, start, end, "--rmgr=Transaction")

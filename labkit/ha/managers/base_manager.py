@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Generic, TypeVar
 
 from labkit._internal import interrupts, paths
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit._internal.units import count
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import checks
@@ -19,8 +19,8 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import binaries
 from labkit.errors import ClusterError
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.declarations import MANAGER_DECLARATIONS, ManagerDeclaration
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS, ManagerDeclaration
 from labkit.ha.managers.manager_record import ManagerRecord
 
 C = TypeVar("C", bound=ManagedCluster, covariant=True)
@@ -139,7 +139,7 @@ class EmbeddedManager(ABC, Generic[C]):
         }
         if reasons := [reason for reason, differs in differences.items() if differs]:
             remedies = [
-                advice("choose another name"),
+                text_remedy("choose another name"),
                 Remedy("recreate", "recreates the cluster and deletes its data", name=cluster.name),
             ]
             raise ClusterError(

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
@@ -57,7 +57,7 @@ class ExternalCluster(ManagedCluster):
 
     def check_owned(self, verb: str) -> NoReturn:
         reason = f"cluster {self.name} belongs to others: it cannot be {verb} from here"
-        raise ClusterError(reason, remedy=advice("ask its owner"))
+        raise ClusterError(reason, remedy=text_remedy("ask its owner"))
 
     def _switch_over(self, to: str, deadline_s: float) -> str:  # noqa: ARG002
         self.check_owned("switched over")
@@ -77,7 +77,9 @@ def attach_cluster(name: str) -> Cluster:
     """Return the cluster that $LABKIT_ATTACH names. Raises BadInput, listing all its problems; ClusterError."""
     cluster = AttachProvider().find(name)
     if cluster is None:
-        raise BadInput("no servers are specified", remedy=advice(f"list all hosts of the cluster in {ATTACH_VARIABLE}"))
+        raise BadInput(
+            "no servers are specified", remedy=text_remedy(f"list all hosts of the cluster in {ATTACH_VARIABLE}")
+        )
     problems = list(cluster.problems)
     if len(cluster.nodes) < 2:
         problems.append(
@@ -195,10 +197,10 @@ def check_table(primary: Node) -> None:
         is_own = table_ownership.is_marked(connection, TABLE)
     assert row is not None
     if is_own is False:
-        remedy = advice("rename it, or attach another database")
+        remedy = text_remedy("rename it, or attach another database")
         raise BadInput(f"there is a table {TABLE} that labkit did not make: it is left alone", remedy=remedy)
     if not row[1]:
-        remedy = advice(f'have their owner run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
+        remedy = text_remedy(f'have their owner run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
         raise BadInput(f"{primary.name}: the user may not create a table there", remedy=remedy)
 
 

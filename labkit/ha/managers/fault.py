@@ -9,7 +9,7 @@ from typing import Literal, get_args
 
 from labkit._internal import names
 from labkit.errors import BadInput
-from labkit.ha.managers.declarations import MANAGER_DECLARATIONS, Component
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS, Component
 
 
 @dataclass(frozen=True)
@@ -46,34 +46,42 @@ class FaultType:
 
 
 FAULT_TYPES: Mapping[str, FaultType] = {
-    "postgres-killed": FaultType("the primary's server processes are killed, its agent lives", server="kill"),
+    "postgres-killed": FaultType("PostgreSQL on the primary is killed; its HA agent stays up", server="kill"),
     "node-killed": FaultType(
-        "the primary's server and its agent are killed at the same moment, its host lives and refuses connections",
+        "PostgreSQL and the HA agent on the primary are killed together; the host stays up and refuses connections",
         server="kill",
         agent="kill",
     ),
     "host-silent": FaultType(
-        "the primary's host answers nobody any more, neither clients nor the others, and refuses nothing",
+        "the primary's host stops responding to clients and other nodes; connections hang instead of being refused",
         server="pause",
         agent="pause",
         links="cut",
     ),
-    "agent-killed": FaultType("the primary's agent is killed, its server goes on", agent="kill"),
+    "agent-killed": FaultType("the primary's HA agent is killed; PostgreSQL keeps running", agent="kill"),
     "agent-paused": FaultType(
-        "the primary's agent stands still for so long, its server goes on", agent="pause", unit="s", usual=30, most=3600
+        "the primary's HA agent is paused for the given time; PostgreSQL keeps running",
+        agent="pause",
+        unit="s",
+        usual=30,
+        most=3600,
     ),
-    "store-gone": FaultType("every member of the manager's store is killed", store="kill"),
-    "primary-cut-off": FaultType("the primary is cut off from replicas and store, its clients reach it", links="cut"),
-    "replica-cut-off": FaultType("a replica is cut off from the others and the store", links="cut", to="replica"),
+    "store-gone": FaultType("every member of the manager's DCS is killed", store="kill"),
+    "primary-cut-off": FaultType(
+        "the primary is partitioned from the replicas and the DCS; clients can still reach it", links="cut"
+    ),
+    "replica-cut-off": FaultType(
+        "a replica is partitioned from the other nodes and the DCS", links="cut", to="replica"
+    ),
     "slow-link": FaultType(
-        "what the primary sends to replicas and store, and they to it, arrives so much later",
+        "the primary's traffic to and from the replicas and the DCS is delayed by the given time",
         links="slow",
         unit="ms",
         usual=200,
         most=60_000,
     ),
     "lossy-link": FaultType(
-        "so many of the connections between the primary, replicas and store break in every second",
+        "the given share of the connections between the primary, the replicas and the DCS breaks every second",
         links="lossy",
         unit="%",
         usual=20,

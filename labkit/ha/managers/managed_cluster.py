@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from labkit._internal import names
-from labkit._internal.remedies import Argument, Remedy, Verb, advice
+from labkit._internal.remedies import Argument, Remedy, Verb, text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import Killable, Network, SignalTiming
 from labkit.clusters.cluster import Cluster
@@ -22,8 +22,8 @@ from labkit.clusters.system.background_agents import Agent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover import logical_slots
-from labkit.ha.managers.declarations import MANAGER_DECLARATIONS
 from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 
 if TYPE_CHECKING:
     from labkit.clusters.relays.control import Relays
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 class ManagedSpec:
     """The requested configuration of a managed cluster.
 
-    `preset` names one of the manager's presets in declarations.py, and `timings` override single values of it. `stores`
+    `preset` names one of the manager's presets, and `timings` override single values of it. `stores`
     is the number of DCS members (etcd: 1 or 3). `links` routes the traffic between nodes and the DCS through relays, so
     that it can be partitioned.
     """
@@ -123,7 +123,7 @@ class ManagedCluster(Cluster):
 
     def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
         if verb == "failover":
-            return advice(f"wait until {self.title} promotes a replica")
+            return text_remedy(f"wait until {self.title} promotes a replica")
         return super().remedy(verb, effect, **arguments)
 
     @abstractmethod
@@ -165,7 +165,7 @@ class ManagedCluster(Cluster):
     def _network(self, verb: str) -> Network:
         if self.links is None:
             reason = f"cluster {self.name} cannot be {verb}: its nodes and {self.title} connect without relays"
-            raise ClusterError(reason, remedy=advice("the experiment managed-failover injects network faults"))
+            raise ClusterError(reason, remedy=text_remedy("the experiment managed-failover injects network faults"))
         return self.links
 
     def wait_healthy(self, deadline_s: float = 120.0) -> None:
@@ -242,7 +242,7 @@ class ManagedCluster(Cluster):
             raise BadInput(f"fault: {fault} is not possible: {reason}")
         if kind.links and links is None:
             reason = f"fault: {fault} needs relays between the nodes, and cluster {self.name} has none"
-            raise BadInput(reason, remedy=advice("bring the cluster up with `links`"))
+            raise BadInput(reason, remedy=text_remedy("bring the cluster up with `links`"))
         assert isinstance(node.control, Killable)
         agent = self.agents.get(node.name) if kind.agent else None
         signalled = SignalTiming(time.monotonic_ns())

@@ -13,7 +13,7 @@ from typing import Any
 
 from labkit._internal import files, names, paths
 from labkit.clusters.providers.embedded import state
-from labkit.ha.managers.declarations import DEFAULT_PRESET, MANAGER_DECLARATIONS
+from labkit.ha.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
 
 SCHEMA_VERSION = 1
 
@@ -26,7 +26,7 @@ class ManagerRecord:
     killed.
 
     Attributes:
-        preset: one of the manager's presets in declarations.py.
+        preset: one of the manager's presets in manager_metadata.py.
         timings: overrides of the preset, by the manager's own setting names.
         stores: the number of DCS members.
         links: whether the nodes and the DCS connect through relays.

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from typing import IO
 
 from labkit._internal.masking import mask_secrets
-from labkit._internal.progress import print_notice, print_unreported
-from labkit._internal.remedies import advice
+from labkit._internal.progress import print_notice, print_outside_report
+from labkit._internal.remedies import text_remedy
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 
@@ -50,7 +50,7 @@ class UserCommand:
         return [f"{self.name}: {_SHELL} finds a syntax error; check its quotes"] * bool(syntax_check.returncode)
 
     def show(self) -> None:
-        print_unreported(f"{self.name}: {mask_secrets(self.text)}")
+        print_outside_report(f"{self.name}: {mask_secrets(self.text)}")
 
     def run(self, variables: Mapping[str, str], *, finish: bool = False) -> None:
         """Run the command. Raises ClusterError if it fails or times out. With `finish`, only a second Ctrl-C stops it.
@@ -93,8 +93,8 @@ class UserCommand:
         tail = os.pread(output.fileno(), _TAIL_BYTES, max(0, size - _TAIL_BYTES)).decode(errors="replace")
         # Skip a truncated first line: it may have lost the keyword by which a secret is recognized.
         for line in tail.splitlines()[size > _TAIL_BYTES :][-_TAIL_LINES:]:
-            print_unreported(f"{self.name} said: {mask_secrets(line)[:500]}")
-        raise ClusterError(f"{self.name} {outcome}", remedy=advice(hint))
+            print_outside_report(f"{self.name} said: {mask_secrets(line)[:500]}")
+        raise ClusterError(f"{self.name} {outcome}", remedy=text_remedy(hint))
 
 
 def _terminate(process: subprocess.Popen[bytes]) -> None:

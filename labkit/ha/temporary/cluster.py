@@ -11,7 +11,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
-from labkit._internal.remedies import Argument, Remedy, Verb, advice
+from labkit._internal.remedies import Argument, Remedy, Verb, text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, User, detached_reason
@@ -65,7 +65,7 @@ class TemporaryNode(Node):
         """Connect as `Node.connect` does, but raise ClusterError at once if the node is frozen."""
         frozen_time.use_real_time()
         if self.is_frozen():
-            raise ClusterError("the node is frozen", node=self.name, remedy=advice("its `resume()` unfreezes it"))
+            raise ClusterError("the node is frozen", node=self.name, remedy=text_remedy("its `resume()` unfreezes it"))
         return super().connect(user, **kwargs)
 
 
@@ -145,7 +145,7 @@ class TemporaryCluster(Cluster):
     def reset(self) -> None:
         """Restore the cluster to the last `snapshot`, from any state. URLs stay valid, but connections are closed."""
         if (snapshot := self._snapshots.last) is None:
-            raise ClusterError("there is no snapshot to restore", remedy=advice("`cluster.snapshot()` takes one"))
+            raise ClusterError("there is no snapshot to restore", remedy=text_remedy("`cluster.snapshot()` takes one"))
         with self._in_data_folder():
             _kill_servers(self, self._folder)
             self.network = self._links = control.start_relays(self._folder, self._ports, primary=self._port)
@@ -157,7 +157,7 @@ class TemporaryCluster(Cluster):
     def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
         """Return a remedy phrased as a Python call, because labkit's commands refuse a cluster that is in use."""
         call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
-        return advice(f"`{call}` {effect}".strip())
+        return text_remedy(f"`{call}` {effect}".strip())
 
     def _url(self, user: User) -> Url:
         return Url.of(conninfo_to_dict(self.nodes[0].url_for(user)) | {"host": self.nodes[0].host, "port": self._port})

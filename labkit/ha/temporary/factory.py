@@ -12,17 +12,17 @@ from psycopg.sql import SQL, Identifier
 
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
-from labkit._internal.remedies import set_variable
+from labkit._internal.remedies import env_variable_remedy
 from labkit.clusters.node import DATABASE, USERS
 from labkit.clusters.providers import checks
-from labkit.clusters.providers.declarations import EMBEDDED
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import server_of
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import local_ports
 from labkit.errors import ClusterError
-from labkit.ha import leases
+from labkit.ha import cluster_leases
 from labkit.ha.temporary.cluster import TemporaryCluster
 from labkit.ha.temporary.snapshot import Trash
 
@@ -50,10 +50,10 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
     PostgreSQL settings for every node. Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot
     run servers.
     """
-    name, all_settings = leases.unique_name(), DEFAULT_SETTINGS | dict(settings or {})
+    name, all_settings = cluster_leases.unique_name(), DEFAULT_SETTINGS | dict(settings or {})
     checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
     frozen_time.use_real_time()
-    with _reserve_ports(replicas + 2) as ports, leases.reserve_temporary(EMBEDDED.name, name):
+    with _reserve_ports(replicas + 2) as ports, cluster_leases.reserve_temporary(EMBEDDED.name, name):
         log.info("making cluster %s", name)
         created = EmbeddedProvider().up(ClusterSpec(name, replicas, ports[1], all_settings))
         passwords.update(state.read_passwords(paths.clusters(), name).values())
@@ -105,7 +105,7 @@ def _reserve_ports(count: int) -> Iterator[range]:
                 yield ports
                 return
     reason = f"no {count} consecutive free ports between {allowed[0]} and {allowed[-1]}"
-    raise ClusterError(reason, remedy=set_variable("LABKIT_PORTS", "a wider range, such as 20000-20999"))
+    raise ClusterError(reason, remedy=env_variable_remedy("LABKIT_PORTS", "a wider range, such as 20000-20999"))
 
 
 def _try_bind(holder: socket.socket, port: int) -> bool:

@@ -18,7 +18,7 @@ from labkit.loadgen.capture.log_wrappers import (
     NOT_POSTGRESQL_FORMAT,
     SEVERITIES,
     LogItem,
-    Origin,
+    MessageOrigin,
     Record,
     peek,
     unwrap,
@@ -106,7 +106,7 @@ def _parse_csvlog(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEn
 
 def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[LogEntry]:
     """Join each entry with its continuation lines, which begin with a tab. JSON records may be among the lines."""
-    origin, severity, database, session, lines = Origin(""), "", "", "", list[str]()
+    origin, severity, database, session, lines = MessageOrigin(""), "", "", "", list[str]()
     min_tabs, has_two_spaces = math.inf, False
     for item in itertools.chain(items, [origin]):
         label = None
@@ -127,7 +127,7 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
             is_complete = bool(label) if isinstance(item, str) else lines[-1].endswith("\n")
             yield LogEntry(severity, "".join(lines), "", database, session, is_complete)
             lines = []
-        if isinstance(item, Origin):
+        if isinstance(item, MessageOrigin):
             origin = item
         elif isinstance(item, dict):
             yield _parse_json_record(item)
@@ -148,7 +148,7 @@ def _extract_database(prefix: str) -> str:
     return "" if name in ("unknown", "[unknown]") else name
 
 
-def _extract_session(prefix: str, origin: Origin) -> str:
+def _extract_session(prefix: str, origin: MessageOrigin) -> str:
     match = _PLAIN_PID.search(prefix) or (None if origin.pid else _SESSION_ID.search(prefix))
     pid = match[match.lastindex or 0] if match else origin.pid
     return pid and f"{origin.source} {pid}"

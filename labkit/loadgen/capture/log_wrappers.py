@@ -126,7 +126,7 @@ def sort_oldest_first(records: Iterable[Record | None]) -> Iterator[Record | Non
             yield parse_line(text)
 
 
-class Origin(NamedTuple):
+class MessageOrigin(NamedTuple):
     """Marks the start of a message, with the host or container that wrote it and the process id, if known."""
 
     source: str
@@ -139,19 +139,19 @@ class Fragment(NamedTuple):
     For syslog's `[5-2]`, `sequence` is 5 and `chunk` is 2; `[2]` sets only `chunk`.
     """
 
-    origin: Origin
+    origin: MessageOrigin
     text: str
     sequence: str = ""
     chunk: int = 0
 
 
-LogItem = str | Origin | Record
+LogItem = str | MessageOrigin | Record
 """A line of text, the start of a message, or a record of jsonlog or CloudNativePG."""
 
 
 @dataclass
 class _Message:
-    origin: Origin
+    origin: MessageOrigin
     is_chunked: bool
     texts: dict[int, str] = field(default_factory=dict)
 
@@ -207,7 +207,7 @@ def _parse_json_lines(items: Iterable[LogItem]) -> Iterator[Record | None]:
     """Parse each line. Text between the records, such as the server's output before its logger ran, is kept."""
     source = ""
     for item in items:
-        if isinstance(item, Origin):
+        if isinstance(item, MessageOrigin):
             source = item.source
         elif isinstance(item, dict):
             yield item
@@ -234,7 +234,7 @@ def _extract_payloads(
         if record is None:
             skipped[DAMAGED] += 1
             continue
-        origin = Origin(json.dumps([record[key] for key in ("stream", "logName", "resource") if key in record]))
+        origin = MessageOrigin(json.dumps([record[key] for key in ("stream", "logName", "resource") if key in record]))
         for key in ("jsonPayload", "record"):
             record = inner if isinstance(inner := record.get(key), dict) else record
         key = next((key for key in _TEXT_KEYS if isinstance(record.get(key), str)), "")
@@ -253,7 +253,7 @@ def _extract_payloads(
 
 def _join_partial_lines(fragments: Iterable[Fragment | Record]) -> Iterator[Fragment | Record]:
     """Join the pieces of 16 KiB into which container runtimes split a long line. Only the last has a newline."""
-    partial: dict[Origin, list[str]] = {}
+    partial: dict[MessageOrigin, list[str]] = {}
     for fragment in fragments:
         if isinstance(fragment, dict):
             yield fragment
@@ -265,28 +265,28 @@ def _join_partial_lines(fragments: Iterable[Fragment | Record]) -> Iterator[Frag
 
 
 def _unwrap_containers(items: Iterable[LogItem]) -> Iterator[Fragment | Record]:
-    origin = Origin("")
+    origin = MessageOrigin("")
     for item in items:
         if isinstance(item, dict):
             yield item
-        elif isinstance(item, Origin):
+        elif isinstance(item, MessageOrigin):
             origin = item
         elif prefix := _CONTAINER.match(item):
-            origin, text = Origin(prefix["stream"] or prefix["name"] or ""), item[prefix.end() :]
+            origin, text = MessageOrigin(prefix["stream"] or prefix["name"] or ""), item[prefix.end() :]
             yield Fragment(origin, text.removesuffix("\n") if prefix["tag"] == "P" else text)
         else:
             yield Fragment(origin, item)
 
 
 def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[Fragment | Record]:
-    last = Fragment(Origin(""), "")
+    last = Fragment(MessageOrigin(""), "")
     for item in items:
         if isinstance(item, dict):
             yield item
-        elif isinstance(item, Origin):
+        elif isinstance(item, MessageOrigin):
             last = Fragment(item, "")
         elif header := _SYSLOG.match(item):
-            origin = Origin(header["host"] or header["host5424"], header["pid"] or header["pid5424"])
+            origin = MessageOrigin(header["host"] or header["host5424"], header["pid"] or header["pid5424"])
             text = _ESCAPE.sub(lambda escape: chr(int(escape[0][1:], 8)), item[header.end() :])
             yield (last := Fragment(origin, text, header["sequence"] or "", int(header["chunk"] or 0)))
         else:  # a line without a header continues the previous line
@@ -296,8 +296,8 @@ def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[Fragment | Record]:
 def reassemble(fragments: Iterable[Fragment | Record]) -> Iterator[LogItem]:
     """Yield the origin and the lines of each message, in the order in which the messages began."""
     waiting: OrderedDict[int, _Message] = OrderedDict()
-    keys: dict[int, tuple[Origin, str]] = {}
-    latest: dict[tuple[Origin, str], _Message] = {}
+    keys: dict[int, tuple[MessageOrigin, str]] = {}
+    latest: dict[tuple[MessageOrigin, str], _Message] = {}
     for number, fragment in enumerate(fragments):
         if isinstance(fragment, dict):
             yield fragment

@@ -15,7 +15,7 @@ import psycopg
 from psycopg.sql import SQL, Identifier
 
 from labkit._internal.progress import Progress
-from labkit._internal.remedies import advice, set_variable
+from labkit._internal.remedies import env_variable_remedy, text_remedy
 from labkit._internal.units import GIB, count, gib
 from labkit.clusters import sql, table_ownership
 from labkit.clusters.table_ownership import check_replaceable, is_marked, mark_table
@@ -68,13 +68,13 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, st
             raise ClusterError(
                 f"the users table is in use, so it could not be replaced within {_LOCK_TIMEOUT}",
                 node=primary.name,
-                remedy=advice("stop the load or the other seeding, then seed again"),
+                remedy=text_remedy("stop the load or the other seeding, then seed again"),
             ) from error
         except psycopg.Error as error:
             raise ClusterError(
                 f"seeding {count(spec.users, 'user')} was interrupted: {' '.join(str(error).split()).rstrip('.')}",
                 node=primary.name,
-                remedy=advice("remove the cause and seed again, which starts from the beginning"),
+                remedy=text_remedy("remove the cause and seed again, which starts from the beginning"),
             ) from error
 
 
@@ -204,7 +204,7 @@ def remove(cluster: Cluster) -> dict[str, bool]:
         except psycopg.Error as error:
             reason = f"the dataset could not be removed: {' '.join(str(error).split()).rstrip('.')}"
             raise ClusterError(
-                reason, node=primary.name, remedy=advice("stop the sessions that use it, then try again")
+                reason, node=primary.name, remedy=text_remedy("stop the sessions that use it, then try again")
             ) from error
     return dropped
 
@@ -261,9 +261,9 @@ def check_disk_space(cluster: Cluster, spec: DatasetSpec) -> None:
                 f"{gib(need_bytes)}, and the file system of {nodes[0][1]} has "
                 f"{gib(free_bytes)} free",
                 remedy=[
-                    advice("free some space"),
-                    advice("seed fewer users"),
-                    set_variable("LABKIT_DATA", "a larger disk"),
+                    text_remedy("free some space"),
+                    text_remedy("seed fewer users"),
+                    env_variable_remedy("LABKIT_DATA", "a larger disk"),
                 ],
             )
 

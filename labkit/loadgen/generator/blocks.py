@@ -22,7 +22,7 @@ from labkit.loadgen.workloads.base import Workload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results import layout, ledger
 from labkit.results.layout import Table
-from labkit.results.schema import BLOCKS, Cell, LoadBlock, LoadFigures, OfferedLoad
+from labkit.results.schema import BLOCKS, LoadBlock, LoadStats, OfferedLoad, PlanPosition
 from labkit.results.store import Run
 
 _KEYS_PER_BLOCK = 10**12
@@ -82,7 +82,7 @@ class PlannedBlock(Generic[S]):
     verified in full.
     """
 
-    cell: Cell
+    cell: PlanPosition
     load: Workload
     serving: S
     when: Arrivals
@@ -174,7 +174,7 @@ class BlockRunner:
         return block
 
 
-def build_block(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadFigures], **extra: Any) -> LoadBlock:
+def build_block(run: Run, spec: LoadSpec, cell: PlanPosition, shards: Sequence[LoadStats], **extra: Any) -> LoadBlock:
     """Build a block record from a load and its shards' results. `extra` holds the experiment's own block fields."""
     merged = merge_shard_results(shards)
     if spec.policy != "round-robin":
@@ -200,7 +200,7 @@ def _connection_counts(spec: LoadSpec) -> dict[str, int]:
     return {target.name: target.connections for target in spec.targets}
 
 
-def _offered_load(spec: LoadSpec, result: LoadFigures) -> OfferedLoad:
+def _offered_load(spec: LoadSpec, result: LoadStats) -> OfferedLoad:
     begin_s = (result.warm_until_ns - result.from_ns) / 1e9
     end_s = (result.to_ns - result.from_ns) / 1e9
     if end_s <= begin_s:  # interrupted in the warm-up

@@ -15,7 +15,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 from pathlib import Path
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.errors import LoadError
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -54,7 +54,7 @@ def measure_offsets(
         probes = [_ClockProbe(executor, read) for _ in range(workers)]
         if concurrent.futures.wait([probe.future for probe in probes], _TIMEOUT_S).not_done:
             reason = f"not all {workers} workers responded within {_TIMEOUT_S:g} s"
-            raise LoadError(reason, remedy=advice("check that the executor has that many workers"))
+            raise LoadError(reason, remedy=text_remedy("check that the executor has that many workers"))
         for probe in probes:
             host, clock = probe.result()
             if host == local_host:

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from psycopg import OperationalError
 
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.errors import LoadError
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.polling import IN, OUT, Poller
@@ -323,7 +323,7 @@ def _raise_open_file_limit(connections: int) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if resource.RLIM_INFINITY not in (soft, hard) and needed > hard:
         reason = f"{connections:,} connections are more than a process may open here ({hard:,} files)"
-        raise LoadError(reason, remedy=[Remedy("open_files", number=needed), advice("use more load generators")])
+        raise LoadError(reason, remedy=[Remedy("open_files", number=needed), text_remedy("use more load generators")])
     wanted = needed + 3 * connections  # headroom for abandoned connections and their cancel requests
     if soft != resource.RLIM_INFINITY and wanted > soft:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(needed, min(wanted, hard)), hard))
@@ -337,9 +337,12 @@ def _describe_connect_failure(pool: NodePool) -> str:
 
 def _connection_limit_remedies(pools: Sequence[NodePool]) -> list[Remedy]:
     if any("too many connections for" in pool.problem for pool in pools):
-        return [advice("use fewer connections"), advice("have the server's owner raise that CONNECTION LIMIT")]
+        return [
+            text_remedy("use fewer connections"),
+            text_remedy("have the server's owner raise that CONNECTION LIMIT"),
+        ]
     full = [p for p in pools if "too many clients" in p.problem or "connection slots are reserved" in p.problem]
     if not full:
         return []
     needed = max(len(pool.slots) for pool in full) + 20
-    return [advice(f"set max_connections to at least {needed} there"), advice("use fewer connections")]
+    return [text_remedy(f"set max_connections to at least {needed} there"), text_remedy("use fewer connections")]

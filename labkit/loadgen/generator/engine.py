@@ -40,7 +40,7 @@ from labkit.loadgen.generator.records import Recorder, open_recorder
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.target_selection import RouteFile, build_picker_factory, with_latency_tracking
 from labkit.loadgen.generator.transports import create_transport
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 _TICK_NS = 10_000_000
 _LONG_TIMEOUT_NS = 5_000_000_000  # timeouts of at least this length are checked only every 100 ms
@@ -53,7 +53,7 @@ _MAX_FREE_REFUSALS = 100
 _TUPLES_OK = int(pq.ExecStatus.TUPLES_OK)
 
 
-def run_load(spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0) -> LoadFigures:
+def run_load(spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0) -> LoadStats:
     """Run one load in this thread and return its result. Raises LoadError.
 
     `wait_for_start` is called once all connections are open, and returns the earliest start time in monotonic ns.
@@ -107,7 +107,7 @@ class LoadEngine:
     # -- lifecycle --------------------------------------------------------------------------------------------
 
     @minimal_timer_slack()
-    def run(self, wait_for_start: Callable[[], int], should_stop: Callable[[], bool]) -> LoadFigures:
+    def run(self, wait_for_start: Callable[[], int], should_stop: Callable[[], bool]) -> LoadStats:
         """Connect, warm up, measure and drain, then return the result. The load ends early if `should_stop()`."""
         open_all_connections(self._pools, self._poller, self._by_fd)
         spec, self._should_stop = self._spec, should_stop
@@ -138,7 +138,7 @@ class LoadEngine:
         self._time_out_remaining()
         self._recorder.flush()
         connections = sum(len(pool.slots) for pool in self._pools)
-        return LoadFigures(
+        return LoadStats(
             from_ns=self._t0 - epoch,
             warm_until_ns=warm - epoch,
             to_ns=self._to - epoch,

@@ -29,7 +29,7 @@ import numpy as np
 from psycopg import pq
 
 from labkit._internal import files
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters.system.worker_pool import CONTEXT, WorkerPool
 from labkit.errors import LoadError
 from labkit.loadgen.generator.clock_offsets import ClockOffset, host_id, measure_offsets
@@ -37,7 +37,7 @@ from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import uses_http
 from labkit.loadgen.workloads.base import HttpWorkload, Workload
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 _STOP_TIMEOUT_S = 10.0
 _REMOTE_START_DELAY_NS = 800_000_000  # time for a shard to reach its remote worker
@@ -67,7 +67,7 @@ T = TypeVar("T")
 class LoadInterrupted(KeyboardInterrupt):
     """Ctrl-C or SIGTERM during a load. `results` holds the shards' measurements up to that point."""
 
-    def __init__(self, results: Sequence[LoadFigures]) -> None:
+    def __init__(self, results: Sequence[LoadStats]) -> None:
         self.results = list(results)
         super().__init__()
 
@@ -90,7 +90,7 @@ class GeneratorPool:
         processes: int = 1,
         executor: Executor | None = None,
         *,
-        run: Callable[[LoadSpec], LoadFigures] = run_load,
+        run: Callable[[LoadSpec], LoadStats] = run_load,
         wait: bool = True,
     ) -> None:
         if pq.__impl__ == "python":
@@ -139,7 +139,7 @@ class GeneratorPool:
         spec: LoadSpec,
         while_waiting: Callable[[], None] = lambda: None,
         on_start: Callable[[int], None] | None = None,
-    ) -> list[LoadFigures]:
+    ) -> list[LoadStats]:
         """Split a load among all workers, start the shards together and return their results. Raises like `run`."""
         if self.shards > 1 or not self.own:
             self._initialise_on_workers(spec)
@@ -163,7 +163,7 @@ class GeneratorPool:
         specs: Sequence[LoadSpec],
         while_waiting: Callable[[], None] = lambda: None,
         on_start: Callable[[int], None] | None = None,
-    ) -> list[LoadFigures]:
+    ) -> list[LoadStats]:
         """Run all specs at the same time; `while_waiting` is called about four times a second.
 
         `on_start` gets the monotonic time at which the load starts, as soon as that is known. It is not called if
@@ -216,7 +216,7 @@ class GeneratorPool:
             if self._barrier.broken:
                 self._barrier.reset()
 
-    def submit_load(self, spec: LoadSpec) -> Future[LoadFigures]:
+    def submit_load(self, spec: LoadSpec) -> Future[LoadStats]:
         """Start one load in the background. Its stop file or `close` ends it."""
         return self.submit_job(self._run_load, spec)
 
@@ -246,7 +246,7 @@ class GeneratorPool:
         """Kill the remaining workers after one has died, and return the error to raise."""
         self.kill()
         reason = "a load generator process died; its last requests are lost"
-        return LoadError(reason, remedy=advice("check that there is enough memory"))
+        return LoadError(reason, remedy=text_remedy("check that there is enough memory"))
 
     def kill(self) -> None:
         """Kill the local workers with SIGKILL. Their loads then raise LoadError."""
@@ -273,7 +273,7 @@ class GeneratorPool:
         self.close()
 
 
-def start_spares() -> None:
+def start_spare_generators() -> None:
     """Start the spare generator processes, without waiting for them."""
     while len(_spares) < _MAX_SPARES:
         _spares.append((GeneratorPool(wait=False), dict(os.environ)))
@@ -309,7 +309,7 @@ class _OtherShardFailed(LoadError):
     """Another shard of the load failed to start. That shard's error gives the cause."""
 
 
-def _run_local_shard(spec: LoadSpec) -> LoadFigures:
+def _run_local_shard(spec: LoadSpec) -> LoadStats:
     """Run one shard on this machine. All shards start once the last one has connected."""
     assert _barrier is not None
     try:
@@ -328,7 +328,7 @@ def _raise_root_cause(futures: Sequence[Future[Any]]) -> None:
         raise error
 
 
-def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple[LoadFigures, bytes]:
+def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple[LoadStats, bytes]:
     """Run one shard on a machine without a shared file system. Return its result and its records as Parquet bytes.
 
     Raises LoadError, also if this machine's clock offset was not measured.
@@ -336,7 +336,7 @@ def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple
     host = host_id()
     if host not in clocks:
         reason = f"a shard was sent to a worker whose clock offset was not measured ({platform.node()})"
-        raise LoadError(reason, remedy=advice("run the load again"))
+        raise LoadError(reason, remedy=text_remedy("run the load again"))
     clock = clocks[host]
     with tempfile.TemporaryDirectory(prefix="labkit-shard-") as folder:
         part = Path(folder) / spec.part.name
@@ -351,9 +351,9 @@ def _without_local_paths(spec: LoadSpec) -> LoadSpec:
     return replace(spec, stop_file=None, live_file=None, beside=None, part=Path(spec.part.name))
 
 
-def _store_result(outcome: LoadFigures | tuple[LoadFigures, bytes], spec: LoadSpec) -> LoadFigures:
+def _store_result(outcome: LoadStats | tuple[LoadStats, bytes], spec: LoadSpec) -> LoadStats:
     """Return a shard's result, after writing the records of a remote shard to `spec.part`."""
-    if isinstance(outcome, LoadFigures):
+    if isinstance(outcome, LoadStats):
         return outcome
     result, part = outcome
     spec.part.parent.mkdir(parents=True, exist_ok=True)

@@ -24,7 +24,7 @@ from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.connections import open_all_connections
 from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.schema import ArmTurns, Interleaved
+from labkit.results.schema import ArmTurns, InterleavedResult
 
 BATCHES = 10
 """Turns are summed into this many batches. Neighbouring turns are correlated; batches are nearly independent."""
@@ -135,10 +135,10 @@ class _PausableEngine(LoadEngine):
             self._time_out_remaining()
 
 
-def run_interleaved(spec: InterleavedSpec) -> Interleaved:
+def run_interleaved(spec: InterleavedSpec) -> InterleavedResult:
     """Connect all arms, choose the turn length, and let the arms take turns. Raises LoadError."""
     parent = os.getppid()
-    result = Interleaved(workload=spec.workload, node_cpus=spec.node_cpus)
+    result = InterleavedResult(workload=spec.workload, node_cpus=spec.node_cpus)
 
     def should_stop() -> bool:
         return os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists())
@@ -168,4 +168,4 @@ def run_interleaved(spec: InterleavedSpec) -> Interleaved:
                 return result.changed(skipped="the run was interrupted")
             if time.monotonic() >= until:
                 arms = {arm: engine.result(turns[arm]) for arm, engine in engines.items()}
-                return Interleaved(workload=spec.workload, node_cpus=spec.node_cpus, turn_s=turn_s, arms=arms)
+                return InterleavedResult(workload=spec.workload, node_cpus=spec.node_cpus, turn_s=turn_s, arms=arms)

@@ -26,7 +26,7 @@ import numpy as np
 import psutil
 
 from labkit._internal import paths
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters.system import external_commands
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import k6_executable
@@ -36,7 +36,7 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
 from labkit.loadgen.workloads.base import HttpWorkload, ReadWorkload
 from labkit.results import k6_summary as summaries
-from labkit.results.schema import UNEXPLAINED, LoadFigures
+from labkit.results.schema import UNEXPLAINED, LoadStats
 
 _TEMP_PREFIX = "labkit-k6-"
 # The scripts log this when the load starts, after k6 has spent seconds initialising its users.
@@ -57,7 +57,7 @@ def create_generator_pool() -> GeneratorPool:
     return GeneratorPool(run=run_load)
 
 
-def run_load(spec: LoadSpec) -> LoadFigures:
+def run_load(spec: LoadSpec) -> LoadStats:
     """Run one load with k6. Raises LoadError, or BadInput if k6 does not support the load."""
     program, (script, env) = k6_executable.find_path(), _choose_script(spec)
     if program is None:
@@ -172,7 +172,7 @@ class _K6Process:
 
     def build_error(self, reason: str) -> LoadError:
         output = b"".join(self.tail).decode(errors="replace")
-        return LoadError(reason, log_tail=output, remedy=advice("see k6's output"))
+        return LoadError(reason, log_tail=output, remedy=text_remedy("see k6's output"))
 
     def __enter__(self) -> _K6Process:
         return self
@@ -182,7 +182,7 @@ class _K6Process:
         self.wait_for_exit()
 
 
-def _monitor_k6(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadFigures:
+def _monitor_k6(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats:
     """Follow a k6 process through warm-up and measurement, and build the result from its summary."""
 
     def stopped() -> bool:
@@ -205,7 +205,7 @@ def _monitor_k6(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadFigures:
     test.wait(lambda: False, spec.timeout_s + _SHUTDOWN_TIMEOUT_S, "end")
     if (code := test.wait_for_exit()) != (_EXIT_INTERRUPTED if interrupted else 0):
         raise test.build_error(f"k6 exited with code {code}")
-    result = LoadFigures(
+    result = LoadStats(
         from_ns=from_ns - spec.epoch_ns,
         warm_until_ns=warm_ns - spec.epoch_ns,
         to_ns=to_ns - spec.epoch_ns,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import shutil
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 
-INSTALL_ADVICE = advice("install k6 (https://grafana.com/docs/k6/latest/set-up/install-k6) so that it is on PATH")
+INSTALL_ADVICE = text_remedy("install k6 (https://grafana.com/docs/k6/latest/set-up/install-k6) so that it is on PATH")
 
 
 def find_path() -> str | None:

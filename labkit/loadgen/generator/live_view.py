@@ -19,7 +19,7 @@ from labkit._internal.units import count
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.live_stats import LiveReader, SecondStats
 from labkit.results import layout
-from labkit.results.schema import Cell, LoadBlock
+from labkit.results.schema import LoadBlock, PlanPosition
 
 _WIDTH, _HEIGHT, _LEFT, _TOP, _GAP, _BOTTOM = 640, 120, 64, 58, 26, 36
 _COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
@@ -46,7 +46,7 @@ def in_jupyter() -> bool:
 class ShownBlock:
     """A block in the live chart: its cell, a description of its load, and its per-second statistics so far."""
 
-    cell: Cell
+    cell: PlanPosition
     load: str
     seconds: dict[int, SecondStats] = field(default_factory=dict)
 
@@ -90,7 +90,7 @@ class LiveView:
         """Return the path of a block's statistics file. Each shard adds its number to the name."""
         return layout.live_stats_path(self._folder, block)
 
-    def begin(self, cell: Cell, arrivals: Arrivals, files: Sequence[Path]) -> None:
+    def begin(self, cell: PlanPosition, arrivals: Arrivals, files: Sequence[Path]) -> None:
         """Start showing a new block, whose generators write their statistics to `files`."""
         self._reader = LiveReader(files)
         newest = max((at for block in self._blocks for at in block.seconds), default=0)

@@ -40,7 +40,7 @@ SetupStatement = tuple[bytes | None, bytes, *tuple[int, ...]]
 """A statement for each new connection: (name, SQL, *parameter types). It is prepared if named, and else executed."""
 
 
-class AlarmPoller:
+class TimerPoller:
     """A poller that also reports a connection as readable when its script's sleep is over."""
 
     def __init__(self, inner: Poller) -> None:
@@ -106,7 +106,7 @@ class ScriptConnection(PostgresConnection):
         variables: Variables,
     ) -> None:
         super().__init__(hosts, workload)
-        self.alarms: AlarmPoller
+        self.alarms: TimerPoller
         self._setup_statements, self.variables = statements, variables
         self._remaining_setup: list[SetupStatement] = []
         self._script_result = _ScriptResult()

@@ -12,7 +12,7 @@ import numpy as np
 from labkit.loadgen.generator import script_lookups
 from labkit.loadgen.generator.polling import Poller, create_poller
 from labkit.loadgen.generator.postgres import HostSelector
-from labkit.loadgen.generator.script_connection import AlarmPoller, ScriptConnection, SetupStatement
+from labkit.loadgen.generator.script_connection import ScriptConnection, SetupStatement, TimerPoller
 from labkit.loadgen.generator.script_steps import CompiledScript, statement_name
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.generator.wire_protocol import encode_in_batches
@@ -42,7 +42,7 @@ class ScriptTransport:
 
     def __init__(self, workload: ScriptWorkload) -> None:
         self._workload = workload
-        self._alarms = AlarmPoller(create_poller())
+        self._alarms = TimerPoller(create_poller())
         self._client_ids = itertools.count()
         self._slots: dict[str, list[ScriptConnection]] = {}
         self._presampled = script_lookups.presample_lookups(workload)

@@ -13,14 +13,14 @@ import numpy as np
 
 from labkit._internal import deprecation
 from labkit._internal.names import Policy
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.errors import LoadError
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.targets import Target as Target
 from labkit.loadgen.generator.targets import even_share
 from labkit.loadgen.workloads.base import Workload
 from labkit.results import layout
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 
 @dataclass(frozen=True)
@@ -139,7 +139,7 @@ class LoadSpec:
         )
 
 
-def merge_shard_results(shards: Sequence[LoadFigures]) -> LoadFigures:
+def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
     """Merge the results of a load's shards. The measurement window is the overlap of the shards' windows.
 
     CPU usage is that of the busiest shard, because one saturated generator invalidates the measurement. Raises
@@ -151,9 +151,9 @@ def merge_shard_results(shards: Sequence[LoadFigures]) -> LoadFigures:
         late_s = (first.from_ns - min(shard.from_ns for shard in shards)) / 1e9
         raise LoadError(
             f"a shard of the load began {late_s:.1f} s after the first one, so they did not run together",
-            remedy=advice(f"check that there are {len(shards)} free workers, and each reaches the servers"),
+            remedy=text_remedy(f"check that there are {len(shards)} free workers, and each reaches the servers"),
         )
-    return LoadFigures(
+    return LoadStats(
         from_ns=min(shard.from_ns for shard in shards),
         warm_until_ns=first.warm_until_ns,
         to_ns=last.to_ns,

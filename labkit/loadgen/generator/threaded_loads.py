@@ -13,7 +13,7 @@ from labkit.errors import LoadError
 from labkit.loadgen.generator.engine import LoadEngine, run_load
 from labkit.loadgen.generator.records import Recorder
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 ENDLESS_S = 10 * 365 * 24 * 3600.0
 _JOIN_TIMEOUT_S = 5.0
@@ -76,7 +76,7 @@ class ConcurrentLoads:
     stop_file: Path | None
 
 
-def run_concurrent_loads(loads: ConcurrentLoads) -> list[LoadFigures]:
+def run_concurrent_loads(loads: ConcurrentLoads) -> list[LoadStats]:
     """Run each load in its own thread, and start all of them once the last one has connected.
 
     The loads connect one after another, because simultaneous logins would exceed the connect timeout. The threads share
@@ -84,7 +84,7 @@ def run_concurrent_loads(loads: ConcurrentLoads) -> list[LoadFigures]:
     """
     barrier, connecting = threading.Barrier(len(loads.specs), loads.begun.touch), threading.Lock()
 
-    def run(spec: LoadSpec) -> LoadFigures:
+    def run(spec: LoadSpec) -> LoadStats:
         with contextlib.ExitStack() as connect_lock:
             connect_lock.enter_context(connecting)
 

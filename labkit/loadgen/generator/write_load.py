@@ -23,7 +23,7 @@ from labkit.loadgen.generator.proxied_writers import UNKNOWN_SERVER
 from labkit.loadgen.generator.spec import ClientSpec, LoadSpec, Target
 from labkit.loadgen.workloads.append_rows import AppendRows, InsertWorkload
 from labkit.results import layout, ledger
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 from labkit.results.store import Run
 
 MAX_DURATION_S = 24 * 3600.0
@@ -32,7 +32,7 @@ SHOW_WARNINGS_OPTION = "-c client_min_messages=warning"
 _STOP_MARGIN_S = 15.0
 
 
-class WriteLoad(BackgroundJob[LoadFigures]):
+class WriteLoad(BackgroundJob[LoadStats]):
     """Writers that start immediately and run in the background. `stop` moves their ledger into the run's tables."""
 
     def __init__(self, run: Run, generators: GeneratorPool, spec: LoadSpec, serving: str | None) -> None:

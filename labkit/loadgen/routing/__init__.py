@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from labkit._internal.names import Policy
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.units import count
 from labkit.errors import BadInput
 from labkit.loadgen.generator.targets import Target, even_share
@@ -80,7 +80,7 @@ def nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
     if len(replicas) < arm.min_replicas:
         raise BadInput(
             f"arm {arm} needs {count(arm.min_replicas, 'replica')}, cluster {cluster.name} has {len(replicas)} up",
-            remedy=advice("choose other arms"),
+            remedy=text_remedy("choose other arms"),
         )
     chosen = replicas if arm.replicas == "all" else replicas[: arm.replicas]
     return [*([cluster.primary()] if arm.primary else []), *chosen]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import get_args
 
 from labkit._internal import names
-from labkit.loadgen.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from typing import TextIO
 import uvicorn
 import uvloop
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.errors import BadInput, LabkitError
 from labkit.loadgen.service.app import make_app, prepared_statements
 from labkit.loadgen.service.client_limits import make_limited_protocol
@@ -119,9 +119,9 @@ def _listen(spec: ServiceSpec) -> socket.socket:
         return socket.create_server((spec.host, spec.port), family=family, backlog=2048)
     except (OSError, UnicodeError) as error:
         if not isinstance(error, OSError) or isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
-            remedy = advice("use 127.0.0.1 for local clients only, or 0.0.0.0 for all interfaces")
+            remedy = text_remedy("use 127.0.0.1 for local clients only, or 0.0.0.0 for all interfaces")
             raise BadInput(f"host: {spec.host!r} is not an address of this machine", remedy=remedy) from error
-        remedy = advice("specify another port; 0 picks a free one")
+        remedy = text_remedy("specify another port; 0 picks a free one")
         raise BadInput(f"port {spec.port} of {spec.host} cannot be used: {error.strerror}", remedy=remedy) from error
 
 

@@ -68,9 +68,7 @@ class Metrics:
         self.acquire = PerNodeHistogram(
             "labkit_pool_acquire_seconds", "How long requests waited for a connection.", self.registry
         )
-        self.query = PerNodeHistogram(
-            "labkit_query_seconds", "How long the node took to serve a query.", self.registry
-        )
+        self.query = PerNodeHistogram("labkit_query_seconds", "How long the node took to serve a query.", self.registry)
         self.requests = Counter(
             "labkit_http_requests_total",
             "HTTP requests answered.",

@@ -14,7 +14,7 @@ from typing import get_args
 from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Policy, direct_arm, multiprocess_arm
 from labkit._internal.replication import ASYNC, LEVELS, REMOTE_LEVELS
 from labkit._internal.units import count
-from labkit.results.schema import Block, Comparison, CostBlock, Difference, LoadBlock, RouteBlock
+from labkit.results.schema import Block, Comparison, LoadBlock, QuorumCommitBlock, RouteBlock, SettingDifference
 
 Setting = str | float | None | tuple[str | float | None, ...]
 Settings = Mapping[str, Setting]
@@ -31,7 +31,7 @@ _RELATIVE_TOLERANCE = 0.01  # users and rates are means over the measured part, 
 
 def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
     """Return a run's comparisons in the order of its arms; none if the experiment compares no arms."""
-    if costs := [block for block in blocks if isinstance(block, CostBlock)]:
+    if costs := [block for block in blocks if isinstance(block, QuorumCommitBlock)]:
         return _commit_comparisons(costs)
     sides = _settings_by_arm([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
     pairs = {
@@ -108,7 +108,7 @@ def _compare_arms(sides: SettingsByArm, arm: str, against: str) -> Comparison:
     return Comparison(arm=arm, against=against, differs=_find_differences(pairs))
 
 
-def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[Difference]:
+def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[SettingDifference]:
     """Return the settings that differ between baseline and candidate in any pair."""
     differences = []
     for name in pairs[0][0] if pairs else ():
@@ -117,7 +117,7 @@ def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[Differ
             before, after = (
                 " or ".join(dict.fromkeys(map(_format_setting, side))) for side in zip(*unlike, strict=True)
             )
-            differences.append(Difference(thing=name, before=before, after=after))
+            differences.append(SettingDifference(thing=name, before=before, after=after))
     return differences
 
 
@@ -140,7 +140,7 @@ def _format_setting(fact: Setting) -> str:
     return "no limit" if fact is None else fact
 
 
-def _commit_comparisons(blocks: Sequence[CostBlock]) -> list[Comparison]:
+def _commit_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]:
     """Compare successive durability levels: off with local, local with each mode's lowest, then level by level."""
     ladders: dict[str, list[str]] = {}
     for block in sorted(blocks, key=lambda block: LEVELS.index(block.level)):
@@ -159,7 +159,7 @@ def _commit_comparisons(blocks: Sequence[CostBlock]) -> list[Comparison]:
     return [candidate for candidate in candidates if len(candidate.differs) == 1]
 
 
-def _commit_differences(before: tuple[str, str], after: tuple[str, str]) -> list[Difference]:
+def _commit_differences(before: tuple[str, str], after: tuple[str, str]) -> list[SettingDifference]:
     (mode, level), (other_mode, other_level) = before, after
     if mode == ASYNC and level == "local" and other_level in REMOTE_LEVELS:
         level = other_level  # without synchronous replicas, the remote levels behave like local

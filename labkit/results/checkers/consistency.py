@@ -142,13 +142,13 @@ def check_rows(
     """Check the given rows of `sessions` and `snapshots`; see `check_block`."""
     ops, bound_ns = Operations(sessions), int(bound_ms * 1e6)
     node = sessions["node"].astype("category")
-    late = session_guarantees.unseen_writes(ops, bound_ns)
-    ever_missed = session_guarantees.unseen_writes(ops)
+    late = session_guarantees.find_bounded_staleness_violations(ops, bound_ns)
+    ever_missed = session_guarantees.find_bounded_staleness_violations(ops)
     own = session_guarantees.stale_own_writes(ops)
     anomalies = [
         _summarize_anomaly("stale-own-write", own, ops, node),
         _summarize_anomaly("older-than-before", session_guarantees.non_monotonic_reads(ops), ops, node),
-        _summarize_anomaly("reply-before-original", session_guarantees.replies_before_originals(ops), ops, node),
+        _summarize_anomaly("reply-before-original", session_guarantees.find_causality_violations(ops), ops, node),
         # The histograms cover all stale reads, including those within the bound.
         _summarize_anomaly("unseen-write", late, ops, node).changed(**_staleness_fields(ever_missed)),
         _summarize_long_forks(snapshots, ops, node),

@@ -86,7 +86,7 @@ def non_monotonic_reads(ops: Operations) -> StaleReads:
     return find_stale_reads(due, ops.versions_read(ops.reads))
 
 
-def replies_before_originals(ops: Operations) -> StaleReads:
+def find_causality_violations(ops: Operations) -> StaleReads:
     """Check causal consistency: once a session has read a reply, it must be able to read the original.
 
     A write with `reply_to` replies to that version of the preceding register. Reading the reply proves that it was
@@ -101,7 +101,7 @@ def replies_before_originals(ops: Operations) -> StaleReads:
     return find_stale_reads(due, ops.versions_read(ops.reads))
 
 
-def unseen_writes(ops: Operations, bound_ns: int = 0) -> StaleReads:
+def find_bounded_staleness_violations(ops: Operations, bound_ns: int = 0) -> StaleReads:
     """Find reads, by any session, that miss a write acknowledged at least `bound_ns` before they began.
 
     With a bound this is delta-atomicity: W. Golab, X. Li, M. A. Shah, "Analyzing Consistency Properties for Fun and

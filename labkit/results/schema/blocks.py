@@ -96,7 +96,7 @@ Intervention = Literal["nothing", "connections doubled", "users halved", "one lo
 """The one setting that is changed in a short diagnostic round; `nothing` in the control rounds."""
 
 
-class Cell(Record):
+class PlanPosition(Record):
     """A block's position in the experiment's plan: its workload, arm and round."""
 
     workload: str
@@ -132,7 +132,7 @@ class GeneratorSummary(Record):
         return self.requests - self.errors
 
 
-class LoadFigures(Record):
+class LoadStats(Record):
     """The statistics of one load generator, or of several combined. The measured part is [warm_until_ns, to_ns)."""
 
     from_ns: int  # since the run's epoch: the load began
@@ -172,12 +172,12 @@ class OfferedLoad(Record):
     arrival: str | None = None  # the arrival process of an open loop: constant or poisson
 
 
-class LoadBlock(Block, Cell, OfferedLoad, LoadFigures):
+class LoadBlock(Block, PlanPosition, OfferedLoad, LoadStats):
     """One load: a workload on one arm in one round."""
 
     nodes: list[str]  # the nodes that served the load, directly or behind the service
     connections: dict[str, int]  # connections opened to each node, or to the service
-    shards: list[LoadFigures] = []  # per process, if the load ran in several
+    shards: list[LoadStats] = []  # per process, if the load ran in several
     replaced: bool = False  # disturbed, or paired with a disturbed block; excluded from all results
     widened_by: float = Field(default=1.0, ge=1, le=20)  # CI factor for pieces of one recording, or for early stopping
     holds: bool = True  # max-throughput only: whether the rate was sustained
@@ -255,7 +255,7 @@ class LoadBlock(Block, Cell, OfferedLoad, LoadFigures):
         return self.counts and self.measured_s > 0
 
 
-class LessonBlock(Block):
+class StreamingReplicationBlock(Block):
     """A streaming-replication block: the commits at one level of synchronous_commit. Observations are in the events."""
 
     workload: str
@@ -275,7 +275,7 @@ class LessonBlock(Block):
         return self.arm
 
 
-class WriteFigures(Record):
+class WriteStats(Record):
     """The writers' statistics on the initial primary: after the warm-up in quorum-commit, else before the fault."""
 
     transactions: dict[str, int]  # outcome -> count, over the whole load
@@ -284,7 +284,7 @@ class WriteFigures(Record):
     commit_p99_ms: float | None
 
 
-class Outage(WriteFigures):
+class Outage(WriteStats):
     """The time in which no write was acknowledged, as seen by the writers. Times are ns since the run's epoch."""
 
     last_before_ns: int | None  # the last acknowledgement by the initial primary
@@ -303,7 +303,7 @@ class ReplicationFields(Record):
         return Replication.parse(self.mode, self.level)
 
 
-class CostBlock(Block, ReplicationFields, WriteFigures):
+class QuorumCommitBlock(Block, ReplicationFields, WriteStats):
     """A quorum-commit block: writers under one mode and level."""
 
     round: int
@@ -419,7 +419,7 @@ class TrialBlock(AuditedBlock):
         return f"{self.mode}/{self.level} {self.fault}"
 
 
-class Attempt(Record):
+class PromotionAttempt(Record):
     """The outcome of one pg_promote() call."""
 
     preflight: list[str] = []  # the warnings of the preflight check
@@ -433,7 +433,7 @@ TamperingCause = Literal["deleted", "mounted", "immutable", "sticky", "unwritabl
 """The way in which standby.signal, or its folder, was tampered with."""
 
 
-class AttemptBlock(Block, Attempt):
+class PromotionAttemptBlock(Block, PromotionAttempt):
     """A promotion-crash block: one pg_promote() with a tampered standby.signal, if that could be tried."""
 
     cause: TamperingCause
@@ -443,7 +443,7 @@ class AttemptBlock(Block, Attempt):
 
     @model_validator(mode="after")
     def _has_required_fields(self) -> Self:
-        missing = Attempt.model_fields.keys() - self.model_fields_set
+        missing = PromotionAttempt.model_fields.keys() - self.model_fields_set
         if self.tried and missing:
             raise ValueError(f"the intervention was tried, but {', '.join(sorted(missing))} is missing")
         if not self.tried and self.reason is None:

@@ -13,10 +13,17 @@ from pydantic import ConfigDict, Field, field_validator, model_validator
 from labkit._internal.names import LOAD_TEST
 from labkit.results.schema.answer import Answer
 from labkit.results.schema.base import Record, ReplicationMode, Status
-from labkit.results.schema.blocks import AttemptBlock, Block, CostBlock, LessonBlock, LoadBlock, TrialBlock
+from labkit.results.schema.blocks import (
+    Block,
+    LoadBlock,
+    PromotionAttemptBlock,
+    QuorumCommitBlock,
+    StreamingReplicationBlock,
+    TrialBlock,
+)
 from labkit.results.schema.consistency import ConsistencyBlock
 from labkit.results.schema.imported import IMPORTED, ImportedBlock
-from labkit.results.schema.interleaved import Interleaved
+from labkit.results.schema.interleaved_turns import InterleavedResult
 from labkit.results.schema.managed_failover import FaultKind, ManagedBlock, ManagerPreset, SkippedCase
 from labkit.results.schema.routing import RouteBlock
 
@@ -149,7 +156,7 @@ class SamplerOverhead(Record):
     cost_fraction: float  # the sampler's CPU usage, as a fraction of one core
 
 
-class Demonstration(Record):
+class StoppedReplicaCommit(Record):
     """A quorum-commit demonstration: one commit while some replicas are stopped."""
 
     mode: ReplicationMode
@@ -162,7 +169,7 @@ class Demonstration(Record):
     on_primary: bool | None = None  # whether the primary had the row at that point
 
 
-class Difference(Record):
+class SettingDifference(Record):
     """A setting that differs between two compared arms: `connections: 32 → 64`."""
 
     thing: str
@@ -190,7 +197,7 @@ class Comparison(Record):
 
     arm: str
     against: str
-    differs: list[Difference]
+    differs: list[SettingDifference]
 
     @property
     def in_words(self) -> str:
@@ -234,13 +241,13 @@ class RunRecord(Record, Generic[B]):
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
     dataset: Seeding | None = None
     comparisons: list[Comparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
-    interleaved: list[Interleaved] = []  # interleaved comparisons, from which throughput changes are computed
+    interleaved: list[InterleavedResult] = []  # interleaved comparisons, from which throughput changes are computed
     replication: list[ReplicationStatRow] = []  # before the load
     replication_after: list[ReplicationStatRow] = []
     not_measured: dict[str, dict[str, str]] = {}  # node -> metric -> why there are no samples of it
     sampler: SamplerOverhead | None = None
     found_per_s: float | None = None  # max-throughput only: the highest sustained rate; None if there was none
-    demonstrations: list[Demonstration] = []  # quorum-commit only
+    demonstrations: list[StoppedReplicaCommit] = []  # quorum-commit only
     managers: list[ManagerPreset] = []  # managed-failover only: the planned managers
     faults: list[FaultKind] = []  # managed-failover only
     left_out: list[SkippedCase] = []  # managed-failover only: the parts that could not be run
@@ -262,7 +269,7 @@ class RunRecord(Record, Generic[B]):
         return blocks
 
 
-class RunFields(TypedDict, total=False):
+class UpdatableRunFields(TypedDict, total=False):
     """The fields of RunRecord that `Run.update` may set while a run is executing."""
 
     label: str
@@ -280,13 +287,13 @@ class RunFields(TypedDict, total=False):
     configured: Mapping[str, ServerConfiguration]
     dataset: Seeding
     comparisons: Sequence[Comparison]
-    interleaved: Sequence[Interleaved]
+    interleaved: Sequence[InterleavedResult]
     replication: Sequence[ReplicationStatRow]
     replication_after: Sequence[ReplicationStatRow]
     not_measured: Mapping[str, Mapping[str, str]]
     sampler: SamplerOverhead
     found_per_s: float | None
-    demonstrations: Sequence[Demonstration]
+    demonstrations: Sequence[StoppedReplicaCommit]
     managers: Sequence[ManagerPreset]
     faults: Sequence[FaultKind]
     left_out: Sequence[SkippedCase]
@@ -314,14 +321,14 @@ BLOCKS: dict[str, type[Block]] = {
     "measuring-honestly": LoadBlock,
     "max-throughput": LoadBlock,
     "concurrency-sweep": LoadBlock,
-    "streaming-replication": LessonBlock,
+    "streaming-replication": StreamingReplicationBlock,
     "read-consistency": ConsistencyBlock,
     "service": LoadBlock,
     "routing": RouteBlock,
-    "quorum-commit": CostBlock,
+    "quorum-commit": QuorumCommitBlock,
     "failover": TrialBlock,
     "durability-matrix": TrialBlock,
-    "promotion-crash": AttemptBlock,
+    "promotion-crash": PromotionAttemptBlock,
     "managed-failover": ManagedBlock,
     # end of generated
     IMPORTED: ImportedBlock,

@@ -25,7 +25,7 @@ class StepEvent(TrialEvent):
         return self.caption
 
 
-class Synchronous(StepEvent):
+class SyncReplicationConfigured(StepEvent):
     """Synchronous replication has been set up for the trial."""
 
     kind: str = "synchronous"
@@ -96,7 +96,7 @@ class StepCompleted(StepEvent):
     took_ms: float
 
 
-class Survey(StepCompleted):
+class WalPositionsRead(StepCompleted):
     """The WAL positions of the surviving nodes were read."""
 
     kind: str = "survey"
@@ -118,7 +118,7 @@ class Survey(StepCompleted):
         )
 
 
-class Decide(StepCompleted):
+class CandidateChosen(StepCompleted):
     """The candidate was chosen. `table` is empty if an earlier failover attempt had already promoted it."""
 
     kind: str = "decide"
@@ -190,7 +190,7 @@ class Promote(StepCompleted):
     mark = "promoted"
 
 
-class Repair(StepCompleted):
+class SettingsRepaired(StepCompleted):
     """Inherited settings that would block the new primary were corrected."""
 
     kind: str = "repair"
@@ -205,7 +205,7 @@ class Repair(StepCompleted):
         return "inherited settings repaired" if self.settings else "inherited settings checked: nothing to repair"
 
 
-class Route(StepCompleted):
+class WritersRedirected(StepCompleted):
     """The writers are sent to the new primary."""
 
     kind: str = "route"

@@ -18,7 +18,7 @@ from psycopg import ConnectionInfo, pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.input_files import parse_yaml, read_text
-from labkit._internal.remedies import advice, set_variable
+from labkit._internal.remedies import env_variable_remedy, text_remedy
 from labkit.errors import BadInput
 
 ATTACH_VARIABLE = "LABKIT_ATTACH"
@@ -50,7 +50,7 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
             "their connection strings, such as 'postgresql://user@host1/labkit postgresql://user@host2/labkit', or to "
             "a YAML file that lists them"
         )
-        raise BadInput("no servers to attach", remedy=set_variable(ATTACH_VARIABLE, expected))
+        raise BadInput("no servers to attach", remedy=env_variable_remedy(ATTACH_VARIABLE, expected))
     is_file = value.endswith(_YAML_SUFFIXES) and not re.search("://|password *=", value)
     entries: Any = _read_yaml(Path(value).expanduser()) if is_file else value.split()
     if not is_file and not all(entry.startswith((*_URI_SCHEMES, *_PATRONI_SCHEMES)) for entry in entries):
@@ -226,5 +226,5 @@ def _patroni_members(address: str) -> list[tuple[str, dict[str, str | int]]]:
             for member in running
         ]
     except (OSError, ValueError, LookupError, TypeError, http.client.HTTPException) as error:
-        remedy = advice("specify the servers themselves, or the REST API of a reachable Patroni, http://host:8008")
+        remedy = text_remedy("specify the servers themselves, or the REST API of a reachable Patroni, http://host:8008")
         raise BadInput(f"{url} does not list the members of a cluster: {error!r}", remedy=remedy) from error

@@ -21,15 +21,15 @@ from psycopg.rows import class_row
 from psycopg.sql import SQL
 
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, connection_strings
 from labkit.clusters.providers.attach.node import AttachedNode as AttachedNode
 from labkit.clusters.providers.attach.node import refuse_operation
-from labkit.clusters.providers.declarations import ATTACH
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.provider_metadata import ATTACH
 from labkit.clusters.table_ownership import is_marked_sql
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
@@ -285,7 +285,7 @@ class AttachedCluster(Cluster):
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
         if reason := stall_diagnosis.lag_reason(connection, target, deadline_s):
             raise WaitTimeout(
-                reason, node=node.name, remedy=advice(f"leave {node.host}:{node.port} out of {ATTACH_VARIABLE}")
+                reason, node=node.name, remedy=text_remedy(f"leave {node.host}:{node.port} out of {ATTACH_VARIABLE}")
             )
 
     def primary(self) -> Node:
@@ -299,7 +299,7 @@ class AttachedCluster(Cluster):
             else "no primary responds"
         )
         reasons = "; ".join([problem, *self.problems])
-        remedy = advice(f"correct {ATTACH_VARIABLE}, or ask the owner of these servers")
+        remedy = text_remedy(f"correct {ATTACH_VARIABLE}, or ask the owner of these servers")
         raise ClusterError(reasons, remedy=remedy)
 
 

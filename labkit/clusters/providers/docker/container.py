@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from labkit._internal import files
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.units import MIB
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.providers.docker import engine, stats
@@ -275,7 +275,9 @@ class ContainerServer:
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
-            raise ClusterError("the server runs", node=self.name, remedy=advice("stop it before its data is deleted"))
+            raise ClusterError(
+                "the server runs", node=self.name, remedy=text_remedy("stop it before its data is deleted")
+            )
         engine.execute_in_sidecar(self.container(), ["rm", "-rf", DATA])
 
     # --- Damageable -----------------------------------------------------------------------------------------------
@@ -358,7 +360,10 @@ class ContainerNetwork:
     def delay(self, node: str, delay_ms: float) -> None:
         if delay_ms:
             reason = "containers cannot be delayed: that takes tc and NET_ADMIN, and labkit's containers have neither"
-            remedies = [advice("use embedded servers"), advice("set recovery_min_apply_delay to delay replay alone")]
+            remedies = [
+                text_remedy("use embedded servers"),
+                text_remedy("set recovery_min_apply_delay to delay replay alone"),
+            ]
             raise ClusterError(reason, node=node, remedy=remedies)
 
     def heal(self, node: str = "") -> None:

@@ -28,14 +28,14 @@ from docker.errors import APIError, DockerException, NotFound
 from docker.models.containers import Container
 from docker.tls import TLSConfig
 
-from labkit._internal.remedies import Remedy, advice, set_variable
+from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
 from labkit.clusters.providers.docker.limits import Capacity
 from labkit.clusters.system.external_commands import FIXED_LOCALE
 from labkit.errors import ClusterError, ProviderUnavailable
 
 __all__ = ["LABEL", "USE_EMBEDDED_REMEDY", "Container", "Engine", "translate_errors"]
 
-USE_EMBEDDED_REMEDY = advice("use the provider embedded, which needs no Docker")
+USE_EMBEDDED_REMEDY = text_remedy("use the provider embedded, which needs no Docker")
 """The remedy for every error that is caused by a missing or unusable Docker."""
 
 LABEL = "labkit"
@@ -66,7 +66,7 @@ class Engine:
             raise ProviderUnavailable(
                 f"the Docker engine speaks API {version}, labkit needs {'.'.join(map(str, MIN_API_VERSION))} "
                 f"(Docker {MIN_ENGINE_VERSION}) or later",
-                remedy=[advice("upgrade it"), USE_EMBEDDED_REMEDY],
+                remedy=[text_remedy("upgrade it"), USE_EMBEDDED_REMEDY],
             )
 
     def containers(self, cluster: str) -> dict[str, Container]:
@@ -142,8 +142,8 @@ class Engine:
                     raise ProviderUnavailable(
                         f"the image {image} is not on this machine and cannot be pulled: {_error_message(error)}",
                         remedy=[
-                            advice("check the network"),
-                            set_variable("LABKIT_PG_IMAGE", "an image that is on this machine"),
+                            text_remedy("check the network"),
+                            env_variable_remedy("LABKIT_PG_IMAGE", "an image that is on this machine"),
                         ],
                     ) from error
 
@@ -341,7 +341,7 @@ def translate_errors(node: str | None = None) -> Iterator[None]:
     try:
         yield
     except NotFound as error:
-        remedy = advice("bring the cluster up again")
+        remedy = text_remedy("bring the cluster up again")
         raise ClusterError(f"{_error_message(error)}: it was removed", node=node, remedy=remedy) from error
     except APIError as error:
         reason = f"the Docker engine rejected the request: {_error_message(error)}"
@@ -350,7 +350,7 @@ def translate_errors(node: str | None = None) -> Iterator[None]:
         raise ProviderUnavailable(
             f"the Docker engine no longer responds ({error})",
             node=node,
-            remedy=advice("start Docker and try again"),
+            remedy=text_remedy("start Docker and try again"),
         ) from error
 
 
@@ -407,9 +407,9 @@ def _check_local(endpoint: _Endpoint) -> None:
             f"the Docker engine at {endpoint.host} ({endpoint.named_by}) is on another machine, where neither "
             "configs/postgresql/ nor the nodes' ports on 127.0.0.1 can be reached",
             remedy=[
-                advice("use an engine on this machine"),
-                advice("run labkit on that machine"),
-                advice("use the provider attach for servers that run there"),
+                text_remedy("use an engine on this machine"),
+                text_remedy("run labkit on that machine"),
+                text_remedy("use the provider attach for servers that run there"),
             ],
         )
 
@@ -419,8 +419,8 @@ def _unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailable:
         f"no Docker engine responds ({reason})",
         remedy=[
             *remedies,
-            advice("start Docker"),
-            set_variable("DOCKER_HOST", "the address of a running engine"),
+            text_remedy("start Docker"),
+            env_variable_remedy("DOCKER_HOST", "the address of a running engine"),
             Remedy("use_context", "selects that context's engine", context="CONTEXT"),
             USE_EMBEDDED_REMEDY,
         ],
@@ -440,5 +440,5 @@ def _error_message(error: APIError) -> str:
 def _remedies(error: APIError) -> list[Remedy]:
     if "port is already allocated" in _error_message(error) or "address already in use" in _error_message(error):
         recreate = Remedy("recreate", "on other ports", name="NAME", provider="docker", base_port=0)
-        return [advice("stop the process that holds the port"), recreate]
+        return [text_remedy("stop the process that holds the port"), recreate]
     return []

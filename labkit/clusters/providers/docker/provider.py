@@ -13,16 +13,16 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from labkit._internal import paths
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS, Node
 from labkit.clusters.providers import checks
-from labkit.clusters.providers.declarations import DOCKER
 from labkit.clusters.providers.docker import compose_cli, limits
 from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.provider_metadata import DOCKER
 from labkit.clusters.system import conf_files, external_commands, local_ports
 from labkit.errors import ClusterError
 
@@ -277,10 +277,12 @@ def _read_passwords(name: str) -> dict[str, str]:
             remedy=_lost_passwords_remedies(name),
         ) from error
     if missing := [user for user in USERS.values() if user not in passwords]:
-        raise ClusterError(f"{file} has no password of {', '.join(missing)}", remedy=advice("restore the missing line"))
+        raise ClusterError(
+            f"{file} has no password of {', '.join(missing)}", remedy=text_remedy("restore the missing line")
+        )
     return passwords
 
 
 def _lost_passwords_remedies(name: str) -> list[Remedy]:
     recreate = Remedy("recreate", "starts over without its rows", name=name, provider="docker")
-    return [advice("restore the file"), recreate]
+    return [text_remedy("restore the file"), recreate]

@@ -10,7 +10,7 @@ import tempfile
 import weakref
 from pathlib import Path
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 
@@ -75,15 +75,17 @@ def find(data: Path) -> Quota | None:
 def apply(data: Path, postmaster: int | None, cpus: float) -> None:
     """Replace a server's quota. If the server is down, the quota takes effect when it starts. Raises ClusterError."""
     if not procfs.can_list_children():
-        raise ClusterError("embedded servers can be throttled only on Linux", remedy=advice("use the provider docker"))
-    lift(data)
+        raise ClusterError(
+            "embedded servers can be throttled only on Linux", remedy=text_remedy("use the provider docker")
+        )
+    remove_quota(data)
     quota = Quota(cpus)
     if postmaster is not None:
         quota.enforce(postmaster)
     _QUOTAS[data] = quota
 
 
-def lift(data: Path) -> None:
+def remove_quota(data: Path) -> None:
     """Remove a server's quota, if it has one."""
     if (quota := _QUOTAS.pop(data, None)) is not None:
         quota.release()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
-from labkit._internal.remedies import Remedy, advice, set_variable
+from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
 from labkit.clusters import connection_reuse, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, Node
@@ -158,12 +158,12 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: Binari
     for node in (node for node in ready if node.has_data):
         major = (node.data / "PG_VERSION").read_text(encoding="utf-8").strip()
         if major != str(chosen.major):
-            remedies = [set_variable("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"), recreate]
+            remedies = [env_variable_remedy("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"), recreate]
             with_extension = ""
             if recorded.extension:
                 with_extension = f" with the extension {recorded.extension}"
                 delete = Remedy("down", "deletes it first", name=recorded.name, purge=True)
-                remedies = [advice("choose another name"), delete]
+                remedies = [text_remedy("choose another name"), delete]
             raise ClusterError(
                 f"its data directory is of PostgreSQL {major}, the binaries{with_extension} ({chosen.source}) are "
                 f"{chosen.version}",

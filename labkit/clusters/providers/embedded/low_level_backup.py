@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters import sql, wal
 from labkit.clusters.system import conf_files
 from labkit.clusters.system.account import Account
@@ -30,7 +30,7 @@ def check_no_tablespaces(primary: sql.Connection, node: str) -> None:
     """Raise ClusterError if the primary has tablespaces: a replica on this machine would need the same folders."""
     if names := ", ".join(name for (name,) in primary.execute(_TABLESPACES)):
         reason = f"its primary cannot be copied: a copy on this machine cannot have its tablespaces ({names})"
-        raise ClusterError(reason, node=node, remedy=advice("drop the tablespaces first"))
+        raise ClusterError(reason, node=node, remedy=text_remedy("drop the tablespaces first"))
 
 
 def base_backup(primary: sql.Connection, target: Path, account: Account, settings: Mapping[str, str]) -> None:

@@ -15,19 +15,19 @@ from dataclasses import replace
 
 from labkit._internal import interrupts, paths
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit._internal.units import count
 from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS, Node
 from labkit.clusters.providers import checks
-from labkit.clusters.providers.declarations import EMBEDDED
 from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import account, background_agents, binaries, local_ports, processes, server_files
 from labkit.errors import ClusterError, WaitTimeout
 
@@ -85,7 +85,7 @@ class EmbeddedProvider:
                     raise
                 recorded = None
             for node in recorded.nodes if recorded else ():
-                cpu_quota.lift(node.data)
+                cpu_quota.remove_quota(node.data)
             if recorded is None:
                 if purge:
                     self._remove_unrecorded(name)
@@ -298,7 +298,10 @@ class EmbeddedProvider:
                 local_ports.check_port_free(node.name, node.port)
             except ClusterError as error:
                 if spec.base_port:
-                    error.remedies = (advice("stop that process"), advice("omit the base port to get a free one"))
+                    error.remedies = (
+                        text_remedy("stop that process"),
+                        text_remedy("omit the base port to get a free one"),
+                    )
                     raise
                 [port] = local_ports.find_free_ports(1, 0, [], [other.port for other in recorded.nodes])
                 with interrupts.defer_sigterm():

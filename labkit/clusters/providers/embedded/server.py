@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 
 from labkit._internal import files, paths
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.node import Node
@@ -241,7 +241,7 @@ class EmbeddedServer:
         """Set a CPU quota that lasts as long as this Python process; None lifts it. Raises ClusterError."""
         cores = psutil.cpu_count() or 1
         if cpus is None:
-            cpu_quota.lift(self.state.data)
+            cpu_quota.remove_quota(self.state.data)
         elif MIN_CPUS <= cpus <= cores:
             cpu_quota.apply(self.state.data, self.pid(), cpus)
         else:
@@ -352,7 +352,7 @@ class EmbeddedServer:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
             raise ClusterError(
-                "the server is running", node=self.state.name, remedy=advice("stop it before its data is deleted")
+                "the server is running", node=self.state.name, remedy=text_remedy("stop it before its data is deleted")
             )
         processes.kill_in_folder(self.state.folder)  # includes programs that a killed labkit process left there
         if self.state.data.exists():

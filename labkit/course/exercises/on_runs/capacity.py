@@ -17,7 +17,7 @@ from labkit.course.exercises.on_runs.grading import (
     parse_number,
     tolerance_bounds,
 )
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.results.store import Run
 
@@ -58,7 +58,7 @@ def _dominant_latency_parts(run: Run) -> set[str]:
 
 
 def _check_plateau(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-    given, levels = parse_number(answer[0]), sweep.levels(run)
+    given, levels = parse_number(answer[0]), sweep.stats_by_user_count(run)
     rates = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")["requests_per_s"]
     share_of_best = np.interp(given, rates.index.to_numpy(dtype=float), (rates / rates.max()).to_numpy())
     fewer = rates[(rates.index < given) & (rates >= 0.95 * rates.max())]
@@ -79,7 +79,7 @@ def _check_plateau(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 
 
 def _mean_latency_bounds(run: Run) -> tuple[float, float]:
-    levels = sweep.levels(run)
+    levels = sweep.stats_by_user_count(run)
     first_arm = levels[levels["arm"] == levels["arm"].iloc[0]]
     return tolerance_bounds(float(first_arm.sort_values("vus")["mean_ms"].iloc[-1]), 0.05)
 
@@ -101,7 +101,7 @@ def _latencies_worksheet(run: Run) -> Worksheet:
 
 
 def _users_worksheet(run: Run) -> Worksheet:
-    levels = sweep.levels(run)
+    levels = sweep.stats_by_user_count(run)
     arm = levels["arm"].iloc[0]
     rows = [[f"{row.vus:,.0f}", f"{row.requests_per_s:,.0f}"] for row in iter_rows(filter_rows(levels, arm=arm))]
     return Worksheet(f"The first arm, {arm}.", ["users", "requests/s"], rows)
@@ -116,7 +116,7 @@ EXERCISES = (
         check=_check_sustainable_rate,
         answer=("RATE",),
         worksheet=_rates_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
             hint="A rate is sustainable if most of its trials met the latency limit. One good trial may be luck.",
@@ -142,7 +142,7 @@ EXERCISES = (
         caution="The wait starts at a request's scheduled time. On a busy machine the load generator itself may be "
         "late, and then a request waits although a connection is free.",
         worksheet=_latencies_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
             hint="Latency is the wait until a request is sent, plus the query. Find the lowest rate that failed above "
@@ -162,7 +162,7 @@ EXERCISES = (
         check=_check_plateau,
         answer=("USERS",),
         worksheet=_users_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
             hint="Read down the table until throughput stops growing.",
@@ -184,7 +184,7 @@ EXERCISES = (
         ),
         answer=("MS",),
         worksheet=_users_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
             hint="Little's law: requests in flight = requests per second × mean latency. How many requests are "

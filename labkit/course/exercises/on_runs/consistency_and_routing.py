@@ -14,9 +14,9 @@ from labkit.course.exercises.on_runs.grading import (
     Worksheet,
     choice_check,
     missing_data_error,
-    require_sealed_parameters,
+    require_parameter_digest,
 )
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import BadInput
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, DEFAULT_POLICIES
 from labkit.experiments.read_consistency.tables import guesses
@@ -42,7 +42,7 @@ _PART_LABELS: Mapping[str, str] = {
 
 def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     """Check the predicted policies for each anomaly on which the run has evidence."""
-    require_sealed_parameters(run)
+    require_parameter_digest(run)
     predictions = guesses(run)
     if not predictions:
         raise missing_data_error(run, "what you expected", "with your guesses in the parameters `expect_…` does")
@@ -158,7 +158,7 @@ EXERCISES = (
             for each in ANOMALIES
         ),
         shorter=(f"policies={','.join(DEFAULT_POLICIES)}",),
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="hard",
             minutes=10,
             hint="For each policy ask two things: can a read reach a server that has not replayed the write "
@@ -183,7 +183,7 @@ EXERCISES = (
         check=_check_pool_size,
         answer=("CONNECTIONS",),
         worksheet=_pool_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
             hint="Read down the table until the next row is better by no more than the variation between rounds.",
@@ -209,7 +209,7 @@ EXERCISES = (
         answer=("PART",),
         caution="A long wait shows where requests queue, not what is slow: faster queries shorten the wait too.",
         worksheet=_latency_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
             hint="The numbers are points in time, not durations. Look for the largest step from one row to the next.",
@@ -233,7 +233,7 @@ EXERCISES = (
         ),
         answer=("ROUTE",),
         worksheet=_routes_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
             hint="The question is about failures, so only one of the columns counts.",

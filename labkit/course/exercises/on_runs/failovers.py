@@ -20,7 +20,7 @@ from labkit.course.exercises.on_runs.grading import (
     require_choice,
     tolerance_bounds,
 )
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.experiments.durability_matrix.findings import cells
 from labkit.experiments.failover import findings as failover
 from labkit.experiments.managed_failover import findings as managed
@@ -194,7 +194,7 @@ EXERCISES = (
         experiment="failover",
         check=prediction_check("expect_outage_ms", "ms", _outage_ms, "Which step of a failover takes the longest?"),
         blanks=(ParameterField("expect_outage_ms", "I expect an outage of (ms)"),),
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
             hint="Here a script detects the failure at once. The remaining steps are to choose a replica, to "
@@ -221,7 +221,7 @@ EXERCISES = (
             above=1.0,
         ),
         blanks=(ParameterField("expect_times", "I expect commit latency to rise by (factor)"),),
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
             hint="A commit on the primary alone waits for one flush of WAL. List what else has to happen "
@@ -249,7 +249,7 @@ EXERCISES = (
         answer=("ROWS",),
         parameters=("fault=kill-one-behind",),
         worksheet=_audit_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=3,
             hint="A row is lost if its commit was acknowledged and the new primary does not have it.",
@@ -271,7 +271,7 @@ EXERCISES = (
         "`remote_write` if the replica's machine crashes too. If commits wait for all replicas, no commit returns "
         "while one is down.",
         worksheet=_settings_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=3,
             hint="First rule out every setting that lost rows. Then compare the commit latencies.",
@@ -292,7 +292,7 @@ EXERCISES = (
         answer=("MODE/LEVEL", "PERCENT"),
         caution="This bound is for this mix of faults. For one fault, count only its trials.",
         worksheet=_settings_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="hard",
             minutes=6,
             hint="If a share p of failovers loses rows, n failovers in a row lose nothing with the probability "
@@ -316,7 +316,7 @@ EXERCISES = (
         caution="Results vary by fault and timing: an unresponsive host is detected later than one that refuses "
         "connections. The last phase includes the wait for a synchronous replica, and the writers' own `timeout_s`.",
         worksheet=_phases_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="medium",
             minutes=4,
             hint="The numbers are points in time, not durations. Subtract from each the one before it.",

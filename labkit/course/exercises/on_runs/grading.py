@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from labkit._internal.remedies import Remedy
 from labkit.analysis.formatting import number
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import BadInput, RunError
 from labkit.results.store import Run, RunStore
 
@@ -55,7 +55,7 @@ class RunExercise:
     task: str
     experiment: str
     check: Check
-    guide: Guide
+    guide: TeachingNotes
     worksheet: Callable[[Run], Worksheet] | None = None
     blanks: tuple[ParameterField, ...] = ()
     shorter: tuple[str, ...] = ()
@@ -78,7 +78,7 @@ class RunExercise:
         for name in store.ids(self.experiment)[::-1] or [store.latest(self.experiment).id]:  # raises if no run exists
             try:
                 run = store.open(name)
-                require_sealed_parameters(run)
+                require_parameter_digest(run)
                 points = self.check(run, answer)
             except RunError as error:
                 errors.append(error)
@@ -143,7 +143,7 @@ def prediction_check(
     """
 
     def check(run: Run, _: Sequence[str]) -> list[RubricPoint]:
-        require_sealed_parameters(run)
+        require_parameter_digest(run)
         low, high = measured(run)
         if high <= above:
             raise missing_data_error(run, f"more than {number(above)} {unit}")
@@ -174,7 +174,7 @@ def prediction_check(
     return check
 
 
-def require_sealed_parameters(run: Run) -> None:
+def require_parameter_digest(run: Run) -> None:
     """Raise RunError if the run has no digest of its parameters, since they could have been edited afterwards."""
     if run.record.seal is None:
         remedy = Remedy("run", "makes a run that does", experiment=run.experiment)

@@ -12,7 +12,7 @@ from labkit._internal.names import BuiltInScript
 from labkit.analysis import frames
 from labkit.analysis.statistics import compare
 from labkit.course.exercises.on_runs.grading import ParameterField, RunExercise, Worksheet, parse_number
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import RunError
 from labkit.results.checkers.expect_comments import match_comment
 from labkit.results.schema import LoadBlock
@@ -176,7 +176,7 @@ EXERCISES = (
         blanks=(ParameterField("", "Change for the next run (name=value, or nothing)"),),
         shorter=(*_SHORT_RUN, "workloads=get-user"),
         of_several_runs=True,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="hard",
             minutes=10,
             hint="Choose a change that is much larger than the noise, such as `connections=2` against 16. Make "
@@ -198,7 +198,7 @@ EXERCISES = (
         check=_check_own_script,
         blanks=(_TABLES, _SCRIPT),
         shorter=_SHORT_RUN,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=3,
             hint="A script is SQL in pgbench's language: `\\set` picks a value, and `:id` puts it into a "
@@ -219,7 +219,7 @@ EXERCISES = (
         check=_check_expectations,
         blanks=(_TABLES, _SCRIPT),
         shorter=_SHORT_RUN,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="medium",
             minutes=4,
             hint="How many rows does a query by the primary key return? Put `-- expect rows=1` on the line after it.",
@@ -244,7 +244,7 @@ EXERCISES = (
         worksheet=_recent_runs_worksheet,
         shorter=(*_SHORT_RUN, "workloads=get-user"),
         of_several_runs=True,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=4,
             hint="Make the run twice without changing anything. Divide the later figure by the earlier one.",

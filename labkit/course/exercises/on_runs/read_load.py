@@ -18,7 +18,7 @@ from labkit.course.exercises.on_runs.grading import (
     number_check,
     tolerance_bounds,
 )
-from labkit.course.exercises.rubric import Guide
+from labkit.course.exercises.rubric import TeachingNotes
 from labkit.experiments.cpu_budget import findings as cpu_budget
 from labkit.experiments.measuring_honestly import findings as honesty
 from labkit.results.checkers.comparisons import OPEN
@@ -67,7 +67,7 @@ def _speedup_bounds(run: Run) -> tuple[float, float]:
 
 
 def _pooled_p99_bounds(run: Run) -> tuple[float, float]:
-    return tolerance_bounds(float(honesty.averaged(run, OPEN)["pooled_ms"].iloc[0]), 0.02)
+    return tolerance_bounds(float(honesty.compare_averaged_p99(run, OPEN)["pooled_ms"].iloc[0]), 0.02)
 
 
 def _count_false_alarms(run: Run) -> tuple[float, float]:
@@ -131,7 +131,7 @@ def _limited_cpu_worksheet(run: Run) -> Worksheet:
 
 
 def _percentiles_worksheet(run: Run) -> Worksheet:
-    spans = honesty.averaged(run, OPEN)
+    spans = honesty.compare_averaged_p99(run, OPEN)
     rows = [
         [OPEN, f"the mean of the p99s of each {row.span_s:g} s", f"{row.averaged_ms:,.2f}"] for row in iter_rows(spans)
     ]
@@ -163,7 +163,7 @@ EXERCISES = (
         ),
         answer=("ANSWER",),
         worksheet=_change_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
             hint="Do not look at the change alone. The confidence interval contains all changes that are consistent "
@@ -187,7 +187,7 @@ EXERCISES = (
         ),
         answer=("PERCENT",),
         worksheet=_pool_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
             hint="At any moment, each user either has a connection or waits for one. What share of the users waits?",
@@ -213,7 +213,7 @@ EXERCISES = (
         ),
         answer=("BUDGET",),
         worksheet=_budgets_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
             hint="A ratio of 1 means no change. For each budget, look at the row with the most nodes.",
@@ -236,7 +236,7 @@ EXERCISES = (
         ),
         answer=("TIMES",),
         worksheet=_limited_cpu_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
             hint="Divide the requests per second in the row with the most nodes by those of the primary alone.",
@@ -260,7 +260,7 @@ EXERCISES = (
         ),
         answer=("MS",),
         worksheet=_percentiles_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
             hint="A p99 is the latency that one in a hundred of all requests exceeds. Which row is computed "
@@ -284,7 +284,7 @@ EXERCISES = (
         ),
         answer=("COMPARISONS",),
         worksheet=_self_comparisons_worksheet,
-        guide=Guide(
+        guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
             hint="Count the intervals whose two ends have the same sign.",

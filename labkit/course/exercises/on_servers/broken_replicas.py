@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.course.exercises.on_servers.exercise import (
@@ -17,7 +17,7 @@ from labkit.course.exercises.on_servers.exercise import (
     is_streaming_from,
     parse_node_and_rows,
 )
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import ClusterError
 
 
@@ -40,7 +40,7 @@ def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[Rubric
     on_primary = count_rows(cluster.primary())
     behind = {node.name: on_primary - count_rows(node) for node in cluster.replicas()}
     if not any(behind.values()):
-        raise ClusterError("no replica is stale any more", remedy=advice("begin the exercise again"))
+        raise ClusterError("no replica is stale any more", remedy=text_remedy("begin the exercise again"))
     return [
         RubricPoint(
             f"{named} is stale",
@@ -109,7 +109,7 @@ FIND_THE_STALE_REPLICA = Exercise(
     check=_check_stale_replica,
     answer=("NODE", "ROWS"),
     first_sql="SELECT application_name, state, flush_lsn FROM pg_stat_replication;",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="easy",
         minutes=3,
         hint="Run the same query on all three servers: `SELECT count(*) FROM exercise;`.",
@@ -132,7 +132,7 @@ BRING_A_REPLICA_BACK = Exercise(
     caution="The slot of a replica that never comes back keeps WAL until the primary's disk is full, unless "
     "max_slot_wal_keep_size sets a limit.",
     first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="medium",
         minutes=5,
         hint="Find the replica that is missing in `pg_stat_replication`, and read the end of its log. Then "

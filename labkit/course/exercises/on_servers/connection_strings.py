@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.system import binaries, local_ports
@@ -23,7 +23,7 @@ from labkit.course.exercises.on_servers.exercise import (
     kill_primary_and_promote,
     parse_node_and_rows,
 )
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import BadInput, ClusterError
 
 _HANGING_SERVER_HINT = (
@@ -156,7 +156,7 @@ def _reached_port(cluster: Cluster, conninfo: str) -> int:
             try:
                 local_ports.check_port_free(node.name, node.port)
             except ClusterError as error:
-                error.remedies = (advice("end that process"), advice("begin the exercise again"))
+                error.remedies = (text_remedy("end that process"), text_remedy("begin the exercise again"))
                 raise
     process = _query_port(cluster, conninfo)
     if process is None or process.returncode:
@@ -211,7 +211,7 @@ FIND_PRIMARY = Exercise(
     check=_check_primary,
     answer=("NODE", "ROWS"),
     first_sql="SELECT count(*) FROM exercise;",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="easy",
         minutes=2,
         hint="Run `SELECT pg_is_in_recovery();` on each server. A replica is always in recovery.",
@@ -235,7 +235,7 @@ SURVIVE_A_PAUSE = Exercise(
     caution="connect_timeout applies only to new connections: an open connection hangs if its server hangs.",
     answer=("CONNECTION_STRING",),
     first_sql="SELECT inet_server_port(), pg_is_in_recovery();",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="medium",
         minutes=6,
         hint="Begin with `host=127.0.0.1,127.0.0.1 port=…,…`. libpq has one keyword that shuffles the hosts, "
@@ -258,7 +258,7 @@ FOLLOW_THE_PRIMARY = Exercise(
     caution="An open connection still hangs if its server hangs, and an unfenced old primary is read-write too.",
     answer=("CONNECTION_STRING",),
     first_sql="SELECT inet_server_port(), pg_is_in_recovery();",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="medium",
         minutes=6,
         hint="Begin with `host=127.0.0.1,127.0.0.1,127.0.0.1 port=…,…,…`. `target_session_attrs` says which "

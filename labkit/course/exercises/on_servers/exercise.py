@@ -14,16 +14,16 @@ from psycopg.sql import SQL, Literal
 
 from labkit._internal import files, paths
 from labkit._internal.lsn import lsn_text
-from labkit._internal.remedies import Remedy, advice
+from labkit._internal.remedies import Remedy, text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.declarations import EMBEDDED
 from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.sql import Connection
 from labkit.clusters.waiting import wait_until
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import BadInput, WaitTimeout
 
 STREAMING_TIMEOUT_S = 3.0
@@ -54,7 +54,7 @@ class Exercise:
     task: str
     prepare: Callable[[Cluster], object]
     check: Callable[[Cluster, Sequence[str]], list[RubricPoint]]
-    guide: Guide
+    guide: TeachingNotes
     first_sql: str
     answer: tuple[str, ...] = ()
     caution: str = ""
@@ -125,7 +125,7 @@ def refuse_during_exercise(cluster: Cluster) -> None:
     """Raise BadInput on an exercise's cluster, so that a labkit command cannot do the student's work."""
     if task := current_exercise(cluster):
         restart = start_remedy(task, cluster.name, discard=bool(unsolved_exercise(cluster)))
-        remedies = [advice("use SQL to query and change its servers"), restart]
+        remedies = [text_remedy("use SQL to query and change its servers"), restart]
         raise BadInput(f"cluster {cluster.name} is the exercise {task}, which is done by hand", remedy=remedies)
 
 

@@ -6,11 +6,11 @@ import secrets
 from collections.abc import Sequence
 
 from labkit.clusters import promotion, sql
-from labkit.clusters.capabilities import Damageable, Killable
+from labkit.clusters.capabilities import Killable, SupportsFileDamage
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.course.exercises.on_servers.exercise import Exercise, ExerciseRows, has_all_exercise_rows, is_streaming_from
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import ClusterError
 from labkit.ha.failover.faults import stop_receiving
 
@@ -83,7 +83,7 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoi
 
 def _delete_standby_signal(cluster: Cluster) -> None:
     control = secrets.choice(cluster.replicas()).control
-    assert isinstance(control, Damageable)
+    assert isinstance(control, SupportsFileDamage)
     control.run_as_root("rm standby.signal")
 
 
@@ -128,7 +128,7 @@ PROMOTE_BY_HAND = Exercise(
     check=_check_manual_failover,
     caution="In production, fence the old primary first: if it is restarted, it accepts writes too.",
     first_sql="SELECT pg_is_in_recovery(), pg_last_wal_receive_lsn();",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="hard",
         minutes=10,
         hint="Compare `pg_last_wal_receive_lsn()` on both replicas before you call `pg_promote()` on one. The "
@@ -158,7 +158,7 @@ MAKE_IT_PROMOTABLE = Exercise(
     caution="COPY … TO PROGRAM only stands in for a shell here. In production, create the file in a shell, as the "
     "user that the server runs as.",
     first_sql="SELECT pg_is_in_recovery(), current_setting('data_directory');",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="hard",
         minutes=8,
         hint="`SELECT pg_ls_dir('.') ORDER BY 1;` lists a server's data directory: compare the replicas. A "

@@ -18,11 +18,11 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.declarations import EMBEDDED
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import binaries
 from labkit.course.exercises.on_servers.exercise import REPLICAS, Exercise
-from labkit.ha import leases
+from labkit.ha import cluster_leases
 
 PSQL_TIMEOUT_S = 10.0
 _CANCEL_GRACE_S = 3.0
@@ -32,8 +32,8 @@ _MAX_OUTPUT_BYTES = 20_000
 @contextlib.contextmanager
 def exercise_cluster(exercise: Exercise) -> Iterator[Cluster]:
     """Yield a new temporary cluster that is prepared for the exercise. Raises ClusterError."""
-    name = leases.unique_name()
-    with leases.reserve_temporary(EMBEDDED.name, name):
+    name = cluster_leases.unique_name()
+    with cluster_leases.reserve_temporary(EMBEDDED.name, name):
         cluster = providers.get_provider(EMBEDDED.name).up(ClusterSpec(name, REPLICAS))
         cluster.wait_streaming()
         exercise.begin(cluster)

@@ -18,7 +18,7 @@ from labkit.course.exercises.on_servers.exercise import (
     is_streaming_from,
     kill_primary_and_promote,
 )
-from labkit.course.exercises.rubric import Guide, RubricPoint
+from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 
 BLOCKED_AFTER_S = 2.0
 """A commit that takes longer than this is waiting for an unavailable replica."""
@@ -195,7 +195,7 @@ SURVIVE_A_REPLICA = Exercise(
     caution="ALTER SYSTEM is not replicated: set it on the replicas too, or a promoted one is asynchronous. With both "
     "replicas down, no commit returns.",
     first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="medium",
         minutes=5,
         hint="`synchronous_standby_names` on the primary lists the replicas to wait for. It has two methods, "
@@ -222,7 +222,7 @@ BE_SEEN_BY_ALL = Exercise(
     caution="Now no commit returns while a replica is down or hangs. If writes must continue, send the reads that need "
     "the newest rows to the primary instead.",
     first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="medium",
         minutes=5,
         hint="Two settings of the primary work together: `synchronous_standby_names` says for how many "
@@ -246,7 +246,7 @@ HAVE_COMMITS_END = Exercise(
     check=_check_commits_return,
     caution="With one replica left, no commit returns while it is down.",
     first_sql="SELECT pg_is_in_recovery(), current_setting('synchronous_standby_names');",
-    guide=Guide(
+    guide=TeachingNotes(
         difficulty="hard",
         minutes=10,
         hint="On the new primary, compare `SHOW synchronous_standby_names` with the replicas in "

@@ -30,9 +30,7 @@ _STATUS_BY_VERB = {
     "make": "Running a short experiment on real servers (a minute or two)",
     "check": "Checking",
 }
-_SERVER_CHECK_STATUS = (
-    "Checking your solution on the servers; the check may stop or freeze one of them (up to 20 s)"
-)
+_SERVER_CHECK_STATUS = "Checking your solution on the servers; the check may stop or freeze one of them (up to 20 s)"
 
 
 @dataclass(frozen=True)

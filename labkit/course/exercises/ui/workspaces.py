@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from labkit._internal import background_tasks, paths
 from labkit.clusters.cluster import Cluster
-from labkit.course.exercises.on_runs.grading import RunExercise, Worksheet, require_sealed_parameters
+from labkit.course.exercises.on_runs.grading import RunExercise, Worksheet, require_parameter_digest
 from labkit.course.exercises.on_servers import psql_console
 from labkit.course.exercises.on_servers.exercise import Exercise
 from labkit.course.exercises.rubric import RubricPoint
@@ -162,7 +162,7 @@ class RunWorkspace:
         """Return the newest suitable run in the store, preferring those with `preferred` in their name."""
         for name in sorted(store.ids(self.task.experiment), key=lambda name: preferred in name)[::-1]:
             with contextlib.suppress(RunError):
-                require_sealed_parameters(run := store.open(name))
+                require_parameter_digest(run := store.open(name))
                 self._build_worksheet(run)
                 return run
         return None

@@ -56,7 +56,7 @@ def playground(
     plan = PlaygroundOptions(switches, quests, manager, port)
     if progress.is_interactive_notebook():
         return _open_in_cell(plan)
-    if progress.in_batch():
+    if progress.is_unattended_notebook():
         return Playground(note=_BATCH_NOTE)
     from labkit.course.playground.ui.web_server import serve
 

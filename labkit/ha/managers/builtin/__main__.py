@@ -8,7 +8,7 @@ from pathlib import Path
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.builtin.manager import BuiltinManager
 from labkit.ha.managers.builtin.watcher import Watcher
-from labkit.ha.managers.declarations import BUILTIN
+from labkit.ha.managers.manager_metadata import BUILTIN
 
 
 def main(name: str) -> None:

@@ -13,8 +13,8 @@ from labkit.clusters.system import binaries
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.base_manager import EmbeddedManager
 from labkit.ha.managers.builtin.cluster import BuiltinCluster
-from labkit.ha.managers.declarations import BUILTIN
 from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.manager_metadata import BUILTIN
 from labkit.ha.managers.manager_record import ManagerRecord
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from labkit.clusters.capabilities import Repairable
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, detached_reason, role_or_none
 from labkit.errors import ClusterError, WaitTimeout
@@ -57,7 +57,7 @@ def _try_start(cluster: Cluster, node: Node, primary: Node) -> bool:
 
 
 def _has_data(node: Node) -> bool:
-    assert isinstance(node.control, Repairable)
+    assert isinstance(node.control, SupportsOfflineFileAccess)
     try:
         return "PG_VERSION" in node.control.list_files(".")
     except ClusterError:

@@ -16,7 +16,7 @@ from typing import Any
 import yaml
 
 from labkit._internal import names
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit._internal.replication import Level, Mode, Replication
 from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
@@ -160,7 +160,9 @@ class PatroniCluster(ManagedCluster):
             self.node(to)
         old = self.leader()
         if old is None:
-            raise ClusterError(f"Patroni has no leader in cluster {self.name}", remedy=advice("wait for an election"))
+            raise ClusterError(
+                f"Patroni has no leader in cluster {self.name}", remedy=text_remedy("wait for an election")
+            )
         deadline = time.monotonic() + deadline_s
         request = {"leader": old, **({"candidate": to} if to else {})}
         self._send("/switchover", request, timeout_s=deadline_s)

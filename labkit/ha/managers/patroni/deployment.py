@@ -17,7 +17,7 @@ from labkit.clusters.relays import control
 from labkit.clusters.system import account, background_agents, local_ports, server_files
 from labkit.errors import ClusterError
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.declarations import FASTEST_PRESET, PATRONI
+from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.patroni import configuration, etcd, interpreter
 from labkit.ha.managers.patroni.cluster import PatroniCluster

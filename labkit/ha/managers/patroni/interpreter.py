@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 
-from labkit._internal.remedies import Remedy, set_variable
+from labkit._internal.remedies import Remedy, env_variable_remedy
 from labkit.clusters.system import account, processes
 from labkit.clusters.system.account import Account
 from labkit.errors import ProviderUnavailable
@@ -117,8 +117,8 @@ def _find_cached(user: Account, requested: str) -> Interpreter:
         f"Patroni runs as user {user.name}, who has no Python {minor} for it ({'; '.join(tried)})",
         remedy=[
             Remedy("install", system=f"python{minor}"),
-            set_variable(PYTHON_VARIABLE, f"a Python {minor} that {user.name} may run"),
-            set_variable("LABKIT_PG_USER", "a user who may run labkit's own Python"),
+            env_variable_remedy(PYTHON_VARIABLE, f"a Python {minor} that {user.name} may run"),
+            env_variable_remedy("LABKIT_PG_USER", "a user who may run labkit's own Python"),
         ],
     )
 
@@ -191,7 +191,7 @@ def _required_distributions() -> list[metadata.Distribution]:
         except metadata.PackageNotFoundError:  # required only on another platform or Python version
             continue
         if distribution.files is None:
-            remedy = set_variable(PYTHON_VARIABLE, "an interpreter that has Patroni")
+            remedy = env_variable_remedy(PYTHON_VARIABLE, "an interpreter that has Patroni")
             raise ProviderUnavailable(f"the package {name} cannot be copied: it does not list its files", remedy=remedy)
         if name in distributions and not extras:
             continue

@@ -16,8 +16,8 @@ from labkit.clusters.providers.embedded import state
 from labkit.clusters.system import account, program_versions
 from labkit.errors import BadInput
 from labkit.ha.managers.base_manager import EmbeddedManager
-from labkit.ha.managers.declarations import PATRONI
 from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.manager_metadata import PATRONI
 from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.patroni import deployment, etcd, interpreter
 from labkit.ha.managers.patroni.cluster import PatroniCluster

@@ -20,7 +20,6 @@ from labkit.clusters.node import Node, role_or_none
 from labkit.clusters.relays.control import Relays
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.managers.declarations import PG_AUTO_FAILOVER
 from labkit.ha.managers.managed_cluster import (
     FailoverLogEntry,
     ManagedCluster,
@@ -29,6 +28,7 @@ from labkit.ha.managers.managed_cluster import (
     read_log_lines,
     streaming_replicas,
 )
+from labkit.ha.managers.manager_metadata import PG_AUTO_FAILOVER
 from labkit.ha.managers.pg_auto_failover.monitor import Monitor
 from labkit.ha.managers.pg_auto_failover.server import KeeperServer
 

@@ -15,7 +15,7 @@ import shutil
 import time
 
 from labkit._internal import paths
-from labkit._internal.remedies import set_variable
+from labkit._internal.remedies import env_variable_remedy
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS
@@ -29,8 +29,8 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.base_manager import EmbeddedManager
-from labkit.ha.managers.declarations import PG_AUTO_FAILOVER
 from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.manager_metadata import PG_AUTO_FAILOVER
 from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
 from labkit.ha.managers.pg_auto_failover.monitor import EXTENSION, NODE_USER, STARTUP_TIMINGS, Monitor
@@ -222,7 +222,7 @@ def _check_socket_path(spec: ManagedSpec) -> None:
             f"most {MAX_SOCKET_PATH_BYTES} bytes, {socket} "
             f"has {len(socket.encode())}",
             subject="cluster specification",
-            remedy=set_variable("LABKIT_DATA", "a folder with a shorter path"),
+            remedy=env_variable_remedy("LABKIT_DATA", "a folder with a shorter path"),
         )
 
 

@@ -28,8 +28,8 @@ from labkit.clusters.system import account, background_agents, binaries, program
 from labkit.errors import BadInput
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.base_manager import EmbeddedManager
-from labkit.ha.managers.declarations import REPMGR
 from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.manager_metadata import REPMGR
 from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
 from labkit.ha.managers.repmgr.node_programs import DATABASE, SENDER_TIMEOUT, RepmgrPrograms, RepmgrServer, slot_name

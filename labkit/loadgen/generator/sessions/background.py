@@ -15,7 +15,7 @@ from labkit.loadgen.generator.sessions.event_loop import run_sessions
 from labkit.loadgen.generator.sessions.spec import SessionsSpec, SessionWorkload
 from labkit.loadgen.generator.targets import Target
 from labkit.results import layout
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 from labkit.results.store import Run
 
 _CONNECT_TIMEOUT_S = 60.0
@@ -31,7 +31,7 @@ def background_sessions(
     asked: SessionWorkload,
     block: int,
     observed: Sequence[str],
-) -> Iterator[BackgroundJob[LoadFigures]]:
+) -> Iterator[BackgroundJob[LoadStats]]:
     """Run sessions with this read policy for the duration of the with-block. Raises ClusterError, LoadError."""
     primary = cluster.primary()
     nodes = [primary, *(node for node in cluster.replicas() if node is not primary)]

@@ -14,9 +14,9 @@ from labkit.errors import LoadError
 from labkit.loadgen.generator.records import RowBuffer, gc_disabled
 from labkit.loadgen.generator.sessions.node_connections import NodeTracker, NotConnected
 from labkit.loadgen.generator.sessions.script_runner import SessionScripts
-from labkit.loadgen.generator.sessions.session import LoadState, Observer, Session, open_row_buffers
+from labkit.loadgen.generator.sessions.session import LoadState, Session, SnapshotReader, open_row_buffers
 from labkit.loadgen.generator.sessions.spec import SessionsSpec
-from labkit.results.schema import LoadFigures
+from labkit.results.schema import LoadStats
 
 _POLL_INTERVAL_S = 0.01
 _GRACE_S = 1.0  # time allowed for the last responses; a commit that waits for a replica may need this long
@@ -25,7 +25,7 @@ _CONNECT_TIMEOUT_S = 30.0
 _MAX_PARALLEL_CONNECTS = 8
 
 
-def run_sessions(spec: SessionsSpec) -> LoadFigures:
+def run_sessions(spec: SessionsSpec) -> LoadStats:
     """Connect, run the sessions until the stop file appears, and return the result. Raises LoadError."""
     with (
         open_row_buffers(spec) as (operations, snapshots),
@@ -35,15 +35,15 @@ def run_sessions(spec: SessionsSpec) -> LoadFigures:
         return runner.run(_run(spec, operations, snapshots))
 
 
-async def _run(spec: SessionsSpec, operations: RowBuffer, snapshots: RowBuffer) -> LoadFigures:
+async def _run(spec: SessionsSpec, operations: RowBuffer, snapshots: RowBuffer) -> LoadStats:
     nodes, state = NodeTracker(spec), LoadState(spec.epoch_ns)
     scripts = SessionScripts(spec.scripts, spec.seed) if spec.scripts else None
     sessions = [Session(number, spec, nodes, operations, state, scripts) for number in range(spec.sessions)]
     observers = [
-        Observer(number, nodes.names.index(name), spec, nodes, snapshots, state)
+        SnapshotReader(number, nodes.names.index(name), spec, nodes, snapshots, state)
         for number, name in enumerate(spec.observed)
     ]
-    clients: list[Session | Observer] = [*sessions, *observers]
+    clients: list[Session | SnapshotReader] = [*sessions, *observers]
     route_task = asyncio.create_task(nodes.follow_route())
     try:
         await _open_connections(spec, nodes, sessions, observers)
@@ -73,7 +73,7 @@ async def _run(spec: SessionsSpec, operations: RowBuffer, snapshots: RowBuffer) 
         nodes.close()
         with contextlib.suppress(asyncio.CancelledError):
             await route_task
-    return LoadFigures(
+    return LoadStats(
         from_ns=from_ns,
         warm_until_ns=from_ns + int(spec.warmup_s * 1e9),
         to_ns=to_ns,
@@ -86,13 +86,13 @@ async def _run(spec: SessionsSpec, operations: RowBuffer, snapshots: RowBuffer) 
 
 
 async def _open_connections(
-    spec: SessionsSpec, nodes: NodeTracker, sessions: list[Session], observers: list[Observer]
+    spec: SessionsSpec, nodes: NodeTracker, sessions: list[Session], observers: list[SnapshotReader]
 ) -> None:
     """Open every connection that will be needed. Raises LoadError if a node refuses one."""
     used_nodes = [nodes.primary] if spec.policy == PRIMARY_ONLY else range(len(nodes.names))
     semaphore = asyncio.Semaphore(_MAX_PARALLEL_CONNECTS)
 
-    async def open_one(client: Session | Observer, node: int) -> None:
+    async def open_one(client: Session | SnapshotReader, node: int) -> None:
         async with semaphore:
             await client.open(node, _CONNECT_TIMEOUT_S)
 

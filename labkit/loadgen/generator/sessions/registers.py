@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from labkit._internal.remedies import advice
-from labkit.clusters.providers.declarations import PROVIDER_DECLARATIONS
+from labkit._internal.remedies import text_remedy
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.table_ownership import is_marked, mark_table
 from labkit.errors import BadInput
 
@@ -34,10 +34,10 @@ def check_table(cluster: Cluster) -> None:
         return
     with cluster.primary().session() as connection:
         if is_marked(connection, TABLE) is False:
-            remedy = advice(f"rename it, or use a database without it; labkit would replace {TABLE}")
+            remedy = text_remedy(f"rename it, or use a database without it; labkit would replace {TABLE}")
             raise BadInput(f"{TABLE}: that table already exists, and labkit did not create it", remedy=remedy)
         if connection.execute(_MAY_DROP_SQL, [TABLE]).fetchone() == (False,):
-            remedy = advice(f"have its owner run DROP TABLE {TABLE}")
+            remedy = text_remedy(f"have its owner run DROP TABLE {TABLE}")
             raise BadInput(f"{TABLE}: another user of labkit left that table there, and owns it", remedy=remedy)
 
 

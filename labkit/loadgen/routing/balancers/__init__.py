@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from labkit.errors import BadInput
-from labkit.loadgen.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 if TYPE_CHECKING:
     from labkit.loadgen.routing.balancers.runner import Balancer

@@ -14,7 +14,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.rows import dict_row
 
 from labkit._internal import files
-from labkit._internal.remedies import advice, set_variable
+from labkit._internal.remedies import env_variable_remedy, text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM, Node, User
@@ -59,8 +59,8 @@ class Balancer:
             spec.check(version, mode or self.modes[0])
         if not (user := account.choose_server_account()).can_access(Path(str(program))):
             remedies = [
-                advice(f"install {self.title} where every user can run it"),
-                set_variable("LABKIT_PG_USER", "another user"),
+                text_remedy(f"install {self.title} where every user can run it"),
+                env_variable_remedy("LABKIT_PG_USER", "another user"),
             ]
             raise ProviderUnavailable(f"user {user.name} cannot run {program}", remedy=remedies)
         return version
@@ -86,7 +86,9 @@ class Balancer:
         """
         version, mode, nodes = self.check(mode), mode or self.modes[0], _upstreams(cluster)
         if max_lag_bytes is not None and self.declared.health_checks == "none":
-            raise ClusterError(f"{self.title} does not know how far a replica is behind", remedy=advice("use HAProxy"))
+            raise ClusterError(
+                f"{self.title} does not know how far a replica is behind", remedy=text_remedy("use HAProxy")
+            )
         over_http = self.declared.health_checks == "http"
         with contextlib.ExitStack() as stack:
             directory = stack.enter_context(workdir.create_workdir(self.declared, mode, cluster, folder))
@@ -166,7 +168,7 @@ class RunningBalancer:
             raise ClusterError(
                 f"{self._declared.title} does not know which node is primary: "
                 "after a failover it would still route to the old one",
-                remedy=advice("connect to the primary itself, or through HAProxy"),
+                remedy=text_remedy("connect to the primary itself, or through HAProxy"),
             )
         return _conninfo(self._cluster, self._plan.endpoints[1].port, user, self._declared.writer)
 

@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import IO, Any
 
 from labkit._internal import files, paths
-from labkit._internal.remedies import advice
+from labkit._internal.remedies import text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.declarations import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.system import account, background_agents, local_ports, server_files
 from labkit.clusters.system.account import Account
 from labkit.clusters.system.background_agents import Agent
@@ -84,8 +84,8 @@ def allocate_ports(count: int, base_port: int, name: str) -> list[int]:
     except ClusterError as error:
         if base_port:
             error.remedies = (
-                advice("stop that process"),
-                advice("choose another first port (`--port`, `base_port`), or 0 for any free ones"),
+                text_remedy("stop that process"),
+                text_remedy("choose another first port (`--port`, `base_port`), or 0 for any free ones"),
             )
         raise
 
@@ -107,7 +107,7 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
 
     def busy(process: str) -> ClusterError:
         running = f"{name} runs in front of cluster {cluster.name} already, in mode {mode} (process {process})"
-        return ClusterError(running, remedy=advice("stop that balancer first"))
+        return ClusterError(running, remedy=text_remedy("stop that balancer first"))
 
     with files.hold_lock(folder.with_name(f".{folder.name}.lock"), busy):
         server_files.kill_and_remove(folder)  # left over if labkit was killed

@@ -195,9 +195,7 @@ class SqlParser(ABC):
             elif kind == "end" and draft.may_end:
                 break
             elif kind == "psql" and not draft.follows_value(begin):
-                raise ParseError(
-                    begin, "quoted variables are psql syntax and are not supported; write :name"
-                )
+                raise ParseError(begin, "quoted variables are psql syntax and are not supported; write :name")
             elif piece in ("'", '"'):
                 raise ParseError(begin, f"the quotation mark {piece} is not closed")
             elif kind in ("quoted", "tag") and (
@@ -219,9 +217,7 @@ class SqlParser(ABC):
         if not follows:
             self._use_variable(name, at)
         elif draft.last_word and not draft.in_brackets:
-            why = (
-                f"{draft.last_word}:{name}: a variable cannot be part of an identifier; use \\if to choose one"
-            )
+            why = f"{draft.last_word}:{name}: a variable cannot be part of an identifier; use \\if to choose one"
             self._problems.append((at, why))
         else:
             why = f"the variable :{name} consumes the colon; write `: :{name}`, or `: {name}` for a column"

@@ -1,0 +1,26 @@
+"""Connects the two places where a lower layer calls a higher one. Both higher modules are imported on first use."""
+
+from __future__ import annotations
+
+from types import ModuleType
+
+from labkit._internal import deprecation
+from labkit.results import analysis_hook
+
+
+def register_layer_hooks() -> None:
+    """Register the loaders. `labkit/__init__.py` calls this once."""
+    analysis_hook.register(_load_run_api)
+    deprecation.register(_load_aliases)
+
+
+def _load_run_api() -> analysis_hook.RunApi:
+    from labkit.experiments import run_api
+
+    return run_api
+
+
+def _load_aliases() -> ModuleType:
+    from labkit._compat import aliases
+
+    return aliases

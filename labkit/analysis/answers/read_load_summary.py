@@ -1,0 +1,147 @@
+"""The parts that the summaries of all read-load experiments share."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+
+from labkit._internal.units import count
+from labkit.analysis import frames
+from labkit.analysis.answers import formatting, paired_changes
+from labkit.analysis.charts import Bar, BarChart, Chart
+from labkit.analysis.formatting import arm_with_article, capitalize_first
+from labkit.analysis.frames import node_outages
+from labkit.analysis.frames.host_cpu import pooled_cpu_usage
+from labkit.analysis.frames.measured_blocks import counted_blocks, groups
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.report.tables import original_differences
+from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, UNKNOWN, bottleneck
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.results.checkers import offered_load
+from labkit.results.schema import DROPPED
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
+from labkit.results.schema.events import RoundsEnded
+from labkit.results.store import Run
+
+_BOTTLENECK_EVIDENCE = {
+    "offered": "All load was served.",
+    "pool": "Adding more raised throughput.",
+    "users": "Halving users raised throughput.",
+    "client": "One more raised throughput.",
+    "servers": "Raising it improved throughput.",
+    "host": "The CPU was saturated, and no other intervention helped.",
+}
+
+
+def inconclusive_on_failure(answer: Callable[[Run], Answer]) -> Callable[[Run], Answer]:
+    """Decorate an experiment's `answer` so that it is inconclusive if a node was down or an arm's requests failed.
+
+    Failed requests have no latency and cost the servers nothing, so they can make an arm look better or worse.
+    """
+
+    @functools.wraps(answer)
+    def checked(run: Run) -> Answer:
+        result = answer(run)
+        rows = tuple(row.changed(change=None, low=None, high=None) for row in result.rows)
+        no_verdict = result.changed(says="Inconclusive.", rows=rows, next=(), notes=())
+        for _, arm, blocks in groups(run):
+            sent = sum(block.requests - block.errors[DROPPED] for block in blocks)
+            failed = sent - sum(block.right for block in blocks)
+            if failed > offered_load.ERROR_LIMIT * sent or (
+                not sent and offered_load.has_too_many_errors([block.facts for block in blocks])
+            ):
+                how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
+                adds = f"{how_many} to {arm_with_article(arm)} failed."
+                return no_verdict.changed(adds=adds, short="requests failed")
+        if node_outages.find_outages(run):
+            return no_verdict.changed(says="The result is inconclusive.", adds="", short="inconclusive")
+        return result
+
+    return checked
+
+
+def describe_load(run: Run) -> str:
+    """Describe the load, such as `1,000 users` or `200 requests/s`; empty if it varied during the run."""
+    loads = {
+        count(round(block.vus), "user") if block.vus else f"{formatting.number(block.offered_per_s)} requests/s"
+        for block in counted_blocks(run)
+    }
+    return loads.pop() if len(loads) == 1 else ""
+
+
+def precision_follow_up(rows: Sequence[KeyFigure], section: str) -> FollowUp:
+    """Build the follow-up question about precision: the number of rounds and the margin of error."""
+    n = min((len(row.rounds) for row in rows), default=0)
+    widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
+    margin = f"The change is known to about ± {formatting.abs_percent(max(widths))} %." if widths else ""
+    text = (
+        f"{count(n, 'round')} per arm, interleaved. "
+        f"{margin or f'A confidence interval needs {MIN_ROUNDS} that differ.'}"
+    )
+    if any(row.interleaved for row in rows):
+        text = f"The arms alternated in short turns, so the machine's drift cancels out. {margin}".strip()
+    return FollowUp(
+        question="How sure is this?", answer=text if n else paired_changes.explain_no_interval(n), section=section
+    )
+
+
+def early_stopping_notes(run: Run) -> list[str]:
+    """Explain why a run with early stopping ended, and how much its intervals were widened; empty for other runs."""
+    notes = []
+    for event in run.events_of(RoundsEnded):
+        within = run.parameter("within_percent", float)
+        reasons = {
+            "within_percent": f"the change was known to ± {within:g} %",
+            "time_limit_s": "time was up",
+            "rounds": "the limit was reached",
+        }
+        notes.append(f"Measuring ended after {count(event.rounds, 'round')}: {reasons[event.why]}.")
+    if (factor := paired_changes.widening_factor(run)) > 1:
+        notes.append(f"Confidence intervals are {factor:g} times as wide, to allow for stopping early by chance.")
+    return [" ".join(notes)] if notes else []
+
+
+def skipped_turns_notes(run: Run) -> list[str]:
+    """Explain why workloads were compared in rounds although turns were asked for."""
+    workloads = {block.workload for block in counted_blocks(run)}
+    skipped = (result for result in run.record.interleaved if result.skipped and result.workload in workloads)
+    return [f"{result.workload} was compared in rounds, not in turns: {result.skipped}." for result in skipped]
+
+
+def bottleneck_follow_up(run: Run, arm: str, question: str, section: str = "What was the bottleneck?") -> FollowUp:
+    """Build the follow-up question about an arm's bottleneck.
+
+    A bottleneck is stated only if changing one factor has confirmed it. Otherwise saturated CPU is named as probable.
+    """
+    table = bottleneck(run)
+    limits = dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
+    kinds = set(limits.values())
+    if len(kinds) > 1:
+        text = capitalize_first(
+            "; ".join(f"for {workload}: {LIMIT_DESCRIPTIONS[kind]}" for workload, kind in limits.items()) + "."
+        )
+    elif kinds - {UNKNOWN}:
+        text = f"The bottleneck was {LIMIT_DESCRIPTIONS[kind := kinds.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
+    else:
+        blocks = [block for block in counted_blocks(run) if block.arm == arm]
+        account, is_healthy = (
+            pooled_cpu_usage(run, blocks),
+            not (node_outages.find_outages(run) or offered_load.has_too_many_errors(blocks)),
+        )
+        text = "This run does not identify the bottleneck."
+        if is_healthy and account is not None and account.servers and account.is_saturated:
+            text = f"Probably CPU: the machine's {count(account.cores, 'core was', 'cores were')} busy."
+    return FollowUp(question=question, answer=text, section=section)
+
+
+def describe_original_report_gain(run: Run) -> str:
+    """Describe the replicas' effect on these workloads' throughput in the original report; empty if it has none."""
+    original = original_differences(run).query("metric == 'requests_per_s'").dropna()
+    original = original[original["workload"].isin(frames.headline(run)["workload"])]
+    return " and ".join(f"{formatting.change(row.relative)} for {row.workload}" for row in iter_rows(original))
+
+
+def throughput_bars(rows: Sequence[KeyFigure]) -> Chart | None:
+    """Return a bar chart of requests per second, for rows that have no baseline."""
+    bars = [Bar(row.label, row.value) for row in rows if row.measure == "requests/s"]
+    return BarChart("Requests per second", bars) if bars else None

@@ -1,0 +1,98 @@
+"""Static facts for validating parameters without loading a provider: its capabilities, and the rule for cluster names.
+
+This module imports neither psycopg nor docker. The providers take their declarations from here, and a test checks their
+node controls against them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal, get_args
+
+from labkit._internal import paths
+from labkit.clusters.capabilities import (
+    CpuLimitable,
+    Isolatable,
+    Killable,
+    SupportsFileDamage,
+    SupportsOfflineFileAccess,
+    SupportsReplicaRebuild,
+    SupportsUsageMetrics,
+)
+
+ProviderName = Literal["embedded", "docker", "attach"]
+
+
+class SupportsServerControl:
+    """The capability to configure, start and stop servers, because labkit owns them. It is a marker without methods."""
+
+
+@dataclass(frozen=True)
+class ProviderDeclaration:
+    """A provider's name, folder and capabilities.
+
+    Attributes:
+        root: returns the folder of its clusters. Each provider has its own, because cluster names may coincide.
+        powers: its capabilities: Owned, the protocols that its nodes' controls implement, and SupportsReplicaRebuild
+            if the provider itself implements that.
+        without: the reason why it lacks the other capabilities.
+    """
+
+    name: ProviderName
+    root: Callable[[], Path]
+    powers: frozenset[type]
+    without: str = ""
+
+    @property
+    def owns_servers(self) -> bool:
+        return SupportsServerControl in self.powers
+
+
+EMBEDDED = ProviderDeclaration(
+    "embedded",
+    root=paths.clusters,
+    powers=frozenset(
+        {
+            SupportsServerControl,
+            Killable,
+            CpuLimitable,
+            SupportsUsageMetrics,
+            SupportsOfflineFileAccess,
+            SupportsFileDamage,
+            SupportsReplicaRebuild,
+        }
+    ),
+    without="its servers have no network of their own",
+)
+DOCKER = ProviderDeclaration("docker", root=lambda: paths.data() / "docker", powers=EMBEDDED.powers | {Isolatable})
+ATTACH = ProviderDeclaration(
+    "attach",
+    root=lambda: paths.data() / "attach",
+    powers=frozenset(),
+    without="attached servers are neither killed nor damaged",
+)
+PROVIDER_DECLARATIONS = {declared.name: declared for declared in (EMBEDDED, DOCKER, ATTACH)}
+assert tuple(PROVIDER_DECLARATIONS) == get_args(ProviderName)
+
+
+def missing_capabilities(provider: ProviderName, needs: Mapping[type, str]) -> list[str]:
+    """Return a sentence for each capability in `needs` (capability -> the feature needing it) that `provider` lacks."""
+    chosen = PROVIDER_DECLARATIONS[provider]
+    return [
+        f"{feature} needs provider {' or '.join(_providers_with(capability))}; {provider} cannot: {chosen.without}"
+        for capability, feature in needs.items()
+        if capability not in chosen.powers
+    ]
+
+
+def _providers_with(capability: type) -> list[str]:
+    return [declaration.name for declaration in PROVIDER_DECLARATIONS.values() if capability in declaration.powers]
+
+
+def cluster_name_problems(name: str) -> list[str]:
+    """Return the problems of a cluster name, which also becomes a folder name; empty if it is valid."""
+    if not name.replace("-", "").replace("_", "").isalnum() or not name.isascii() or not name[0].isalnum():
+        return [f"{name!r} must be made of letters, digits, - and _, and begin with a letter or digit"]
+    return [f"{name!r} is longer than 40 characters"] if len(name) > 40 else []

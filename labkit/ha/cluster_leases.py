@@ -1,0 +1,161 @@
+"""Clusters leased to a run: healthy when it starts and stopped when it ends, even if the previous run crashed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+from collections.abc import Iterator
+
+from labkit._internal import interrupts, paths
+from labkit._internal.progress import print_notice
+from labkit._internal.remedies import Remedy, text_remedy
+from labkit.clusters import providers, reservation
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.checks import TooManyReplicas
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.provider_metadata import ProviderName
+from labkit.clusters.reservation import (
+    configured_wait_s,
+    ensure_teardown_if_killed,
+    read_marker,
+    remove_markers,
+    reserve_cluster,
+    write_marker,
+)
+from labkit.errors import BadInput, ClusterError, Declined, LabkitError
+from labkit.ha import up_down
+from labkit.ha.failover.journal import describe_unfinished
+from labkit.ha.managers.managed_cluster import ManagedCluster
+
+_USE_ANOTHER_CLUSTER = "choose another cluster with the parameter `cluster`"
+
+
+@contextlib.contextmanager
+def reserve_clusters(provider: ProviderName, *names: str) -> Iterator[None]:
+    """Reserve clusters for one experiment. Raises ClusterError if another still holds one after $LABKIT_WAIT_S."""
+    with contextlib.ExitStack() as held:
+        for name in names:
+            held.enter_context(
+                reserve_cluster(provider, name, f"set LABKIT_WAIT_S, or {_USE_ANOTHER_CLUSTER}", configured_wait_s())
+            )
+        yield
+
+
+@contextlib.contextmanager
+def lease_cluster(
+    provider: ProviderName, spec: ClusterSpec, run: str, *, stays: bool, by_hand: bool
+) -> Iterator[Cluster]:
+    """Start a reserved cluster for a run. Stop it afterwards, unless it was already running or `stays` is set.
+
+    `by_hand` means that the user works on the cluster during the run. Raises the same errors as `Provider.up`.
+    """
+    source, name = providers.get_provider(provider), spec.name
+    if not source.declared.owns_servers:
+        yield source.up(spec)
+        return
+    was_running = up_down.was_started_by_user(name, provider)
+    if was_running:
+        remove_markers(provider, name, "own")
+    with contextlib.ExitStack() as cleanup:
+        if stays or was_running:
+            remove_markers(provider, name, "run")
+        else:
+            cleanup.enter_context(ensure_teardown_if_killed(provider, run, name, purge=False))
+            cleanup.callback(interrupts.defer_sigterm()(source.down), name)
+        cluster = _start_healthy(provider, spec, run)
+        if stays or by_hand:
+            remove_markers(provider, name, "own")
+        write_marker(provider, name, "unfinished", run)
+        try:
+            yield cluster
+        except (BadInput, Declined):  # these errors leave the cluster healthy
+            remove_markers(provider, name, "unfinished")
+            raise
+    remove_markers(provider, name, "unfinished")
+
+
+def _start_healthy(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
+    """Start the cluster, and recreate it first if a run left it in an unknown state and only runs have used it.
+
+    A failed run may have left two primaries, a delayed replica or a half-finished pg_rewind.
+    """
+    source, name = providers.get_provider(provider), spec.name
+    if last_run := read_marker(provider, name, "unfinished"):
+        if read_marker(provider, name, "own"):
+            print_notice(f"Run {last_run} did not finish. Cluster {name} is recreated: only labkit runs have used it.")
+            source.down(name, purge=True)
+        else:
+            print_notice(f"Run {last_run} did not finish. Cluster {name} is yours, and stays as that run left it.")
+    existing = up_down.find(name, provider=provider)
+    if isinstance(existing, ManagedCluster):
+        return up_down.up(name, spec.replicas, provider=provider)
+    if is_new := name not in source.names():  # `find` misses a Docker cluster that has data but no containers
+        write_marker(provider, name, "own", run)
+        write_marker(provider, name, "unfinished", run)
+    elif existing and (interrupted := describe_unfinished(existing)):
+        raise ClusterError(f"cluster {name} is not healthy: {interrupted.reason}", remedy=interrupted.remedies)
+    try:
+        return source.up(spec)
+    except TooManyReplicas:
+        if not read_marker(provider, name, "own"):
+            raise
+        print_notice(
+            f"Cluster {name} is recreated: it has more replicas than this run needs, and only labkit runs have used it."
+        )
+        source.down(name, purge=True)
+        return _start_healthy(provider, spec, run)
+    except LabkitError:
+        if is_new:  # the provider has removed the half-created cluster
+            remove_markers(provider, name, "own", "unfinished")
+        raise
+
+
+@contextlib.contextmanager
+def disposable_clusters(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
+    """Let a run create and delete clusters under these reserved names, and delete all of them afterwards.
+
+    Raises ClusterError if the user has a cluster with one of the names.
+    """
+    source = providers.get_provider(provider)
+    for name in names:
+        is_own = read_marker(provider, name, "own") and not up_down.was_started_by_user(name, provider)
+        if not is_own and name in source.names():
+            remedies = [
+                text_remedy(_USE_ANOTHER_CLUSTER),
+                Remedy("down", "deletes it", purge=True, name=name, provider=provider),
+            ]
+            raise ClusterError(
+                f"cluster {name} may hold data of yours, and this experiment deletes it", remedy=remedies
+            )
+    with ensure_teardown_if_killed(provider, run, *names):
+        try:
+            for name in names:
+                write_marker(provider, name, "own", run)
+                write_marker(provider, name, "unfinished", run)
+            yield
+        finally:
+            with interrupts.defer_sigterm(), contextlib.ExitStack() as teardown:  # an error must not skip the others
+                for name in names:
+                    teardown.callback(remove_markers, provider, name, "own", "unfinished")
+                    teardown.callback(source.down, name, purge=True)
+
+
+def unique_name() -> str:
+    """Return a name for `reserve_temporary`: the process id, plus a random part because containers can share ids."""
+    return f"{reservation.TEMPORARY_PREFIX}{os.getpid()}-{secrets.token_hex(3)}"
+
+
+@contextlib.contextmanager
+def reserve_temporary(provider: ProviderName, name: str) -> Iterator[None]:
+    """Reserve a name from `unique_name`. Afterwards, remove the cluster, its locks and its marker files."""
+    data, cleanup = paths.data(), contextlib.ExitStack()
+    reservation.take_down_abandoned(provider)
+    try:
+        cleanup.callback(reservation.remove_locks_and_markers, provider, name)
+        cleanup.enter_context(reserve_clusters(provider, name))
+        cleanup.enter_context(disposable_clusters(provider, name, name))
+        yield
+    finally:
+        with paths.override_data_folder(data):  # the environment or the current folder may have changed meanwhile
+            cleanup.close()

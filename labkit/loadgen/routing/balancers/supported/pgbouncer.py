@@ -1,0 +1,125 @@
+"""PgBouncer, a connection pooler. It detects neither roles nor lag.
+
+PgBouncer can balance over a list of hosts, but only if they share a port (pgbouncer(5), `host` and `port`), whereas
+labkit's servers share an address and differ in port. So labkit runs one PgBouncer per replica, as is common in
+production. All listen on the same port, and the kernel assigns each new connection to one of them (`so_reuseport`).
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Iterator
+
+from labkit._internal.remedies import text_remedy
+from labkit.errors import ProviderUnavailable
+from labkit.loadgen.routing.balancers.spec import (
+    READ,
+    Backend,
+    BalancerConfig,
+    BalancerSpec,
+    ProcessSpec,
+    Upstream,
+    quote_config_value,
+)
+
+_PREPARED_STATEMENTS_SINCE = (1, 21)
+_UNPREPARED_MODE = "transaction-unprepared"
+"""The mode for clients that use no prepared statements."""
+_MAX_PREPARED_STATEMENTS = 200
+
+
+def _check_supported(version: str, mode: str) -> None:
+    if sys.platform != "linux":
+        raise ProviderUnavailable("only Linux balances the connections to one port across several PgBouncers")
+    if mode == "transaction" and tuple(map(int, version.split(".")[:2])) < _PREPARED_STATEMENTS_SINCE:
+        raise ProviderUnavailable(
+            f"PgBouncer {version} has no prepared statements in transaction pooling; "
+            f"{'.'.join(map(str, _PREPARED_STATEMENTS_SINCE))} or later is needed",
+            remedy=[
+                text_remedy("install a newer version, for example from apt.postgresql.org"),
+                text_remedy(f"use mode {_UNPREPARED_MODE}, and clients without prepared statements"),
+            ],
+        )
+
+
+def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
+    """Yield one PgBouncer per current replica. The set does not change when roles change later."""
+    for node in plan.replicas:
+        # Separate files per process: one that read a shared auth_file while it was rewritten would find no users.
+        file, users = f"{node.name}.ini", f"{node.name}.users"
+        text = _CONFIG_TEMPLATE.format(
+            database=node.app["dbname"],
+            server=quote_config_value(node.private_host),
+            server_port=node.port,
+            host=plan.host,
+            port=plan.port,
+            console=_console_socket(node, plan),
+            users=users,
+            admin=node.admin["user"],
+            mode=plan.mode.partition("-")[0],
+            connections=plan.connections,
+            clients=plan.connections * 10,
+            tls=node.app.get("sslmode", "prefer"),
+            prepared=f"max_prepared_statements = {_MAX_PREPARED_STATEMENTS}" if plan.mode == "transaction" else "",
+        )
+        passwords = "\n".join(f'"{login["user"]}" "{login.get("password", "")}"' for login in (node.app, node.admin))
+        yield ProcessSpec([file], {file: text, users: passwords}, part=node.name)
+
+
+def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
+    for node in plan.replicas:
+        (servers,) = plan.ask("SHOW SERVERS", host=_console_socket(node, plan), dbname="pgbouncer")
+        yield Backend(READ, node.name, len(servers))
+
+
+def _console_socket(node: Upstream, plan: BalancerConfig) -> str:
+    """Return the abstract Unix socket (see unix(7)) that reaches the admin console of this node's PgBouncer."""
+    return f"@labkit-{plan.port}-{node.name}"
+
+
+BALANCER = BalancerSpec(
+    name="pgbouncer",
+    title="PgBouncer",
+    position=3,
+    package="pgbouncer",
+    oldest=(1, 16),  # abstract sockets
+    modes=("session", "transaction", _UNPREPARED_MODE),  # how long a client keeps a server connection
+    routes=("session",),
+    default_routes=("session",),
+    health_checks="none",
+    # Since 1.23 other signals make it wait for clients, and it has nothing to clean up. Windows has no SIGKILL, but
+    # must be able to import this module.
+    ended_by=getattr(signal, "SIGKILL", signal.SIGTERM),
+    programs=_build_processes,
+    look=_list_backends,
+    check=_check_supported,
+)
+
+# auth_file holds plaintext passwords, readable only by PgBouncer's user: with a SCRAM verifier it could not log in to
+# its server. A server that is down is retried after 1 s instead of 15. Until then new clients get an error at once,
+# and waiting clients after 5 s instead of 120.
+_CONFIG_TEMPLATE = """\
+[databases]
+{database} = host={server} port={server_port} dbname={database}
+
+[pgbouncer]
+listen_addr = {host}
+listen_port = {port}
+so_reuseport = 1
+unix_socket_dir = {console}
+auth_type = scram-sha-256
+auth_file = {users}
+admin_users = {admin}
+pool_mode = {mode}
+default_pool_size = {connections}
+max_client_conn = {clients}
+server_connect_timeout = 2
+server_login_retry = 1
+query_wait_timeout = 5
+server_tls_sslmode = {tls}
+ignore_startup_parameters = extra_float_digits
+log_connections = 0
+log_disconnections = 0
+{prepared}
+"""

@@ -1,0 +1,83 @@
+"""Failover steps: their order, their descriptions, and findings that are requested too early."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from labkit.errors import RunUnreadable
+from labkit.experiments.failover import findings
+from labkit.experiments.failover.answer import answer
+from labkit.experiments.failover.drill import FailoverDrill
+from labkit.experiments.failover.parameters import Failover
+from labkit.experiments.failover.trial import TrialSteps
+from labkit.ha.failover import FailoverSteps
+from labkit.results import failover_steps
+from labkit.results.event_types import build_event
+from labkit.results.store import Run, RunStore
+
+
+def test_each_step_depends_only_on_earlier_steps_and_has_a_completion_event() -> None:
+    for place, step in enumerate(failover_steps.FAILOVER):
+        assert set(step.needs) <= set(failover_steps.FAILOVER[:place])
+        assert step.name in [moment.default_kind() for moment in step.moments]
+    kinds = [moment.default_kind() for moment in failover_steps.event_classes()]
+    assert len(set(kinds)) == len(kinds)
+
+
+def test_each_step_has_an_implementation_and_a_documented_drill_method() -> None:
+    for step in failover_steps.TRIAL:
+        assert hasattr(FailoverSteps if step in failover_steps.FAILOVER else TrialSteps, step.name)
+        assert step.name in dir(FailoverDrill)
+        verb = getattr(FailoverDrill, step.name)
+        assert (verb.__name__, verb.__qualname__) == (step.name, f"FailoverDrill.{step.name}")
+        assert inspect.getdoc(verb)
+        assert f"\n    {step.name}() " in str(inspect.getdoc(FailoverDrill))
+    assert "accept_data_loss" in inspect.signature(FailoverDrill.decide).parameters
+
+
+@pytest.mark.parametrize(
+    ("found", "expected"),
+    [
+        ({}, "nothing to repair"),
+        ({"synchronous_standby_names": "", "synchronous_commit": "on"}, ": commits wait for no replica"),
+        (
+            {"synchronous_standby_names": "ANY 1 (pg3, pg1)", "synchronous_commit": "on"},
+            ": commits wait for ANY 1 (pg3, pg1), synchronous_commit = on",
+        ),
+        ({"synchronous_standby_names": "ANY 1 (pg3)", "synchronous_commit": "local"}, ": commits wait for no replica"),
+    ],
+)
+def test_repair_without_changes_describes_the_current_settings(found: dict[str, str], expected: str) -> None:
+    """A failover that resumes an interrupted one finds the settings already applied."""
+    repaired = build_event(failover_steps.REPAIR.name, took_ms=1.0, settings={}, found=found)
+    assert repaired.describe() == (f"nothing to repair{expected}" if found else expected)
+
+
+@pytest.mark.parametrize(
+    ("table", "first"),
+    [
+        *((getattr(findings, name), "read_back") for name in ("written", "table", "lost", "acknowledged", "headline")),
+        (findings.validity, "read_back"),
+        (answer, "read_back"),
+        *((getattr(findings, name), "lose_primary") for name in ("steps", "timeline")),
+        (findings.decision, "decide"),
+        (findings.unreplicated_transactions, "rejoin"),
+    ],
+    ids=lambda each: getattr(each, "__name__", each),
+)
+def test_table_requested_too_early_names_the_required_step(
+    tmp_path: Path, table: Callable[[Run], object], first: str
+) -> None:
+    run = RunStore(tmp_path).create("failover", Failover().as_dict())
+    with run.driven(), pytest.raises(RunUnreadable, match=rf"{first}\(\) comes first"):
+        table(run)
+    run.mark("failed", "the disk is full")
+    if table is findings.unreplicated_transactions:  # as after a run without its rejoin: none was found
+        assert len(findings.unreplicated_transactions(run)) == 0
+        return
+    with pytest.raises(RunUnreadable, match=r"ended before.*disk is full"):
+        table(run)

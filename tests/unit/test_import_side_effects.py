@@ -1,0 +1,66 @@
+"""labkit has no side effects on the calling program: its script runs once, and its modules are not replaced."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SCRIPT = """
+import os
+from dataclasses import dataclass
+from labkit.clusters.system.worker_pool import WorkerPool
+
+print("executed", flush=True)
+
+class Refused(Exception):
+    pass
+
+@dataclass
+class Order:
+    pieces: int
+
+    def doubled(self):
+        if not self.pieces:
+            raise Refused("nothing")
+        return Order(2 * self.pieces)
+
+with WorkerPool(1) as workers:
+    assert workers.submit(os.getpid).result() != os.getpid()
+    assert workers.submit(Order(2).doubled).result() == Order(4)
+    assert isinstance(workers.submit(Order.doubled, Order(0)).exception(), Refused)
+"""
+
+
+@pytest.mark.parametrize("words", [["script.py"], ["-m", "script"], ["-"]], ids=" ".join)
+def test_workers_need_no_main_guard_and_can_use_classes_of_the_script(words: list[str], tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text(SCRIPT, encoding="utf-8")
+    done = subprocess.run(
+        [sys.executable, *words], input=SCRIPT, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "executed\n", "")
+
+
+def test_importing_reports_installs_no_stub_modules() -> None:
+    script = "import sys; before = set(sys.modules); import labkit.analysis.report\n"
+    script += "print([name for name in set(sys.modules) - before if getattr(sys.modules[name], '__spec__', 1) is None])"
+    assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60) == "[]\n"
+
+
+CHECKS = """
+import sys
+from labkit.cli import nbformat_import_speedup
+nbformat_import_speedup.defer_grammar_import()
+from jsonschema import FormatChecker
+assert "rfc3987_syntax" not in sys.modules
+print([FormatChecker().conforms(text, "iri") for text in ("a:b", "b")], sys.modules["rfc3987_syntax"].is_real)
+"""
+
+
+def test_iri_grammar_is_imported_only_when_an_iri_is_checked(tmp_path: Path) -> None:
+    real = "is_real = True\ndef is_valid_syntax(term, value): return (term, value) == ('iri', 'a:b')"
+    (tmp_path / "rfc3987_syntax.py").write_text(real, encoding="utf-8")
+    output = subprocess.check_output([sys.executable, "-c", CHECKS], cwd=tmp_path, text=True, timeout=60)
+    assert output == "[True, False] True\n"

@@ -1,0 +1,101 @@
+"""The capabilities that providers declare before they are loaded match their real node controls."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any, Literal, cast
+from unittest.mock import MagicMock
+
+import pytest
+
+from labkit.clusters import capabilities
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.attach.provider import AttachedNode, AttachProvider
+from labkit.clusters.providers.docker.container import ContainerServer
+from labkit.clusters.providers.docker.provider import ComposeProvider
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.providers.provider_metadata import (
+    PROVIDER_DECLARATIONS,
+    ProviderName,
+    SupportsServerControl,
+    missing_capabilities,
+)
+from labkit.experiments.catalogue import EXPERIMENTS
+from labkit.ha.failover import faults, journal
+from labkit.ha.failover.fault_spec import REQUIRED_CAPABILITY, Injection
+
+NODE_CAPABILITIES = (
+    capabilities.Killable,
+    capabilities.Isolatable,
+    capabilities.CpuLimitable,
+    capabilities.SupportsUsageMetrics,
+    capabilities.SupportsOfflineFileAccess,
+    capabilities.SupportsFileDamage,
+)
+ALL = {"embedded": EmbeddedProvider, "docker": ComposeProvider, "attach": AttachProvider}
+
+
+def control(name: str) -> Any:
+    if name == "embedded":
+        return EmbeddedServer(MagicMock(), Path("bin"), MagicMock(), {})
+    if name == "docker":
+        return ContainerServer(MagicMock(), "lab", "pg1")
+    return AttachedNode("pg1", "host=127.0.0.1").control
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_declared_capabilities_match_the_node_control_of_each_provider(name: ProviderName) -> None:
+    declared = PROVIDER_DECLARATIONS[name]
+    assert {
+        capability for capability in NODE_CAPABILITIES if isinstance(control(name), capability)
+    } == declared.powers & set(NODE_CAPABILITIES)
+    assert issubclass(ALL[name], capabilities.SupportsReplicaRebuild) == (
+        capabilities.SupportsReplicaRebuild in declared.powers
+    )
+    assert isinstance(control(name), capabilities.NodeControl)
+    assert declared.powers <= {*NODE_CAPABILITIES, capabilities.SupportsReplicaRebuild, SupportsServerControl}
+
+
+def test_clusters_of_the_same_name_have_a_separate_folder_per_provider(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Failover journals are therefore separate too. A new provider only has to declare its root folder."""
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+    assert len({declared.root() for declared in PROVIDER_DECLARATIONS.values()}) == len(PROVIDER_DECLARATIONS)
+    for name, declared in PROVIDER_DECLARATIONS.items():
+        cluster = Cluster("own", name, [], binaries="", version="")
+        assert journal.read_failover(cluster) is None
+        journal.write_failover(cluster, journal.FailoverProgress("pg1", "survey"))
+        assert journal.read_failover(cluster) == journal.FailoverProgress("pg1", "survey")
+        assert (declared.root() / "own" / "failover.json").is_relative_to(tmp_path)
+
+
+def test_unhandled_fault_raises_without_touching_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unhandled fault is a bug and must raise. It once killed the node's process tree instead."""
+    monkeypatch.setattr(faults, "Injection", Literal["unplug"])
+    node = MagicMock()
+    with pytest.raises(AssertionError):
+        faults.inject(node, cast(Injection, "unplug"))
+    assert node.control.method_calls == []
+
+
+def test_missing_capability_error_names_the_providers_that_have_it() -> None:
+    assert missing_capabilities("docker", dict.fromkeys([*NODE_CAPABILITIES, SupportsServerControl], "all")) == []
+    (message,) = missing_capabilities(
+        "embedded", {capabilities.Isolatable: "fault: isolate", SupportsServerControl: "fault: switchover"}
+    )
+    assert re.search("fault: isolate.*provider docker; embedded cannot", message)
+    (message,) = missing_capabilities("attach", {capabilities.Killable: "fault: kill"})
+    assert re.search("fault: kill.*embedded or docker; attach cannot.*attached servers", message)
+
+
+@pytest.mark.parametrize("name", EXPERIMENTS)
+def test_every_capability_an_experiment_needs_is_offered_by_some_provider(name: str) -> None:
+    parameters = EXPERIMENTS[name].parameters()
+    assert {capability for each in PROVIDER_DECLARATIONS.values() for capability in each.powers} >= {
+        *parameters.needs(),
+        *REQUIRED_CAPABILITY.values(),
+    }
+    assert not parameters.conflicts(), "the defaults can be run"
