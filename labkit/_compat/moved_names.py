@@ -148,6 +148,10 @@ NAMES = {
     "dataset.seeding.SeedReport": "results.schema.run_record.Seeding",
     "experiments.failover.durability_matrix": "experiments.durability_matrix.drive.durability_matrix",
     "experiments.failover.run_failover": "experiments.failover.drive.run_failover",
+    "experiments.read_consistency.findings.first_reads": (
+        "experiments.read_consistency.policy_frames.stale_first_read_rates"
+    ),
+    "experiments.read_consistency.findings.witness": "experiments.read_consistency.anomaly_examples.find_worst_example",
     "experiments.read_scaling.arrivals_of": "experiments.read_scaling.drive.arrivals_of",
     "experiments.read_scaling.read_scaling": "experiments.read_scaling.drive.read_scaling",
     "failover.candidates.Survivor": "ha.failover.rules.SurveyedReplica",

@@ -27,7 +27,7 @@ FRAMES: dict[str, Callable[[Run], pd.DataFrame]] = {
     "blocks": blocks,
     "arms": labkit.compare.arms,
     "moments": lambda run: honesty.latency_by_time_bin(run, "primary-only"),
-    "compare_averaged_p99": lambda run: honesty.compare_averaged_p99(run, "primary-only"),
+    "averaged": lambda run: honesty.compare_averaged_p99(run, "primary-only"),
 }
 latencies_ms = st.one_of(st.just(0.0), st.floats(2.0**-19, 2.0**20, width=32), st.floats(10.0, 10.125, width=32))
 

@@ -64,7 +64,7 @@ def test_answer_counts_passing_trials_at_the_found_rate_and_the_next_higher_one(
         blocks=[held, failed, other, other.changed(block=11, holds=True, reasons=[]), *again], found_per_s=500.0
     )
     assert rates(search) == [(500, "passed 2 of 3 trials"), (700, "passed 1 of 2 trials")]
-    assert re.search("500 requests/s.*2 of 3.*700/s failed", search.answer.heading)
+    assert re.search("500 requests/s.*2 of 3.*700/s.*failed", search.answer.heading)
     assert "30 ms" in search.answer.next[1].answer
 
 

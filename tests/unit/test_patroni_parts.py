@@ -102,7 +102,7 @@ def test_invalid_timings_are_refused_rather_than_adjusted() -> None:
     """Patroni itself would silently adjust the timings until they are consistent."""
     assert PATRONI.timings(FASTEST_PRESET, {"ttl": 25}) == PATRONI.timings(FASTEST_PRESET) | {"ttl": 25}
     for changed, problem in {
-        "ttl": "ttl is 5, Patroni takes 20 or more",
+        "ttl": "ttl is 5, Patroni needs 20 or more",
         "loop_wait": "raise ttl to 31",
         "patience": "'patience' is not a timing of Patroni; there are: ttl, loop_wait",
     }.items():
@@ -219,8 +219,8 @@ def a_member(name: str, role: str = "replica", **facts: object) -> dict[str, obj
         (a_member("pg2"), a_member("pg3", state="starting"), False, "pg3: starting, timeline 2"),
         (a_member("pg2"), a_member("pg3", "leader"), False, "pg1 is primary, Patroni's leader is pg1, pg3"),
         (a_member("pg2"), a_member("pg4"), False, "Patroni does not know pg3"),
-        (a_member("pg2"), a_member("pg3"), "quorum", "so far: none"),
-        (a_member("pg2", "quorum_standby"), a_member("pg3"), "quorum", "so far: pg2"),
+        (a_member("pg2"), a_member("pg3"), "quorum", "currently: none"),
+        (a_member("pg2", "quorum_standby"), a_member("pg3"), "quorum", "currently: pg2"),
         (a_member("pg2", "quorum_standby"), a_member("pg3", "quorum_standby"), "quorum", ""),
         (a_member("pg2", "quorum_standby"), a_member("pg3", tags={"failover_priority": 0}), "quorum", ""),
         (a_member("pg2", "sync_standby"), a_member("pg3"), True, ""),

@@ -138,8 +138,8 @@ def test_promotion_is_refused_when_a_paused_replica_has_more_wal() -> None:
 @pytest.mark.parametrize(
     ("survivors", "helps"),
     [
-        ([], "start one, or start the primary again"),
-        ([SurveyedReplica("pg2", answers=False)], "start one, or start the primary again"),
+        ([], "start a replica, or start the primary again"),
+        ([SurveyedReplica("pg2", answers=False)], "start a replica, or start the primary again"),
         (
             [SurveyedReplica("pg2", received=1, replay_paused=True)],
             "SELECT pg_wal_replay_resume() on pg2 makes it eligible",

@@ -31,7 +31,7 @@ def test_loss_caption_distinguishes_exact_counts_from_bounds(loss: PotentialLoss
 def test_orders_are_captioned_in_flight_only_if_they_can_still_arrive() -> None:
     running, dead, split = made.running(10), made.dead(11), made.split(20)
     replica = running.servers[1]
-    assert re.search("26 orders.*way", to_plain_text(describe_rows(replica, running)))
+    assert re.search("26 orders.*flight", to_plain_text(describe_rows(replica, running)))
     assert to_plain_text(describe_rows(replace(replica, wire="cut"), running)) == "26 orders missing"
     assert to_plain_text(describe_rows(dead.servers[1], dead)) == "26 orders missing"
     assert to_plain_text(describe_rows(replace(split.servers[2], lacks=212), split)) == "212 orders missing"

@@ -19,7 +19,7 @@ DEFAULT_LIMIT, MAX_ROWS = 100, 1000
 _Text = Annotated[str, Field(min_length=1, max_length=100, pattern=r"^[^\x00]+$")]
 
 
-class ErrorBody(BaseModel):
+class Problem(BaseModel):
     """The body of an error response."""
 
     message: str
@@ -51,7 +51,7 @@ def build_document() -> _Json:
         "/ready": _operation("Readiness check: whether the service can reach a node.", ready, 503),
         "/metrics": _operation("Prometheus metrics.", metrics),
     }
-    models = [*(endpoint.row for endpoint in SERVICE_ENDPOINTS.values()), ErrorBody]
+    models = [*(endpoint.row for endpoint in SERVICE_ENDPOINTS.values()), Problem]
     about = "Users of a cluster: the paths of the course's specification and, under /v1, of the original system."
     return {
         "openapi": "3.1.0",
