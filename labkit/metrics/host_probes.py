@@ -42,7 +42,7 @@ class HostProbe(Probe):
         self._cpu_before: tuple[float, float] | None = None
 
     def restart_cpu_percent(self) -> None:
-        """Leave `cpu_percent` out of the next reading: it would describe the time before a block."""
+        """Omit `cpu_percent` from the next reading, because the value would cover the time before the block began."""
         self._cpu_before = None
 
     async def read(self) -> list[Reading]:
@@ -89,18 +89,18 @@ class CpuSpeedProbe(Probe):
     """
 
     node, name = HOST, "speed"
-    _WORK = range(2_000)  # takes about 0.1 ms
-    _TRIES = 2  # the faster try counts, as the other may have been interrupted
+    _WORK = range(2_000)  # The computation takes about 0.1 ms.
+    _TRIES = 2  # The faster of two tries is used, because the other may have been interrupted.
 
     def __init__(self) -> None:
-        self._pieces, self._cpu_ns = 0, 0
+        self._computation_count, self._cpu_ns = 0, 0
 
     async def read(self) -> list[Reading]:
-        self._pieces += 1
-        self._cpu_ns += min(self._time_work() for _ in range(self._TRIES))
-        return [(self.node, SPEED_UNITS, float(self._pieces)), (self.node, SPEED_CPU, self._cpu_ns / 1e9)]
+        self._computation_count += 1
+        self._cpu_ns += min(self._time_fixed_computation() for _ in range(self._TRIES))
+        return [(self.node, SPEED_UNITS, float(self._computation_count)), (self.node, SPEED_CPU, self._cpu_ns / 1e9)]
 
-    def _time_work(self) -> int:
+    def _time_fixed_computation(self) -> int:
         begun_ns, total = time.thread_time_ns(), 0
         for number in self._WORK:
             total += number * number
@@ -125,10 +125,11 @@ class ProcessProbe(Probe):
         memory_bytes, gone = [], None
         for pid in self._pids:
             try:
-                used_s, memory = self._usage(pid)
+                used_s, memory = self._read_process_usage(pid)
                 for child in procfs.children_of_all_threads(pid) if procfs.AVAILABLE else ():
-                    with contextlib.suppress(psutil.NoSuchProcess):  # its CPU time passes to its parent
-                        child_s, child_memory = self._usage(child)
+                    # The CPU time of a child that has exited is added to its parent's.
+                    with contextlib.suppress(psutil.NoSuchProcess):
+                        child_s, child_memory = self._read_process_usage(child)
                         used_s, memory = used_s + child_s, memory + child_memory
                 memory_bytes.append(memory)
                 # Keep the counter monotonic: the CPU time of a child that has just exited is briefly missing.
@@ -142,7 +143,7 @@ class ProcessProbe(Probe):
             (self.node, "memory_bytes", float(sum(memory_bytes))),
         ]
 
-    def _usage(self, pid: int) -> tuple[float, int]:
+    def _read_process_usage(self, pid: int) -> tuple[float, int]:
         """Return the CPU seconds of a process and its reaped children, and its resident memory."""
         process = self._processes.get(pid) or psutil.Process(pid)
         self._processes[pid] = process
@@ -165,7 +166,7 @@ class LabkitCpuProbe(Probe):
     async def read(self) -> list[Reading]:
         now: dict[int, int] = {}
         others = {pid for pids in self._others for pid in pids}
-        self._collect_ticks(procfs.children_of_all_threads(os.getpid()), others, now)
+        self._collect_cpu_ticks(procfs.children_of_all_threads(os.getpid()), others, now)
         # Track exited children here: this process's child counters would include the CPU time of every reaped server.
         self._ended_ticks += sum(ticks for pid, ticks in self._ticks.items() if now.get(pid, -1) < ticks)
         self._ticks = now
@@ -173,14 +174,14 @@ class LabkitCpuProbe(Probe):
         ticks = self._ended_ticks + sum(now.values())
         return [(self.node, PROCESSES, own_s + ticks / procfs.TICKS_PER_S)]
 
-    def _collect_ticks(self, pids: Sequence[int], others: set[int], now: dict[int, int]) -> None:
+    def _collect_cpu_ticks(self, pids: Sequence[int], others: set[int], now: dict[int, int]) -> None:
         for pid in pids:
             try:
                 command, fields = procfs.stat(pid)
                 if pid in others or command == "postgres":
                     continue
                 now[pid] = procfs.own_ticks(fields)
-                self._collect_ticks(procfs.children(pid), others, now)
+                self._collect_cpu_ticks(procfs.children(pid), others, now)
             except (OSError, psutil.NoSuchProcess):  # the process has exited meanwhile
                 continue
 
@@ -193,7 +194,7 @@ class KernelThreadProbe(Probe):
     """
 
     node, name = KERNEL, "kernel threads"
-    _KTHREADD_PID = 2  # the parent of all other kernel threads
+    _KTHREADD_PID = 2  # kthreadd is the parent of all other kernel threads.
     _MAX_CPU_SHARE = 0.02
 
     def __init__(self) -> None:
@@ -228,7 +229,7 @@ DOCKER_PROXY = "docker-proxy"
 
 
 def find_docker_proxies(ports: Collection[int]) -> list[int]:
-    """Return the ids of the docker-proxy processes for these ports, whose CPU time counts as the servers'."""
+    """Return the ids of the docker-proxy processes for these ports, whose CPU time is charged to the servers."""
     pids = []
     for process in psutil.process_iter(["name", "cmdline"]):
         arguments = process.info["cmdline"] or []

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 
 Reading = tuple[str, str, float]
-"""Node, metric, value."""
+"""One sampled value, as (node name, metric name, value)."""
 
 
 class TimestampedReadings(list[Reading]):
@@ -23,7 +23,7 @@ class Probe(ABC):
     node: str
     name: str
     not_measured: Mapping[str, str] = {}
-    """Metric name -> why this probe cannot read it."""
+    """The metrics that this probe cannot read, each with the reason."""
 
     @abstractmethod
     async def read(self) -> list[Reading]:

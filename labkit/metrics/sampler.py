@@ -41,7 +41,8 @@ from labkit.results.schema import Event, SamplerOverhead
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFailed
 from labkit.results.store import Run
 
-DISK_INTERVAL_S = 10.0  # walking a data directory of 1300 files costs 5 ms, more than all other probes of a tick
+# Sample disk usage rarely: scanning a data directory of 1300 files takes 5 ms, longer than all other probes together.
+DISK_INTERVAL_S = 10.0
 PROBE_TIMEOUT_S = 2.0  # a probe that takes longer counts as failed
 FLUSH_INTERVAL_S = 60.0
 _PROBE_ERRORS = (ClusterError, psycopg.Error, psutil.Error, OSError)
@@ -74,14 +75,15 @@ class TickSchedule:
     def align(self, start: float, end: float) -> None:
         """Put ticks at both boundaries of a block, and space them evenly in between, close to the usual interval."""
         spans = max(1, round((end - start) / self._interval_s))
-        warmup_ticks = math.floor((start - self.next_due) / self._interval_s + 0.5)  # none right before the start
+        # Round so that no warm-up tick falls just before the start of the block.
+        warmup_ticks = math.floor((start - self.next_due) / self._interval_s + 0.5)
         warmup = (self.next_due + tick * self._interval_s for tick in range(warmup_ticks))
         inner = (start + (end - start) * span / spans for span in range(spans))
         self._in_block = deque([*warmup, *inner, end - min(_BEFORE_END_S, (end - start) / spans / 5)])
         self._block_start, self._regular = start, end + self._interval_s
 
     def advance(self, began: float, ended: float) -> None:
-        """Move past a tick. A regular tick that became due meanwhile is skipped, but a block's tick is taken late."""
+        """Advance the schedule after a sample. Overdue regular ticks are skipped; overdue ticks in a block run late."""
         was_due, passed = self.next_due <= began, 0
         while self._in_block and self._in_block[0] <= began:
             self._in_block.popleft()
@@ -126,7 +128,7 @@ class Sampler:
         self._schedule = TickSchedule(interval_s, time.monotonic())
         self._block: tuple[float, float] | None = None
         self.not_measured: dict[str, dict[str, str]] = {}
-        """Node -> metric -> why it is absent from the samples of this run."""
+        """For each node, the metrics that are missing from this run's samples, each with the reason."""
         self._host = host = HostProbe()
         groups = dict(pids or {})
         self._every_tick: list[Probe] = [host, CpuSpeedProbe()]
@@ -179,7 +181,7 @@ class Sampler:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._ending = True
-        self._wake()
+        self._wake_sampler_thread()
         self._thread.join()
         if self._error is not None and error is None:
             raise self._error
@@ -188,17 +190,17 @@ class Sampler:
         """Take an extra sample now, and wait until it has been taken or has failed."""
         taken = threading.Event()
         self._sample_requests.append(taken)
-        self._wake()
+        self._wake_sampler_thread()
         if self._thread.is_alive():
             taken.wait(2 * PROBE_TIMEOUT_S)
 
     def align(self, from_ns: int, to_ns: int) -> None:
         """Sample at both boundaries of a block's measured part, and evenly in between. Times are monotonic."""
         self._block = from_ns / 1e9, to_ns / 1e9
-        self._wake()
+        self._wake_sampler_thread()
 
     def sample_between_loads(self) -> None:
-        """Take an extra sample between two loads, so that no interval spans both, unless one was just taken."""
+        """Take an extra sample between two loads, so that no interval spans both. Skip it if one was just taken."""
         if time.monotonic() - self._ticked_at > self.interval_s / 4:
             self.sample_now()
 
@@ -229,23 +231,23 @@ class Sampler:
             cost_fraction=self.cost_fraction,
         )
 
-    def _wake(self) -> None:
+    def _wake_sampler_thread(self) -> None:
         if self._loop is not None and self._awake is not None:
             with contextlib.suppress(RuntimeError):  # the event loop is already closed
                 self._loop.call_soon_threadsafe(self._awake.set)
 
     def _run_loop(self) -> None:
         try:
-            asyncio.run(self._sample())
+            asyncio.run(self._sample_until_stopped())
         except BaseException as error:
             self._error = error
-            with contextlib.suppress(OSError):  # a full disk also stops the load, which reports it
+            with contextlib.suppress(OSError):  # Ignore a full disk here: the load fails too and reports the error.
                 self._run.note(SamplerFailed(reason=f"{type(error).__name__}: {error}"))
         finally:
             for taken in (self._started, *self._sample_requests):
                 taken.set()
 
-    async def _sample(self) -> None:
+    async def _sample_until_stopped(self) -> None:
         self._loop, self._awake = asyncio.get_running_loop(), asyncio.Event()
         start, start_cpu = time.monotonic(), time.thread_time()
         self._schedule, disk_due = TickSchedule(self.interval_s, start), start
@@ -257,7 +259,7 @@ class Sampler:
                     disk_due = began + DISK_INTERVAL_S - self.interval_s / 2
                 if self._schedule.is_at_block_start:
                     self._host.restart_cpu_percent()
-                await self._tick(with_disk, waits_for_all=first_or_last)
+                await self._read_all_probes(with_disk, waits_for_all=first_or_last)
                 now = time.monotonic()
                 self._cpu_s, self._duration_s = time.thread_time() - start_cpu, now - start
                 if ending:
@@ -272,7 +274,7 @@ class Sampler:
             # Close connections first: cancelling a read makes psycopg wait for the server, which may never respond.
             for probe in (*self._every_tick, *self._disk_probes):
                 probe.close()
-            self._flush()
+            self._write_buffered_samples()
             self._cpu_s, self._duration_s = time.thread_time() - start_cpu, time.monotonic() - start
 
     async def _sleep_until_due(self, awake: asyncio.Event) -> None:
@@ -287,7 +289,7 @@ class Sampler:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(awake.wait(), left_s)
 
-    async def _tick(self, with_disk: bool, *, waits_for_all: bool) -> None:
+    async def _read_all_probes(self, with_disk: bool, *, waits_for_all: bool) -> None:
         self.ticks += 1
         self._ticked_at = now = time.monotonic()
         for probe in (*self._every_tick, *(self._disk_probes if with_disk else ())):
@@ -308,7 +310,7 @@ class Sampler:
                 # analysis/frames/node_outages.py matches these words in stored runs.
                 self._report_failure(probe, f"no answer within {PROBE_TIMEOUT_S:g} s")
         if time.monotonic() - self._flushed_at >= FLUSH_INTERVAL_S:
-            self._flush()
+            self._write_buffered_samples()
 
     async def _read_probe(self, probe: Probe) -> _ProbeResult:
         try:
@@ -332,7 +334,8 @@ class Sampler:
             self._record_event(ProbeRecovered(node=probe.node, probe=probe.name))
         if not self._cpu_only:
             self._buffer += [(t_ns, reading) for reading in result]
-            for node, metric, _ in result:  # a CPU limit, for example, may be set during the run
+            # A metric can become available during the run, for example when a CPU limit is set.
+            for node, metric, _ in result:
                 self.not_measured.get(node, {}).pop(metric, None)
         with self._counters_lock:
             for node, metric, value in result:
@@ -347,10 +350,10 @@ class Sampler:
             self._record_event(ProbeFailed(node=probe.node, probe=probe.name, reason=reason))
 
     def _record_event(self, event: Event) -> None:
-        if not self._cpu_only:  # in this mode servers may be killed on purpose
+        if not self._cpu_only:  # Record no events with `cpu_only`, because servers may then be killed on purpose.
             self._run.note(event)
 
-    def _flush(self) -> None:
+    def _write_buffered_samples(self) -> None:
         self._flushed_at = time.monotonic()
         if not self._buffer:
             return

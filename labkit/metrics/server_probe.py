@@ -68,7 +68,8 @@ class UsageProbe(Probe):
 
     async def read(self) -> list[Reading]:
         if self._on_demand is not None:
-            usage = await asyncio.to_thread(self._on_demand.usage_now)  # do not block other probes on Docker
+            # Use a thread, so that a slow Docker call does not block the other probes.
+            usage = await asyncio.to_thread(self._on_demand.usage_now)
         else:
             usage = self._control.usage()
         values = ((metric, getattr(usage, name)) for name, metric in USAGE_METRICS.items())
@@ -122,9 +123,9 @@ class ServerProbe(Probe):
 
     async def read(self) -> list[Reading]:
         try:
-            row = await self._query()
+            row = await self._query_statistics()
         except psycopg.errors.IdleSessionTimeout:
-            row = await self._query()
+            row = await self._query_statistics()
         assert row is not None
         clients, *counts, lags, in_recovery = row
         readings: list[Reading] = [
@@ -137,13 +138,13 @@ class ServerProbe(Probe):
             replica = self._replicas.get(lag["application_name"])
             lag_bytes, lag_s = max(0, lag["lag_bytes"]), lag["lag_s"]
             if replica is None:
-                continue  # not a node: pg_basebackup, for example
+                continue  # Skip replication clients that are not nodes, such as pg_basebackup.
             readings.append((replica, "lag_bytes", float(lag_bytes)))
             if lag_s is not None or lag_bytes == 0:
                 readings.append((replica, "lag_s", float(lag_s or 0.0)))
         return readings
 
-    async def _query(self) -> tuple[Any, ...] | None:
+    async def _query_statistics(self) -> tuple[Any, ...] | None:
         try:
             if (connection := self._connection) is None:
                 connection = await psycopg.AsyncConnection.connect(self._conninfo, autocommit=True, prepare_threshold=0)

@@ -51,7 +51,7 @@ class ServiceProbe(Probe):
             self.close()
             self._address = address
         # Use a thread: the service may respond slowly under load, and must not block the other probes.
-        return await asyncio.to_thread(lambda: list(self._readings())) if address else []
+        return await asyncio.to_thread(lambda: list(self._read_pool_metrics())) if address else []
 
     def close(self) -> None:
         """Close the connection, aborting any request in flight."""
@@ -62,7 +62,7 @@ class ServiceProbe(Probe):
                     connection.sock.shutdown(socket.SHUT_RDWR)
             connection.close()
 
-    def _readings(self) -> Iterator[Reading]:
+    def _read_pool_metrics(self) -> Iterator[Reading]:
         text = self._fetch_metrics()
         # Skip the histogram buckets, which make up most of the text and are not sampled.
         lines = [line for line in text.splitlines() if line.partition("{")[0] in METRICS]

@@ -25,12 +25,14 @@ from labkit.results.parquet import PartWriter
 from labkit.results.store import Run
 
 INTERVAL_S = 0.05
-_TIMEOUT_S = 2.0  # then the connection is dropped: a partitioned host may never respond on it
-_RECONNECT_DELAY_S = 0.5  # each login costs a server as much as a hundred queries
+# Drop a connection that is unresponsive for this long, because a partitioned host may never respond on it.
+_TIMEOUT_S = 2.0
+_RECONNECT_DELAY_S = 0.5  # Wait between logins, because each one costs the server as much as a hundred queries.
 _ROWS_PER_WRITE = 4096
 _STATEMENT_NAME = b"labkit_positions"
-_PERMANENT_ERRORS = (b"42", b"0A")  # SQLSTATE classes: access rule violation, feature not supported
-# A server can leave recovery during the statement but not enter it, and the replica functions also work on a primary.
+_PERMANENT_ERRORS = (b"42", b"0A")  # These SQLSTATE classes mean "access rule violation" and "feature not supported".
+# A promotion during this query is harmless: the replica functions also work on a primary, and a running server
+# never enters recovery.
 # Without pg_read_all_stats, a role sees only whether a WAL receiver exists.
 _POSITIONS_QUERY = b"""
 SELECT recovers,
@@ -44,7 +46,7 @@ SELECT recovers,
 FROM pg_is_in_recovery() AS recovers, pg_stat_get_wal_receiver()"""
 
 
-class _Row(NamedTuple):
+class _WalPositionRow(NamedTuple):
     asked_ns: int
     t_ns: int
     node: str
@@ -68,8 +70,8 @@ class WalPositionRecorder:
         self._run, self._block = run, block
         self._pollers = [_NodePoller(node) for node in nodes]
         self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._record, name="labkit-positions", daemon=True)
-        self._buffer: list[_Row] = []
+        self._thread = threading.Thread(target=self._record_until_stopped, name="labkit-positions", daemon=True)
+        self._buffer: list[_WalPositionRow] = []
         self._writer: PartWriter | None = None
         self._error: Exception | None = None
         self.rows, self.cpu_s = 0, 0.0
@@ -96,10 +98,10 @@ class WalPositionRecorder:
         with contextlib.suppress(*([OSError] if kind else [])):  # do not mask the original exception
             self.close()
 
-    def _record(self) -> None:
+    def _record_until_stopped(self) -> None:
         try:
             with contextlib.ExitStack() as cleanup:
-                cleanup.callback(self._finish)
+                cleanup.callback(self._flush_and_close_writer)
                 for poller in self._pollers:
                     cleanup.callback(poller.stop)
                 while not self._stopping.is_set():
@@ -124,18 +126,18 @@ class WalPositionRecorder:
                     self._buffer.append(row)
                     self.rows += 1
         if len(self._buffer) >= _ROWS_PER_WRITE:
-            self._write()
+            self._write_buffered_rows()
 
-    def _write(self) -> None:
+    def _write_buffered_rows(self) -> None:
         rows, self._buffer = self._buffer, []
         if rows:
             self._writer = self._writer or self._run.writer("positions", self._block)
-            columns = dict(zip(_Row._fields, map(list, zip(*rows, strict=True)), strict=True))
+            columns = dict(zip(_WalPositionRow._fields, map(list, zip(*rows, strict=True)), strict=True))
             self._writer.write({"block": [self._block] * len(rows), **columns})
 
-    def _finish(self) -> None:
+    def _flush_and_close_writer(self) -> None:
         try:
-            self._write()
+            self._write_buffered_rows()
         finally:
             if self._writer is not None:
                 self._writer.close()
@@ -167,7 +169,7 @@ class _NodePoller:
         elif now_ns - self.asked_ns > _TIMEOUT_S * 1e9:
             self._disconnect()
 
-    def read(self, run: Run) -> _Row | None:
+    def read(self, run: Run) -> _WalPositionRow | None:
         """Consume the pending input without blocking, and return the row if the response has arrived."""
         assert self._connection is not None
         assert self.asked_ns is not None
@@ -178,7 +180,7 @@ class _NodePoller:
                 if (result := pgconn.get_result()) is None:
                     self.asked_ns = None
                     break
-                if self._succeeded(result):
+                if self._check_query_result(result):
                     values = [result.get_value(0, column) for column in range(result.nfields)]
                     row = _parse_row(self.asked_ns, run.now_ns(), self._node.name, values)
         except psycopg.Error:
@@ -197,7 +199,7 @@ class _NodePoller:
             self._connection.close()
         self._connection, self.asked_ns = None, None
 
-    def _succeeded(self, result: pq.abc.PGresult) -> bool:
+    def _check_query_result(self, result: pq.abc.PGresult) -> bool:
         """Return whether a query succeeded. A permanent error stops the polling, as the server logs every attempt."""
         if (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").startswith(_PERMANENT_ERRORS):
             self._stopped.set()
@@ -215,22 +217,24 @@ class _NodePoller:
                             self._connection = connection
                             on_failure.pop_all()
                     break
-                prepared = self._succeeded(result)
+                prepared = self._check_query_result(result)
         self._stopped.wait(_RECONNECT_DELAY_S)
 
 
-def _parse_row(asked_ns: int, t_ns: int, node: str, values: Sequence[bytes | None]) -> _Row:
+def _parse_row(asked_ns: int, t_ns: int, node: str, values: Sequence[bytes | None]) -> _WalPositionRow:
     recovers, timeline, *lsns, streams, names, level = values
     received, replayed, flushed, inserted = (int(lsn or -1) for lsn in lsns)
     role, waits_for = (
-        ("replica", 0) if recovers == b"t" else ("primary", _sync_standby_count(names or b"", level or b""))
+        ("replica", 0) if recovers == b"t" else ("primary", _count_sync_standbys(names or b"", level or b""))
     )
     timeline_id, streaming = int(timeline or b"-1", 16), int(streams == b"t")
-    return _Row(asked_ns, t_ns, node, role, timeline_id, received, replayed, flushed, inserted, streaming, waits_for)
+    return _WalPositionRow(
+        asked_ns, t_ns, node, role, timeline_id, received, replayed, flushed, inserted, streaming, waits_for
+    )
 
 
 @functools.lru_cache(maxsize=16)
-def _sync_standby_count(names: bytes, level: bytes) -> int:
+def _count_sync_standbys(names: bytes, level: bytes) -> int:
     try:
         return Replication.from_setting(names.decode(errors="replace"), level.decode()).guaranteed_replicas
     except BadInput:

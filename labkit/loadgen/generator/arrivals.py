@@ -38,7 +38,7 @@ def parse_stages(text: str) -> tuple[Stage, ...]:
     for i, item in enumerate((item.strip() for item in text.split(",") if item.strip()), 1):
         value, _, seconds = item.partition(":")
         try:
-            stage = Stage(_parse_finite(value), _parse_finite(seconds))
+            stage = Stage(_parse_finite_float(value), _parse_finite_float(seconds))
         except ValueError:
             problems.append(f"stage {i}: {item!r} is not of the form value:seconds")
         else:
@@ -49,7 +49,7 @@ def parse_stages(text: str) -> tuple[Stage, ...]:
     return tuple(stages)
 
 
-def _parse_finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     number = float(text.replace("_", ""))
     if not math.isfinite(number):
         raise ValueError(text)
@@ -85,7 +85,7 @@ class Schedule:
         for t0, t1, _, _ in self.segments():
             a, b = max(t0, begin), min(t1, end)
             if a < b:
-                area += self.at((a + b) / 2) * (b - a)  # a linear segment's mean is its midpoint value
+                area += self.at((a + b) / 2) * (b - a)  # a linear segment's mean is its value at the midpoint
         return min(max(area / (end - begin), min(self._values)), max(self._values))
 
     def segments(self) -> Iterator[tuple[float, float, float, float]]:
@@ -160,19 +160,19 @@ class OpenLoop:
         Poisson process. By the time-rescaling theorem, the latter gives an inhomogeneous Poisson process with that
         rate.
         """
-        marks = self._unit_rate_arrivals(rng)
+        marks = self._generate_unit_rate_arrivals(rng)
         mark = next(marks)
-        integral = 0.0  # integral of the rate up to the segment's start
+        integral = 0.0  # This is the integral of the rate up to the start of the segment.
         for t0, t1, v0, v1 in self.schedule().segments():
             endless = t1 == float("inf")
             area = (float("inf") if v0 > 0 else 0.0) if endless else (v0 + v1) / 2 * (t1 - t0)
             slope = 0.0 if endless else (v1 - v0) / (t1 - t0)
             while mark <= integral + area and area > 0:
-                yield t0 + _time_to_area(mark - integral, v0, slope)
+                yield t0 + _solve_time_for_area(mark - integral, v0, slope)
                 mark = next(marks)
             integral += area
 
-    def _unit_rate_arrivals(self, rng: np.random.Generator) -> Iterator[float]:
+    def _generate_unit_rate_arrivals(self, rng: np.random.Generator) -> Iterator[float]:
         if self.kind == "constant":
             yield from itertools.count(1.0 - self.phase)
         total = 0.0
@@ -185,6 +185,6 @@ class OpenLoop:
 Arrivals = ClosedLoop | OpenLoop
 
 
-def _time_to_area(area: float, v0: float, slope: float) -> float:
+def _solve_time_for_area(area: float, v0: float, slope: float) -> float:
     """Solve v0 t + slope t²/2 = `area` for t, in a form that is numerically stable for a small slope."""
     return float(2 * area / (v0 + max(v0 * v0 + 2 * slope * area, 0.0) ** 0.5))

@@ -14,7 +14,7 @@ from labkit.errors import ClusterError, LoadError
 from labkit.loadgen.generator import target_selection
 from labkit.loadgen.generator.generator_pool import GeneratorPool, S, T
 
-# Grace period for the load of an aborted trial. Jupyter waits only slightly longer for its kernel.
+# The load of an aborted trial gets this long to stop. Jupyter waits only slightly longer for its kernel to exit.
 _ABANDON_TIMEOUT_S = 1.0
 
 
@@ -47,13 +47,13 @@ class BackgroundJob(Generic[T]):
     def wait_until(self, condition: Callable[[], bool], deadline_s: float, what: str) -> None:
         """Wait until `condition` is true. Raises LoadError if the load ends first, or WaitTimeout."""
 
-        def is_met() -> bool:
+        def is_condition_met() -> bool:
             if self.future.done():
                 self.stop()
                 raise LoadError("the load ended unexpectedly")
             return condition()
 
-        wait_until(is_met, deadline_s, what)
+        wait_until(is_condition_met, deadline_s, what)
 
     def stop(self) -> T:
         """Stop the load, wait for the last responses and return the result. Raises LoadError."""
@@ -62,7 +62,7 @@ class BackgroundJob(Generic[T]):
             try:
                 self.result = self.future.result(self._drain_timeout_s)
             except BrokenExecutor as error:
-                raise self._crash_error() from error
+                raise self._build_crash_error() from error
             finally:
                 self.stop_file.unlink(missing_ok=True)
             self._on_stopped()
@@ -79,7 +79,7 @@ class BackgroundJob(Generic[T]):
         with contextlib.suppress(LoadError, ClusterError):
             self.stop()
 
-    def _crash_error(self) -> LoadError:
+    def _build_crash_error(self) -> LoadError:
         return LoadError("the load generator died; its last operations are lost")
 
     def _on_stopped(self) -> None:

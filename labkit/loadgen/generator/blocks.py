@@ -29,7 +29,7 @@ _KEYS_PER_BLOCK = 10**12
 
 
 class TargetProvider(Protocol):
-    """Anything that provides the targets of a load: a set of nodes, or an HTTP service."""
+    """A provider of a load's targets: either a set of nodes or an HTTP service."""
 
     @property
     def targets(self) -> tuple[Target, ...]: ...
@@ -76,7 +76,7 @@ def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
 
 @dataclass(frozen=True)
 class PlannedBlock(Generic[S]):
-    """A block that has not run yet: its cell in the plan, workload, targets, arrival process and duration.
+    """A block that has not run yet: its position in the plan, workload, targets, arrival process and duration.
 
     `before` prepares the servers for the block. `checked_share` is the fraction of an HTTP service's responses that are
     verified in full.
@@ -103,9 +103,9 @@ class BlockRunner:
     seed: int
     live: LiveView | None
     widened_by: float = field(default=1.0, kw_only=True)
-    """Widening factor for confidence intervals under early stopping. Stored per block, in case of an interrupt."""
+    """Early stopping widens confidence intervals by this factor. Each block stores it, as a run may be interrupted."""
     stop_file: Path | None = field(default=None, kw_only=True)
-    """A block ends early when this file appears. By default, each block gets a new one."""
+    """A block ends early when this file appears. By default, each block gets its own stop file."""
 
     def on_measuring(self, from_ns: int, to_ns: int) -> None:
         """Handle the start of a block. The arguments are the bounds of its measurement window, in monotonic time."""
@@ -165,7 +165,8 @@ class BlockRunner:
             if live:
                 live.end(files)
         self.bar.update(progress_before_s + length_s)
-        if spec.ledger is not None:  # an interrupt skips this: the ledger then stays a file, which is also readable
+        # After an interrupt this step is skipped, and the ledger remains a file that labkit can still read.
+        if spec.ledger is not None:
             ledger.move_to_table(spec.ledger, run, number)
         block = build_block(run, spec, cell, shards, **extra)
         run.note_block(block)
@@ -183,9 +184,9 @@ def build_block(run: Run, spec: LoadSpec, cell: PlanPosition, shards: Sequence[L
     block = (block_class if issubclass(block_class, LoadBlock) else LoadBlock)(
         block=spec.block,
         nodes=list(dict.fromkeys(name for target in spec.targets for name in target.behind or (target.name,))),
-        connections=_connection_counts(spec),
+        connections=_count_connections_per_target(spec),
         **cell.as_json(),
-        **_offered_load(spec, merged).as_json(),
+        **_compute_offered_load(spec, merged).as_json(),
         **vars(merged),
         **extra,
     )
@@ -194,16 +195,16 @@ def build_block(run: Run, spec: LoadSpec, cell: PlanPosition, shards: Sequence[L
     return block
 
 
-def _connection_counts(spec: LoadSpec) -> dict[str, int]:
+def _count_connections_per_target(spec: LoadSpec) -> dict[str, int]:
     if spec.clients:
         return {spec.clients.name: spec.clients.connections}
     return {target.name: target.connections for target in spec.targets}
 
 
-def _offered_load(spec: LoadSpec, result: LoadStats) -> OfferedLoad:
+def _compute_offered_load(spec: LoadSpec, result: LoadStats) -> OfferedLoad:
     begin_s = (result.warm_until_ns - result.from_ns) / 1e9
     end_s = (result.to_ns - result.from_ns) / 1e9
-    if end_s <= begin_s:  # interrupted in the warm-up
+    if end_s <= begin_s:  # The load was interrupted during the warm-up.
         begin_s, end_s = 0.0, max(end_s, 1e-9)
     mean = spec.arrivals.schedule().mean(begin_s, end_s)
     if isinstance(spec.arrivals, OpenLoop):

@@ -17,8 +17,9 @@ from psycopg import pq
 
 CANCEL_TIMEOUT_S = 2.0
 """A server that does not accept a cancel request within this time is unresponsive or unreachable."""
-_CANCEL_DELAY_S = 0.05  # most statements end sooner, and a cancel request costs the server a process
-_CANCEL_RETRY_S = 0.5  # a cancel request has no effect between two statements
+# Wait this long before cancelling: most statements finish sooner, and each cancel request starts a server process.
+_CANCEL_DELAY_S = 0.05
+_CANCEL_RETRY_S = 0.5  # Cancel requests are repeated, because one that arrives between two statements has no effect.
 _COPYING = (pq.ExecStatus.COPY_IN, pq.ExecStatus.COPY_OUT)
 
 
@@ -46,11 +47,15 @@ class QueryCanceller(threading.Thread):
             if self._pgconn.pipeline_status:
                 self._pgconn.send_flush_request()
             delay_s = _CANCEL_DELAY_S
-            while not self._drain(time.monotonic() + delay_s) and not self._stop_cancelling and self._cancel():
+            while (
+                not self._discard_results(time.monotonic() + delay_s)
+                and not self._stop_cancelling
+                and self._send_cancel_request()
+            ):
                 delay_s = _CANCEL_RETRY_S
         self._pgconn.finish()
 
-    def _drain(self, until: float) -> bool:
+    def _discard_results(self, until: float) -> bool:
         """Discard results until the query ends. Return False if it is still running at `until`."""
         pgconn = self._pgconn
         while is_query_in_flight(pgconn):
@@ -63,7 +68,7 @@ class QueryCanceller(threading.Thread):
                 return False
         return True
 
-    def _cancel(self) -> bool:
+    def _send_cancel_request(self) -> bool:
         """Send a cancel request, and return whether the server accepted it."""
         request, until, wanted = self._pgconn.cancel_conn(), time.monotonic() + CANCEL_TIMEOUT_S, select.POLLOUT
         request.start()

@@ -34,7 +34,7 @@ With ten clients, one retries about every 50 ms, and logins to the replicas do n
 """
 
 _WARMUP_EXECUTIONS = 8
-"""Executions after which a connection is warm: PostgreSQL replans a prepared statement in each of the first six."""
+"""A connection is warm after this many executions. PostgreSQL replans a prepared statement in the first six."""
 
 _SESSION_ATTRS_BY_PASS = {"read-write": ("read-write",), "prefer-standby": ("standby", "any"), "primary": ("primary",)}
 """The target_session_attrs of each pass over the hosts. Like libpq, make a second pass if no standby is found."""
@@ -119,9 +119,9 @@ class _FifoIdleList(list[ConnectionSlot]):
 class _RotatingIdleList(list[ConnectionSlot]):
     """A list of idle connections that rotates through `active` of them, and uses the rest only if those are busy.
 
-    pgbench rotates through all connections, whereas reusing a single backend would be faster than that. But each block
-    opens new connections: rotating through more than the warm-up can warm would add the backends' initial planning to
-    the measurement.
+    Rotation keeps results comparable with pgbench, which rotates through all connections; reusing one backend would be
+    faster. Each block opens new connections, so `active` is limited to the number that the warm-up can exercise.
+    Otherwise the backends' initial query planning would be measured too.
     """
 
     def __init__(self, active: int) -> None:
@@ -138,7 +138,7 @@ class ClientPool(NodePool):
     def __init__(self, clients: ClientSpec, slots: Sequence[ConnectionSlot], poller: Poller) -> None:
         super().__init__(0, clients.name, slots, poller)
         self.idle = _FifoIdleList()
-        # Each writer is a separate client. Other clients form one pool, which limits parallel connects as usual.
+        # Writers are independent clients and may all connect at once. Other clients share the usual limit.
         self._max_parallel_connects = (
             len(slots) if clients.session == "read-write" and not clients.through else slots[0].max_parallel_connects
         )

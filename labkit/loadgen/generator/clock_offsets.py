@@ -38,16 +38,16 @@ def host_id() -> str:
 
 
 def read_clock(nonce: int) -> tuple[str, int]:
-    """Return this machine's `host_id` and monotonic time. `nonce` keeps an executor from caching the result."""
+    """Return this machine's `read_host_id` and monotonic time. `nonce` keeps an executor from caching the result."""
     del nonce
-    time.sleep(_HOLD_S)  # stay busy, so that each probe goes to a different worker
+    time.sleep(_HOLD_S)  # Keep this worker busy, so that each probe goes to a different worker.
     return host_id(), time.monotonic_ns()
 
 
 def measure_offsets(
     executor: Executor, workers: int, read: Callable[[int], tuple[str, int]] = read_clock
 ) -> dict[str, ClockOffset]:
-    """Measure the clock offsets of an executor's machines, by `host_id`. Raises LoadError if a worker times out."""
+    """Measure the clock offsets of an executor's machines, by host ID. Raises LoadError if a worker times out."""
     offsets: dict[str, ClockOffset] = {}
     local_host = host_id()
     for _ in range(_ROUNDS):
@@ -75,7 +75,7 @@ class _ClockProbe:
 
     def result(self) -> tuple[str, ClockOffset]:
         host, reading = self.future.result()
-        # The callback may not have run yet; a later moment only widens the interval.
+        # If the callback has not run yet, use the current time. That only widens the error bound.
         latest = self._received_ns[0] if self._received_ns else time.monotonic_ns()
         earliest = self._sent_ns + int(_HOLD_S * 1e9)
         return host, ClockOffset(reading - (earliest + latest) // 2, (latest - earliest) // 2 + 1)

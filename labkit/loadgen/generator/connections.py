@@ -24,10 +24,11 @@ from labkit.loadgen.generator.polling import IN, OUT, Poller
 
 OPENING, IDLE, BUSY, DOWN = range(4)
 CONNECT_TIMEOUT_NS = 5_000_000_000
-_BACKOFF_NS = (50_000_000, 1_000_000_000)  # initial and maximum delay between attempts to reach a node
-_MAX_PROBE_INTERVAL_NS = 100_000_000  # maximum delay while requests fail fast, which lasts until a probe succeeds
+_BACKOFF_NS = (50_000_000, 1_000_000_000)  # The initial and the maximum delay between attempts to reach a node.
+# A node that refuses connections is probed at least this often, because its requests fail until a probe succeeds.
+_MAX_PROBE_INTERVAL_NS = 100_000_000
 _OPEN_ALL_TIMEOUT_S = 30.0
-_OTHER_FILES = 100  # file descriptors that a process needs besides its connections
+_OTHER_FILES = 100  # A process needs this many file descriptors besides its connections.
 
 CONNECTION_ERRORS = (OperationalError, OSError)
 """The exceptions that mean a connection is broken."""
@@ -94,7 +95,7 @@ class ConnectionSlot(ABC):
         self.state = DOWN
         self.fd = -1
         self.node = 0
-        """The index of the target that it is, or was last, connected to."""
+        """The index of the target that this slot is connected to, or was last connected to."""
         self.script = 0
         """The 1-based number of the script that the request runs, or 0 if the request is not a script."""
         self.start_ns = self.sent_ns = self.since_ns = 0
@@ -103,7 +104,7 @@ class ConnectionSlot(ABC):
         self.direct = False
         """Whether the request in flight bypassed libpq (see wire_protocol.py)."""
         self.unread = b""
-        """Bytes that were read from the socket for such a request, but have not been processed yet."""
+        """Response bytes that were read from the socket without libpq and have not been processed yet."""
         self.result: Any = None
         self.warning = ""
         """The WARNING that the server sent during the request, if any. Writers reset it before each request."""
@@ -176,7 +177,7 @@ class NodePool:
 
     @property
     def in_flight(self) -> int:
-        """The number of queued and running requests. It is maximal for a refusing node, so that policies avoid it."""
+        """The number of queued and running requests. A refusing node reports sys.maxsize, so that policies avoid it."""
         return sys.maxsize if self.is_refusing else len(self.waiting) + self.live - len(self.idle)
 
     @property
@@ -232,7 +233,7 @@ class NodePool:
             return False
         failed = False
         for slot in [slot for slot in self.connecting if now - slot.since_ns > self.connect_timeout_ns]:
-            self._unregister_socket(slot, by_fd)  # unregister now: the old socket may stay open for a while
+            self._unregister_socket(slot, by_fd)  # Unregister the old socket now, because it may stay open for a while.
             try:
                 slot.try_next_host(f"no answer within {self.connect_timeout_ns / 1e9:g} s")
                 self._register_socket(slot, by_fd, OUT)
@@ -313,7 +314,8 @@ def open_all_connections(pools: Sequence[NodePool], poller: Poller, by_fd: dict[
         if refused or now > deadline:
             failed_pools = refused or pools
             raise LoadError(
-                "\n".join(map(_describe_connect_failure, failed_pools)), remedy=_connection_limit_remedies(failed_pools)
+                "\n".join(map(_describe_connect_failure, failed_pools)),
+                remedy=_suggest_connection_limit_remedies(failed_pools),
             )
 
 
@@ -324,7 +326,7 @@ def _raise_open_file_limit(connections: int) -> None:
     if resource.RLIM_INFINITY not in (soft, hard) and needed > hard:
         reason = f"{connections:,} connections are more than a process may open here ({hard:,} files)"
         raise LoadError(reason, remedy=[Remedy("open_files", number=needed), text_remedy("use more load generators")])
-    wanted = needed + 3 * connections  # headroom for abandoned connections and their cancel requests
+    wanted = needed + 3 * connections  # Leave room for abandoned connections and their cancel requests.
     if soft != resource.RLIM_INFINITY and wanted > soft:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(needed, min(wanted, hard)), hard))
 
@@ -335,7 +337,7 @@ def _describe_connect_failure(pool: NodePool) -> str:
     return f"{name}: connection {pool.live + 1} of {len(pool.slots)} could not be opened: {reason}"
 
 
-def _connection_limit_remedies(pools: Sequence[NodePool]) -> list[Remedy]:
+def _suggest_connection_limit_remedies(pools: Sequence[NodePool]) -> list[Remedy]:
     if any("too many connections for" in pool.problem for pool in pools):
         return [
             text_remedy("use fewer connections"),

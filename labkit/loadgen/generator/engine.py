@@ -44,11 +44,11 @@ from labkit.results.schema import LoadStats
 
 _TICK_NS = 10_000_000
 _LONG_TIMEOUT_NS = 5_000_000_000  # timeouts of at least this length are checked only every 100 ms
-# Grace periods for requests in flight after a stop: for reads, and for writes.
+# After a stop request, reads and writes in flight get this long to finish.
 _READ_GRACE_NS, _WRITE_GRACE_NS = 400_000_000, 1_000_000_000
 # Minimum and maximum backoff of a user whose requests are all refused.
 _REFUSAL_BACKOFF_NS = (100_000_000, 1_000_000_000)
-# Consecutive refusals allowed without backoff: more than a random policy causes by chance.
+# This many consecutive refused requests cause no backoff. A random policy is unlikely to cause as many by chance.
 _MAX_FREE_REFUSALS = 100
 _TUPLES_OK = int(pq.ExecStatus.TUPLES_OK)
 
@@ -88,7 +88,7 @@ class LoadEngine:
         rng = np.random.default_rng(spec.seed)
         self._parameters, self._check = self._transport.requests(rng), self._transport.checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
-        self._timers: list[int] = []  # heap of the times at which sleeping users send their next request
+        self._timers: list[int] = []  # This heap holds the times at which sleeping users send their next request.
         self._refusing: list[NodePool] = []
         self._free_refusals, self._sent = _MAX_FREE_REFUSALS, 0
         self._outstanding = 0
@@ -98,7 +98,7 @@ class LoadEngine:
         self._next_stop_check = 0
         self._late_ns = 0
         self._arrivals: Iterator[float] = iter(())
-        self._next_arrival_ns = 0  # ns of the next open arrival, 0 if there is none
+        self._next_arrival_ns = 0  # The time of the next open-loop arrival, or 0 if there is none.
         self._users = 0
         self._schedule = spec.arrivals.schedule()
         if isinstance(spec.arrivals, OpenLoop):
@@ -135,7 +135,7 @@ class LoadEngine:
         if self._stopped and self._outstanding:
             interrupted, grace_ns = True, _READ_GRACE_NS if self._ledger is None else _WRITE_GRACE_NS
             self._loop(until=time.monotonic_ns() + min(self._timeout_ns, grace_ns), drain=True, stopped=True)
-        self._time_out_remaining()
+        self._time_out_remaining_requests()
         self._recorder.flush()
         connections = sum(len(pool.slots) for pool in self._pools)
         return LoadStats(
@@ -166,11 +166,11 @@ class LoadEngine:
 
     def _start_arrivals(self) -> None:
         if isinstance(self._spec.arrivals, ClosedLoop):
-            self._set_users(round(self._schedule.at(0.0)), self._t0)
+            self._add_users_up_to(round(self._schedule.at(0.0)), self._t0)
         else:
-            self._advance_arrival()
+            self._schedule_next_arrival()
 
-    def _time_out_remaining(self) -> None:
+    def _time_out_remaining_requests(self) -> None:
         """Record every request that is still outstanding after the drain period as timed out."""
         now = time.monotonic_ns()
         for pool in self._pools:
@@ -189,21 +189,23 @@ class LoadEngine:
         With `drain`, issue no new requests and return once none is outstanding. With `stopped`, ignore a stop request.
         """
         clock, wait, by_fd, pools = time.monotonic_ns, self._poller.wait, self._by_fd, self._pools
-        recorder, check, pick, send, ledger = self._recorder, self._check, self._pick, self._send, self._ledger
+        recorder, check, pick, send, ledger = self._recorder, self._check, self._pick, self._send_request, self._ledger
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
         epoch = self._spec.epoch_ns
-        # Only without think time and stages do users resend inline. Other loads use _schedule_user.
+        # Users without think time or stages send their next request directly from this loop.
+        # Other users go through _schedule_next_user_request.
         plain = not drain and isinstance(self._spec.arrivals, ClosedLoop) and not self._spec.arrivals.think_s
         plain = plain and not self._spec.arrivals.stages
         if plain and any(slot.bypasses_libpq for slot in by_fd.values()):
             wait = FastPath(
-                by_fd, pools, pick, self._parameters, check, recorder, epoch, send, self._dispatch
+                by_fd, pools, pick, self._parameters, check, recorder, epoch, send, self._send_queued_requests
             ).wrap_wait(wait)
         now = clock()
         tick = now + _TICK_NS
         while now < until and not (drain and not self._outstanding) and (stopped or not self._stopped):
             moment = min(until, self._next_arrival_ns or until, self._timers[0] if self._timers else until)
-            exact = moment < tick + WAIT_GRANULARITY_NS  # an inexact wait for the tick could overshoot that moment
+            # Wait precisely if a coarse wait for the next tick could overshoot the next due event.
+            exact = moment < tick + WAIT_GRANULARITY_NS
             for fd, mask in wait(max((moment if exact else tick) - now, 0) / 1e9, exact):
                 slot = by_fd.get(fd)
                 if slot is None:
@@ -222,7 +224,8 @@ class LoadEngine:
                             got = get()
                             if got is None:
                                 break
-                            if slot.result is None or slot.result.status <= _TUPLES_OK:  # a later commit error must win
+                            # Keep the first error. A commit error replaces an earlier successful result.
+                            if slot.result is None or slot.result.status <= _TUPLES_OK:
                                 slot.result = got
                         else:
                             continue
@@ -249,14 +252,14 @@ class LoadEngine:
                 else:
                     target = pool
                     self._outstanding -= 1
-                    self._schedule_user(now)
+                    self._schedule_next_user_request(now)
                 if pool.waiting:
                     send(slot, pool.waiting.popleft(), now)
                 else:
                     slot.state = IDLE
                     pool.idle.append(slot)
                 if target.idle and target.waiting:
-                    self._dispatch(target, now)
+                    self._send_queued_requests(target, now)
             now = clock()
             if self._next_arrival_ns and now >= self._next_arrival_ns:
                 self._issue_due_arrivals(now)
@@ -268,7 +271,7 @@ class LoadEngine:
                 self._run_periodic_tasks(now, drain)
                 tick = now + _TICK_NS
 
-    def _send(self, slot: ConnectionSlot, start: int, now: int, request: Any = None) -> None:
+    def _send_request(self, slot: ConnectionSlot, start: int, now: int, request: Any = None) -> None:
         slot.start_ns, slot.sent_ns, slot.state = start, now, BUSY
         if now > slot.until_ns:
             self._requeue_and_reconnect(slot, start, now)
@@ -289,9 +292,9 @@ class LoadEngine:
         slot.pool.waiting.appendleft(start)
         slot.pool.reconnect(slot, now, self._by_fd)
 
-    def _dispatch(self, pool: NodePool, now: int) -> None:
+    def _send_queued_requests(self, pool: NodePool, now: int) -> None:
         while pool.idle and pool.waiting:
-            self._send(pool.idle.pop(), pool.waiting.popleft(), now)
+            self._send_request(pool.idle.pop(), pool.waiting.popleft(), now)
 
     # -- users and arrivals -----------------------------------------------------------------------------------
 
@@ -301,27 +304,27 @@ class LoadEngine:
         pool = self._pools[self._pick()]
         pool.waiting.append(start)
         if pool.idle:
-            self._dispatch(pool, now)
+            self._send_queued_requests(pool, now)
 
-    def _schedule_user(self, now: int, pause_ns: int = 0) -> None:
+    def _schedule_next_user_request(self, now: int, pause_ns: int = 0) -> None:
         """Schedule a user's next request, for the next loop iteration at the earliest, or retire a surplus user."""
         arrivals = self._spec.arrivals
         if isinstance(arrivals, OpenLoop) or now >= self._to or self._stopped:
             return
-        if self._users > self._target_users(now):
+        if self._users > self._get_scheduled_user_count(now):
             self._users -= 1
         else:
             heapq.heappush(self._timers, now + max(int(arrivals.think_s * 1e9), pause_ns))
 
-    def _target_users(self, now: int) -> int:
+    def _get_scheduled_user_count(self, now: int) -> int:
         return round(self._schedule.at((now - self._t0) / 1e9))
 
-    def _set_users(self, wanted: int, now: int) -> None:
+    def _add_users_up_to(self, wanted: int, now: int) -> None:
         while self._users < wanted:
             self._users += 1
             self._issue_request(now, now)
 
-    def _advance_arrival(self) -> None:
+    def _schedule_next_arrival(self) -> None:
         at = next(self._arrivals, None)
         self._next_arrival_ns = 0 if at is None else self._t0 + int(at * 1e9)
 
@@ -341,7 +344,7 @@ class LoadEngine:
                 pool = self._pools[self._pick()]
                 self._outstanding += 1
                 self._record_failure(due, now - due, now, pool.index, records.DROPPED)
-            self._advance_arrival()
+            self._schedule_next_arrival()
 
     # -- failure handling -------------------------------------------------------------------------------------
 
@@ -350,7 +353,7 @@ class LoadEngine:
         pool = slot.pool
         ready = pool.handle_event(slot, self._by_fd)
         if ready:
-            self._dispatch(pool, now)
+            self._send_queued_requests(pool, now)
         elif ready is False:
             self._fail_queued_requests(pool, now)
 
@@ -363,11 +366,11 @@ class LoadEngine:
         for start in [pool.waiting.popleft() for _ in range(len(pool.waiting))]:
             self._record_failure(start, now - start, now, pool.index, records.CANNOT_CONNECT)
 
-    def _refusal_backoff_ns(self) -> int:
+    def _compute_refusal_backoff_ns(self) -> int:
         """Return a user's backoff in ns after a refused request, so that instant failures cannot spin the loop.
 
-        Each request that reached a node earns a few refusals without backoff, so that healthy nodes set the pace.
-        Beyond that, the backoff is one millisecond per user, clamped to `_REFUSAL_BACKOFF_NS`.
+        For each request that reached a node, a few refused requests are exempt from backoff, so that users of healthy
+        nodes are not slowed down. Otherwise the backoff is one millisecond per user, clamped to `_REFUSAL_BACKOFF_NS`.
         """
         sent = self._recorder.count - self._sqlstates[records.CANNOT_CONNECT]
         earned, self._sent = 2 * len(self._pools) * (sent - self._sent), sent
@@ -391,7 +394,7 @@ class LoadEngine:
         slot.state = IDLE
         slot.pool.idle.append(slot)
         self._fail_request(slot, now, sqlstate, rows, outcome)
-        self._dispatch(slot.pool, now)
+        self._send_queued_requests(slot.pool, now)
         return True
 
     def _drop_connection(self, slot: ConnectionSlot, sqlstate: str, text: str, now: int) -> None:
@@ -416,10 +419,10 @@ class LoadEngine:
         self._recorder.add(start - self._spec.epoch_ns, wait, now - start, rows, sqlstate, node, outcome, script)
         self._outstanding -= 1
         is_refused = sqlstate == records.CANNOT_CONNECT and self._spec.fails_fast
-        self._schedule_user(now, self._refusal_backoff_ns() if is_refused else 0)
+        self._schedule_next_user_request(now, self._compute_refusal_backoff_ns() if is_refused else 0)
 
-    def _reroute(self, serving: Container[int], now: int) -> None:
-        """Apply a route change: requeue the requests for nodes that no longer serve, and abandon writes there."""
+    def _apply_route_change(self, serving: Container[int], now: int) -> None:
+        """Move queued requests away from the nodes that left the route file, and abandon the writes running there."""
         for pool in [pool for pool in self._pools if pool.index not in serving]:
             while pool.waiting:
                 self._pools[self._pick()].waiting.append(pool.waiting.popleft())
@@ -429,18 +432,18 @@ class LoadEngine:
                         slot, records.ROUTED_AWAY, records.CLIENT_ERROR_MESSAGES[records.ROUTED_AWAY], now
                     )
         for pool in self._pools:
-            self._dispatch(pool, now)
+            self._send_queued_requests(pool, now)
 
     def _run_periodic_tasks(self, now: int, drain: bool) -> None:
         """Do the periodic work of the loop.
 
-        Every 10 ms: reload the route, reopen connections and adjust the number of users. Only every 100 ms, because
-        scanning a thousand connections costs as much as ten requests: check long request timeouts, connect timeouts and
-        the stop request.
+        Every 10 ms, reload the route file, reopen connections and adjust the number of users. Every 100 ms, check long
+        request timeouts, connect timeouts and the stop request. These checks run less often because scanning a thousand
+        connections costs as much as ten requests.
         """
         is_slow_tick = now >= self._next_stop_check
         if self._route is not None and self._route.reload():
-            self._reroute(self._route.serving, now)
+            self._apply_route_change(self._route.serving, now)
         for pool in self._pools:
             oldest = now - self._timeout_ns
             for slot in pool.slots if is_slow_tick or self._timeout_ns < _LONG_TIMEOUT_NS else ():
@@ -455,7 +458,7 @@ class LoadEngine:
                 self._fail_queued_requests(pool, now)
         self._refusing = [pool for pool in self._pools if pool.is_refusing]
         if isinstance(self._spec.arrivals, ClosedLoop) and not drain and self._spec.arrivals.stages:
-            self._set_users(self._target_users(now), now)
+            self._add_users_up_to(self._get_scheduled_user_count(now), now)
         if is_slow_tick:
             self._next_stop_check = now + 100_000_000
             self._live.tick(now)

@@ -1,8 +1,8 @@
 """The engine's fast path for closed-loop loads of short reads: read a response, record it, send the next request.
 
-It duplicates the engine's loop, fully inlined. Sending a request wakes a backend, which evicts the interpreter from the
-CPU caches. So all available responses are read first, and then the next requests are sent with no Python function call
-in between. Any other event is left to the engine.
+This module is a fully inlined copy of the engine's loop. Sending a request wakes a backend, which evicts the Python
+interpreter from the CPU caches. Therefore all available responses are read first, and then the next requests are sent
+with no Python function call in between. Any other event is left to the engine.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class FastPath:
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
         read, write, clock, epoch, response = os.read, os.write, time.monotonic_ns, self.epoch_ns, SimpleResponse()
 
-        def fast_wait(timeout_s: float, exact: bool) -> Events:
+        def wait_and_handle_simple_responses(timeout_s: float, exact: bool) -> Events:
             unhandled, to_send = [], []
             for fd, mask in wait(timeout_s, exact):
                 slot = find(fd)
@@ -92,7 +92,7 @@ class FastPath:
                     self._send_via_engine(slot)
             return unhandled
 
-        return fast_wait
+        return wait_and_handle_simple_responses
 
     def _send_via_engine(self, slot: ConnectionSlot) -> None:
         """Pass the slot's request to the engine, which sends it or records the failure."""

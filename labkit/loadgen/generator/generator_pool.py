@@ -40,15 +40,16 @@ from labkit.loadgen.workloads.base import HttpWorkload, Workload
 from labkit.results.schema import LoadStats
 
 _STOP_TIMEOUT_S = 10.0
-_REMOTE_START_DELAY_NS = 800_000_000  # time for a shard to reach its remote worker
-_DELAY_PER_CONNECTION_NS = 4_000_000  # extra time per connection, while several shards connect at once
+_REMOTE_START_DELAY_NS = 800_000_000  # A shard gets this long to reach its remote worker.
+# The start is also delayed by this much per connection, because several shards connect at once.
+_DELAY_PER_CONNECTION_NS = 4_000_000
 
 _MAX_SPARES = 2
 """The number of idle generators kept: one for a background load and one for a foreground load."""
 _spares: list[tuple[GeneratorPool, dict[str, str]]] = []
 """Idle generators, kept between load tests because starting one takes about a second. They exit with this process.
 
-Each is stored with the environment that it was started in, since libpq reads PGOPTIONS and the like from there.
+Each generator is stored with its environment variables, because libpq reads settings such as PGOPTIONS from them.
 """
 os.register_at_fork(after_in_child=_spares.clear)
 
@@ -115,8 +116,8 @@ class GeneratorPool:
         self._start_ns = CONTEXT.Value("q")
         self._executor = executor or WorkerPool(processes, _init_worker, self._barrier, self._start_ns)
         if self.own:
-            with _sigint_blocked():
-                self._starting = [self._executor.submit(_warm_up) for _ in range(processes)]
+            with _block_sigint():
+                self._starting = [self._executor.submit(_wait_for_workers_and_get_pid) for _ in range(processes)]
             if wait:
                 self.wait_ready()
         else:
@@ -143,13 +144,13 @@ class GeneratorPool:
         """Split a load among all workers, start the shards together and return their results. Raises like `run`."""
         if self.shards > 1 or not self.own:
             self._initialise_on_workers(spec)
-        if not self.own:  # local workers synchronise at a barrier instead, once all are connected
+        if not self.own:  # Remote workers need a start time. Local workers meet at a barrier once all are connected.
             lead_ns = _REMOTE_START_DELAY_NS + _DELAY_PER_CONNECTION_NS * spec.connections
             spec = replace(spec, start_ns=max(spec.start_ns, time.monotonic_ns() + lead_ns))
         return self.run(spec.split(self.shards), while_waiting, on_start)
 
     def _initialise_on_workers(self, spec: LoadSpec) -> None:
-        """Run the workload's lazy initialisation on every worker. For a million users it takes about a second."""
+        """Run the workload's lazy initialisation on every worker. A data set of a million users takes about 1 s."""
         key = (spec.workload, uses_http(spec.targets))
         if key in self._initialised:
             return
@@ -182,9 +183,7 @@ class GeneratorPool:
                 self._executor.submit(_run_local_shard if uses_barrier else self._run_load, spec) for spec in specs
             ]
         else:
-            futures = [
-                self._executor.submit(run_remote_shard, _without_local_paths(spec), self.clocks) for spec in specs
-            ]
+            futures = [self._executor.submit(run_remote_shard, _strip_local_paths(spec), self.clocks) for spec in specs]
         try:
             if on_start and (uses_barrier or not self.own):
                 while (
@@ -198,7 +197,7 @@ class GeneratorPool:
             while concurrent.futures.wait(futures, timeout=0.25).not_done:
                 while_waiting()
             _raise_root_cause(futures)
-            return [_store_result(future.result(), spec) for future, spec in zip(futures, specs, strict=True)]
+            return [_store_shard_result(future.result(), spec) for future, spec in zip(futures, specs, strict=True)]
         except (BrokenExecutor, concurrent.futures.CancelledError) as error:
             raise self._handle_worker_death() from error
         except KeyboardInterrupt as interrupt:
@@ -211,7 +210,9 @@ class GeneratorPool:
                 for future, spec in zip(futures, specs, strict=True)
                 if future in done and not future.cancelled() and future.exception() is None
             ]
-            raise LoadInterrupted([_store_result(future.result(), spec) for future, spec in finished]) from interrupt
+            raise LoadInterrupted(
+                [_store_shard_result(future.result(), spec) for future, spec in finished]
+            ) from interrupt
         finally:
             if self._barrier.broken:
                 self._barrier.reset()
@@ -286,7 +287,7 @@ def borrow_generators(processes: int, executor: Executor | None) -> Iterator[Gen
     A single local process is kept as a spare afterwards, unless the with-block raises.
     """
     is_reusable = processes == 1 and executor is None
-    spare = _take_spare() if is_reusable else None
+    spare = _take_spare_generator() if is_reusable else None
     generators, environment = spare or (GeneratorPool(processes, executor, wait=False), dict(os.environ))
     with contextlib.ExitStack() as closing:
         yield closing.enter_context(generators)
@@ -295,7 +296,7 @@ def borrow_generators(processes: int, executor: Executor | None) -> Iterator[Gen
             closing.pop_all()
 
 
-def _take_spare() -> tuple[GeneratorPool, dict[str, str]] | None:
+def _take_spare_generator() -> tuple[GeneratorPool, dict[str, str]] | None:
     with contextlib.suppress(IndexError):
         while True:
             generators, environment = _spares.pop()
@@ -347,11 +348,11 @@ def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple
         return run_load(local_spec).changed(**origin), part.read_bytes()
 
 
-def _without_local_paths(spec: LoadSpec) -> LoadSpec:
+def _strip_local_paths(spec: LoadSpec) -> LoadSpec:
     return replace(spec, stop_file=None, live_file=None, beside=None, part=Path(spec.part.name))
 
 
-def _store_result(outcome: LoadStats | tuple[LoadStats, bytes], spec: LoadSpec) -> LoadStats:
+def _store_shard_result(outcome: LoadStats | tuple[LoadStats, bytes], spec: LoadSpec) -> LoadStats:
     """Return a shard's result, after writing the records of a remote shard to `spec.part`."""
     if isinstance(outcome, LoadStats):
         return outcome
@@ -365,11 +366,11 @@ def _store_result(outcome: LoadStats | tuple[LoadStats, bytes], spec: LoadSpec) 
 _barrier: Barrier | None = None
 _start_ns: Synchronized[int] | None = None
 _BARRIER_TIMEOUT_S = 60.0
-_START_DELAY_NS = 20_000_000  # time for all workers to wake up from the barrier
+_START_DELAY_NS = 20_000_000  # All workers get this long to wake up from the barrier.
 
 
 @contextlib.contextmanager
-def _sigint_blocked() -> Iterator[None]:
+def _block_sigint() -> Iterator[None]:
     """Block SIGINT. Workers started meanwhile inherit the mask until `_init_worker` makes them ignore the signal."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
@@ -382,7 +383,7 @@ def _init_worker(barrier: Barrier, start: Synchronized[int]) -> None:
     """Set up a worker process: leave SIGINT and SIGTERM to the parent, and exit when the parent does."""
     global _barrier, _start_ns
     _barrier, _start_ns = barrier, start
-    gc.freeze()  # exclude imported objects from the collections before each load and at exit
+    gc.freeze()  # Exclude imported objects from the garbage collections that run before each load and at exit.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
@@ -413,7 +414,7 @@ def _wait_at_barrier() -> int:
 
 
 def _initialise_workload(workload: Workload, by_http: bool, nonce: int) -> None:
-    del nonce  # it only keeps an executor from caching the result
+    del nonce  # The nonce only keeps an executor from caching the result.
     if by_http and isinstance(workload, HttpWorkload):
         workload.json_checker()
     next(workload.requests(np.random.default_rng(0)))
@@ -421,7 +422,7 @@ def _initialise_workload(workload: Workload, by_http: bool, nonce: int) -> None:
     _wait_at_barrier()
 
 
-def _warm_up() -> int:
-    """Return the worker's PID once all workers are up. Importing this module in the worker is the warm-up."""
+def _wait_for_workers_and_get_pid() -> int:
+    """Return the worker's PID once all workers are up. Running this task makes the worker import this module."""
     _wait_at_barrier()
     return os.getpid()

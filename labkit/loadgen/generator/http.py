@@ -34,10 +34,11 @@ from labkit.loadgen.workloads.base import HttpRequest, HttpResponse, HttpWorkloa
 from labkit.results.parquet import PartWriter
 
 _RECV_BYTES = 1 << 16
-_IDLE_CHECK_NS = 1_000_000_000  # check a connection that was idle this long before reusing it; the cost is negligible
+# A connection that has been idle this long is checked before it is reused. The check costs almost nothing.
+_IDLE_CHECK_NS = 1_000_000_000
 _TUPLES_OK, _FATAL_ERROR = int(pq.ExecStatus.TUPLES_OK), int(pq.ExecStatus.FATAL_ERROR)
 _SAMPLE_CYCLE_LENGTH = 1 << 16
-_MAX_BODY_CHARS = 200  # characters of an error response's body to report
+_MAX_BODY_CHARS = 200  # At most this many characters of an error response's body are reported.
 
 _TIMING_COLUMNS = ("start_ns", "latency_ns", "wait_ns", "way_in_ns", "handler_ns", "pool_ns", "query_ns", "way_out_ns")
 _SERVER_TIMING = re.compile(rb"([\w-]+)\s*;\s*dur=([\d.]+)")
@@ -160,8 +161,12 @@ class HttpConnection(ConnectionSlot):
         self._socket: socket.socket | None = None
         self._response = HttpResponse()
         self._body_chunks: list[bytes] = []
-        self.consume, self.busy, self.get = self._consume, self._busy, self._get
-        self.send, self.flush = self._send, self._flush
+        self.consume, self.busy, self.get = (
+            self._read_response_bytes,
+            self._is_awaiting_response,
+            self._get_no_further_result,
+        )
+        self.send, self.flush = self._send_request, self._send_unsent_bytes
 
     # -- opening and closing ----------------------------------------------------------------------------------
 
@@ -174,7 +179,7 @@ class HttpConnection(ConnectionSlot):
         self._feed = self._parser.feed_data
         self._headers: dict[bytes, bytes] | None = None
         self._unsent = b""
-        self._server_closes = False  # whether the server closes the connection after this response
+        self._server_closes = False  # This is set if the server will close the connection after the current response.
         self._used_ns = self.since_ns
         _check_errno(sock.connect_ex(self._address))
 
@@ -208,7 +213,7 @@ class HttpConnection(ConnectionSlot):
 
     # -- libpq-style request interface ------------------------------------------------------------------------
 
-    def _send(self, request: HttpRequest) -> int:
+    def _send_request(self, request: HttpRequest) -> int:
         now = self.sent_ns
         if self._server_closes or (now - self._used_ns > _IDLE_CHECK_NS and not self.is_alive()):
             raise RequestNotSent
@@ -229,7 +234,7 @@ class HttpConnection(ConnectionSlot):
             return 1
         return 0
 
-    def _flush(self) -> int:
+    def _send_unsent_bytes(self) -> int:
         """Send the rest of a partly sent request. Return 1 if some of it still remains."""
         if not self._unsent:
             return 0
@@ -239,7 +244,7 @@ class HttpConnection(ConnectionSlot):
             return 1
         return int(bool(self._unsent))
 
-    def _consume(self) -> None:
+    def _read_response_bytes(self) -> None:
         try:
             data = self._receive(_RECV_BYTES)
         except BlockingIOError:
@@ -252,10 +257,10 @@ class HttpConnection(ConnectionSlot):
         except (HttpParserError, HttpParserUpgrade) as error:
             raise ConnectionError(f"the response is not HTTP: {error.__context__ or error}") from error
 
-    def _busy(self) -> int:
+    def _is_awaiting_response(self) -> int:
         return self.result is None
 
-    def _get(self) -> None:
+    def _get_no_further_result(self) -> None:
         """Return None: the only response is already stored in `self.result`."""
 
     # -- response parsing -------------------------------------------------------------------------------------
@@ -272,7 +277,7 @@ class HttpConnection(ConnectionSlot):
         parser, chunks, response = self._parser, self._body_chunks, self._response
         response.code = code = parser.get_status_code()
         if code < 200:
-            return  # an informational 1xx response; the final one follows
+            return  # Skip an informational 1xx response and wait for the final response.
         if self.result is not None:
             raise ValueError("the server sent more than one response")
         response.body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
@@ -296,7 +301,8 @@ class HttpConnection(ConnectionSlot):
         headers, self._headers = self._headers, None
         if headers is not None:
             self._parser, self._feed = self._body_parser, self._body_parser.feed_data
-        assert result is not None  # a connection that closes without a response has already raised
+        # If the connection had closed without a response, an exception would already have been raised.
+        assert result is not None
         if result.code >= 300:
             body = result.body[: 4 * _MAX_BODY_CHARS].decode(errors="replace")[:_MAX_BODY_CHARS]
             return RequestFailure(f"LK{result.code}", f"HTTP status {result.code}: {body}")

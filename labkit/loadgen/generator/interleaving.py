@@ -1,8 +1,9 @@
 """Compare the throughput of several arms by alternating between them every few tens of milliseconds.
 
-A machine's speed drifts within seconds, so arms that are measured one after the other see different machines. Here all
-arms keep their connections open and take short turns in random order, and the drift cancels out of their ratio. Every
-switch costs some throughput: absolute figures must come from continuous load. docs/statistics.md has the checks.
+A machine's speed drifts within seconds, so arms that are measured one after the other run under different conditions.
+Here all arms keep their connections open and run in short time slices, called turns, in random order. The drift then
+cancels out of their throughput ratio. Every switch costs some throughput: absolute figures must come from continuous
+load. docs/statistics.md has the checks.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import ArmTurns, InterleavedResult
 
 BATCHES = 10
-"""Turns are summed into this many batches. Neighbouring turns are correlated; batches are nearly independent."""
+"""An arm's time slices are summed into this many batches, which are nearly independent, unlike adjacent slices."""
 MIN_TURN_S, MAX_TURN_S = 0.02, 0.2
 _REQUESTS_PER_TURN = 8
-"""A turn lasts at least this many service times, so that ramp-up and drain are a small part of it."""
+"""A time slice lasts at least this many mean service times, so that ramp-up and drain are a small part of it."""
 _MIN_WARMUP_S = 0.2
 _WARMUP_TURNS = 4
 
@@ -51,7 +52,7 @@ class InterleavedSpec:
 
 
 class _PausableEngine(LoadEngine):
-    """A closed-loop load that runs only during its turns. Queued requests keep their node between turns."""
+    """A closed-loop load that runs only in its own time slices. While it is paused, queued requests keep their node."""
 
     def __init__(self, spec: LoadSpec, should_stop: Callable[[], bool]) -> None:
         super().__init__(spec, records.Recorder(None, spec.block, [target.name for target in spec.targets]))
@@ -71,7 +72,7 @@ class _PausableEngine(LoadEngine):
     def warm_up(self) -> float:
         """Warm up the connections, and return the mean service time in seconds, by Little's law.
 
-        The fastest part of the warm-up is used, because the first parts are cold.
+        The estimate uses the fastest part of the warm-up, because the connections are still cold at first.
         """
         length_s, busy = max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_TURNS, min(self._vus, self._spec.connections)
         service_s, until = math.inf, time.monotonic() + 2 * length_s * _WARMUP_TURNS
@@ -79,24 +80,24 @@ class _PausableEngine(LoadEngine):
             failed = self._sqlstates.total()
             responses, seconds = self.take_turn(length_s)
             service_s = min(service_s, busy * seconds / max(responses + self._sqlstates.total() - failed, 1))
-            if time.monotonic() > until:  # every turn waits for its slow requests
+            if time.monotonic() > until:  # Stop early if slow requests have prolonged the warm-up.
                 break
         return service_s
 
     def take_turn(self, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
-        """Run the load, wait for the requests in flight, and return the correct responses and the seconds they took.
+        """Run the load for one time slice and drain it. Return the number of correct responses and the seconds taken.
 
-        After a lead-in, only `length_s` is counted: neither the lead-in nor the final wait.
+        If `lead_in_s` is set, the load first runs unmeasured for that long, and the drain is not measured either.
         """
         responses, began_ns = self._count_successes(), time.monotonic_ns()
         self._to = began_ns + int((lead_in_s + length_s) * 1e9)
-        self._resume(began_ns)
+        self._resume_load(began_ns)
         if lead_in_s:
             self._loop(until=began_ns + int(lead_in_s * 1e9))
             responses, began_ns = self._count_successes(), time.monotonic_ns()
         self._loop(until=self._to)
         at_end = self._count_successes(), time.monotonic_ns()
-        self._pause()
+        self._pause_load()
         total, ended_ns = at_end if lead_in_s else (self._count_successes(), time.monotonic_ns())
         self._recorder.flush()
         return total - responses, (ended_ns - began_ns) / 1e9
@@ -117,14 +118,14 @@ class _PausableEngine(LoadEngine):
     def _count_successes(self) -> int:
         return self._recorder.count - self._sqlstates.total()
 
-    def _resume(self, now: int) -> None:
+    def _resume_load(self, now: int) -> None:
         self._users = self._outstanding = sum(self._queued)
         for pool, queued in zip(self._pools, self._queued, strict=True):
             pool.waiting.extend([now] * queued)
-            self._dispatch(pool, now)
-        self._set_users(self._vus, now)
+            self._send_queued_requests(pool, now)
+        self._add_users_up_to(self._vus, now)
 
-    def _pause(self) -> None:
+    def _pause_load(self) -> None:
         self._queued = [len(pool.waiting) for pool in self._pools]
         for pool in self._pools:
             pool.waiting.clear()
@@ -132,11 +133,11 @@ class _PausableEngine(LoadEngine):
         self._timers = []
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
         if not self._stopped:
-            self._time_out_remaining()
+            self._time_out_remaining_requests()
 
 
 def run_interleaved(spec: InterleavedSpec) -> InterleavedResult:
-    """Connect all arms, choose the turn length, and let the arms take turns. Raises LoadError."""
+    """Connect all arms, choose the length of a time slice, and run the arms alternately. Raises LoadError."""
     parent = os.getppid()
     result = InterleavedResult(workload=spec.workload, node_cpus=spec.node_cpus)
 
@@ -156,7 +157,7 @@ def run_interleaved(spec: InterleavedSpec) -> InterleavedResult:
         if turn_s > min(MAX_TURN_S, spec.duration_s / BATCHES):
             return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
         if spec.node_cpus is not None:
-            # A server that was idle starts its turn with a full CPU budget, which the lead-in uses up. A turn of whole
+            # An idle server has its full CPU quota left, so an unmeasured lead-in uses it up. A time slice of whole
             # quota periods then gets the same CPU time, whenever it starts.
             turn_s, lead_in_s = math.ceil(turn_s / PERIOD_S) * PERIOD_S, PERIOD_S
         turns: dict[str, list[tuple[int, float]]] = {arm: [] for arm in engines}

@@ -47,7 +47,7 @@ _POLL_INTERVAL_S = 0.05
 _EXIT_INTERRUPTED = 105  # k6's exit code after SIGINT
 _PATH_SAMPLE_SIZE = 10_000
 _PERCENTILES = (*range(100), *(99 + tenth / 10 for tenth in range(1, 10)), 99.99, 100)
-"""Enough percentiles to derive the pooled percentiles of several rounds."""
+"""k6 reports these percentiles, which are dense enough to estimate the pooled percentiles of several rounds."""
 _STATISTICS = ",".join(["avg", *(f"p({percent:g})" for percent in _PERCENTILES)])
 _REQUEST_ERROR = re.compile(rb'msg="Request Failed" error="((?:[^"\\]|\\.)*)"')
 
@@ -68,7 +68,7 @@ def run_load(spec: LoadSpec) -> LoadStats:
     with tempfile.TemporaryDirectory(prefix=f"{_TEMP_PREFIX}{os.getpid()}-") as folder:
         summary, paths_file = Path(folder) / "summary.json", Path(folder) / "paths.json"
         if script == ReadWorkload.k6_script:
-            paths_file.write_text(json.dumps(_sample_paths(spec)), encoding="utf-8")
+            paths_file.write_text(json.dumps(_sample_url_paths(spec)), encoding="utf-8")
             env["PATHS"] = str(paths_file)
         command = [program, "run", "--no-usage-report", "--summary-export", str(summary)]
         command += ["--summary-trend-stats", _STATISTICS]
@@ -102,7 +102,7 @@ def _choose_script(spec: LoadSpec) -> tuple[str, dict[str, object]]:
     return load.k6_script, env | {"WORKLOAD": load.name, "USERS": load.data.users, "SEED": load.data.seed}
 
 
-def _sample_paths(spec: LoadSpec) -> list[str]:
+def _sample_url_paths(spec: LoadSpec) -> list[str]:
     """Return a sample of the URL paths that labkit's own generator would request."""
     assert isinstance(spec.workload, HttpWorkload)
     requests = spec.workload.http_requests(np.random.default_rng(spec.seed))
@@ -185,21 +185,23 @@ class _K6Process:
 def _monitor_k6(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats:
     """Follow a k6 process through warm-up and measurement, and build the result from its summary."""
 
-    def stopped() -> bool:
+    def is_stop_requested() -> bool:
         return spec.stop_file is not None and spec.stop_file.exists()
 
-    def reached(at_ns: int) -> Callable[[], bool]:
-        return lambda: time.monotonic_ns() >= at_ns or stopped()
+    def make_deadline_check(at_ns: int) -> Callable[[], bool]:
+        return lambda: time.monotonic_ns() >= at_ns or is_stop_requested()
 
-    test.wait(lambda: test.began_ns > 0 or stopped(), _STARTUP_TIMEOUT_S, "begin")
+    test.wait(lambda: test.began_ns > 0 or is_stop_requested(), _STARTUP_TIMEOUT_S, "begin")
     from_ns = test.began_ns or time.monotonic_ns()
     warm_ns = from_ns + int(1e9 * spec.warmup_s)
     to_ns = warm_ns + int(1e9 * spec.duration_s)
-    test.wait(reached(warm_ns), spec.warmup_s + _SHUTDOWN_TIMEOUT_S, "warm up")
+    test.wait(make_deadline_check(warm_ns), spec.warmup_s + _SHUTDOWN_TIMEOUT_S, "warm up")
     since_ns, used_s = time.monotonic_ns(), test.cpu_s()
-    test.wait(reached(to_ns - int(2e9 * _POLL_INTERVAL_S)), spec.duration_s + _SHUTDOWN_TIMEOUT_S, "measure")
+    test.wait(
+        make_deadline_check(to_ns - int(2e9 * _POLL_INTERVAL_S)), spec.duration_s + _SHUTDOWN_TIMEOUT_S, "measure"
+    )
     used_s, span_s = test.cpu_s() - used_s, (time.monotonic_ns() - since_ns) / 1e9
-    if interrupted := stopped():
+    if interrupted := is_stop_requested():
         to_ns = time.monotonic_ns()
         test.stop()
     test.wait(lambda: False, spec.timeout_s + _SHUTDOWN_TIMEOUT_S, "end")

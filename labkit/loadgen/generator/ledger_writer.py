@@ -25,15 +25,15 @@ class LedgerWriter:
     def record_intent(self, slot: ConnectionSlot, now: int) -> None:
         """Record that the slot's transaction is about to be sent. Call this just before sending it."""
         slot.warning = ""
-        self._ledger.record_intent(_transaction_key(slot), self._rows, slot.node, now)
+        self._ledger.record_intent(_get_transaction_key(slot), self._rows, slot.node, now)
 
     def record_acknowledged(self, slot: ConnectionSlot, now: int) -> None:
-        self._ledger.record_outcome(_transaction_key(slot), self._rows, slot.node, now, OK)
+        self._ledger.record_outcome(_get_transaction_key(slot), self._rows, slot.node, now, OK)
 
     def record_failure(self, slot: ConnectionSlot, now: int, outcome: int, sqlstate: str) -> None:
         """Record a failure. `outcome` is a code from `records`; a commit acknowledged with a warning is WARNED."""
         ledger_outcome = WARNED if sqlstate == records.COMMIT_WARNING else _OUTCOMES[outcome]
-        self._ledger.record_outcome(_transaction_key(slot), self._rows, slot.node, now, ledger_outcome, sqlstate)
+        self._ledger.record_outcome(_get_transaction_key(slot), self._rows, slot.node, now, ledger_outcome, sqlstate)
 
     def close(self) -> None:
         self._ledger.close()
@@ -51,7 +51,7 @@ class ProxiedLedgerWriter(LedgerWriter):
 
     def record_acknowledged(self, slot: ConnectionSlot, now: int) -> None:
         assert isinstance(slot, ProxiedConnection)
-        key = _transaction_key(slot)
+        key = _get_transaction_key(slot)
         slot.servers.identify(slot.started, lambda node: self._ledger.record_outcome(key, self._rows, node, now, OK))
 
     def close(self) -> None:
@@ -71,5 +71,5 @@ def open_ledger(spec: LoadSpec) -> LedgerWriter | None:
     return writer_class(ledger, spec.workload.rows_per_tx)
 
 
-def _transaction_key(slot: ConnectionSlot) -> int:
+def _get_transaction_key(slot: ConnectionSlot) -> int:
     return int.from_bytes(slot.parameters[0], "big")

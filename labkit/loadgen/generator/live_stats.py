@@ -20,7 +20,7 @@ _LOG_BUCKET_WIDTH = np.log(1.02)
 
 
 class LiveWriter:
-    """Appends one JSON line per second to a file, with the fields of `SecondStats`."""
+    """Appends one JSON line per second to a file, with the fields of `PerSecondStats`."""
 
     def __init__(self, path: Path | None, recorder: Recorder) -> None:
         self._path, self._recorder = path, recorder

@@ -44,7 +44,7 @@ def in_jupyter() -> bool:
 
 @dataclass
 class ShownBlock:
-    """A block in the live chart: its cell, a description of its load, and its per-second statistics so far."""
+    """A block in the live chart: its plan position, a description of its load, and its per-second statistics so far."""
 
     cell: PlanPosition
     load: str
@@ -84,7 +84,7 @@ class LiveView:
         if not self._blocks:
             self._short_blocks = [*self._short_blocks, block][-_BAR_COUNT_RANGE[1] :]
             self._colours.setdefault(block.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
-            self._show(render_bar_chart(self._short_blocks, self._colours))
+            self._display_chart(render_bar_chart(self._short_blocks, self._colours))
 
     def file(self, block: int) -> Path:
         """Return the path of a block's statistics file. Each shard adds its number to the name."""
@@ -105,16 +105,16 @@ class LiveView:
         self._shown_at = time.monotonic()
         self._blocks[-1].seconds = self._reader.seconds()
         self._first_second = self._first_second or min(self._blocks[-1].seconds, default=0)
-        self._show(render_time_series(self._blocks, self._colours, self._first_second))
+        self._display_chart(render_time_series(self._blocks, self._colours, self._first_second))
 
-    def _show(self, markup: str) -> None:
+    def _display_chart(self, markup: str) -> None:
         if self._handle is None:
-            self._handle = self._display(_Html(markup), display_id=True)
+            self._handle = self._display(_HtmlOutput(markup), display_id=True)
         else:
-            self._handle.update(_Html(markup))
+            self._handle.update(_HtmlOutput(markup))
 
     def close(self) -> None:
-        """Remove the chart at the end of the run. The run's own figures follow, and an export would mangle this one."""
+        """Remove the live chart after the run. The run's figures replace it, and a notebook export would break it."""
         if self._handle is not None:
             self._handle.update({"text/plain": ""}, raw=True)
 
@@ -136,7 +136,7 @@ def describe_arrivals(arrivals: Arrivals) -> str:
     return ", then ".join([load, *(f"{stage.value:,g}" for stage in arrivals.stages)])
 
 
-class _Html:
+class _HtmlOutput:
     def __init__(self, text: str) -> None:
         self._text = text
 
@@ -173,8 +173,8 @@ def render_time_series(blocks: Sequence[ShownBlock], colours: Mapping[str, str],
         [(block, {at: s.percentile_ms(q) for at, s in seconds.items()}) for block, seconds in shown]
         for q in (0.5, 0.99)
     )
-    linear = _Scale.linear([v for _, line in rates for v in line.values()])
-    logarithmic = _Scale.logarithmic([v for _, line in (*p50, *p99) for v in line.values()])
+    linear = _AxisScale.linear([v for _, line in rates for v in line.values()])
+    logarithmic = _AxisScale.logarithmic([v for _, line in (*p50, *p99) for v in line.values()])
     below = _TOP + _HEIGHT + _GAP
     body = _render_heading(current, [block.cell.arm for block, _ in shown], colours)
     body += _render_panel(_TOP, "requests/s", [(rates, "")], linear, colours, span)
@@ -187,7 +187,7 @@ def render_time_series(blocks: Sequence[ShownBlock], colours: Mapping[str, str],
 def render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) -> str:
     """Render an SVG bar chart of each block's throughput, in the order of measurement."""
     rates = [block.measured / block.measured_s if block.measured_s > 0 else 0.0 for block in blocks]
-    scale, width = _Scale.linear(rates), (_WIDTH - _LEFT) / max(len(blocks), _BAR_COUNT_RANGE[0])
+    scale, width = _AxisScale.linear(rates), (_WIDTH - _LEFT) / max(len(blocks), _BAR_COUNT_RANGE[0])
     title = f"{blocks[-1].workload} · round {blocks[-1].round + 1}"
     body = f'<text x="8" y="16" font-weight="bold">{escape(title)}</text>'
     body += _render_panel(_TOP, "requests/s", [], scale, colours, (0, 1))
@@ -226,22 +226,22 @@ _Lines = Sequence[tuple[ShownBlock, Mapping[int, float]]]
 
 
 @dataclass(frozen=True)
-class _Scale:
+class _AxisScale:
     """A vertical axis. It holds the ticks, and maps a value to a fraction of the panel's height."""
 
     ticks: tuple[float, ...]
     log: bool
 
     @classmethod
-    def linear(cls, values: Sequence[float]) -> _Scale:
+    def linear(cls, values: Sequence[float]) -> _AxisScale:
         """Build an axis from zero to the next value in the series 1, 2, 5, 10, … that covers all values."""
-        top = _enclosing_ticks([max(values, default=1.0) or 1.0])[-1]
+        top = _find_enclosing_ticks([max(values, default=1.0) or 1.0])[-1]
         return cls((0, top / 2, top), log=False)
 
     @classmethod
-    def logarithmic(cls, values: Sequence[float]) -> _Scale:
+    def logarithmic(cls, values: Sequence[float]) -> _AxisScale:
         """Build a log axis around the values, with 1-2-5 ticks. A wide axis has inner ticks only at powers of ten."""
-        steps = _enclosing_ticks([v for v in values if v > 0] or [1.0])
+        steps = _find_enclosing_ticks([v for v in values if v > 0] or [1.0])
         inner = [step for step in steps[1:-1] if len(steps) <= 5 or math.log10(step) % 1 == 0]
         return cls((steps[0], *inner, steps[-1]), log=True)
 
@@ -250,7 +250,7 @@ class _Scale:
         return (value - low) / (high - low)
 
 
-def _enclosing_ticks(values: Sequence[float]) -> list[float]:
+def _find_enclosing_ticks(values: Sequence[float]) -> list[float]:
     """Return the part of the series 1, 2, 5, 10, … that encloses the values. It has at least two entries."""
     decades = range(math.floor(math.log10(min(values))) - 1, math.floor(math.log10(max(values))) + 2)
     steps = [float(f"{digit}e{decade}") for decade in decades for digit in (1, 2, 5)]
@@ -263,7 +263,7 @@ def _render_panel(
     top: int,
     title: str,
     lines: Sequence[tuple[_Lines, str]],
-    scale: _Scale,
+    scale: _AxisScale,
     colours: Mapping[str, str],
     span: tuple[int, int],
 ) -> str:
@@ -277,7 +277,10 @@ def _render_panel(
     for blocks, dashes in lines:
         for block, line in blocks:
             known = {at: v for at, v in line.items() if not math.isnan(v)}
-            points = [f"{_x_position(at, span):.1f},{base - scale.height(v) * _HEIGHT:.1f}" for at, v in known.items()]
+            points = [
+                f"{_second_to_x_position(at, span):.1f},{base - scale.height(v) * _HEIGHT:.1f}"
+                for at, v in known.items()
+            ]
             dashed = f' stroke-dasharray="{dashes}"' if dashes else ""
             stroke = f'fill="none" stroke="{colours[block.cell.arm]}" stroke-width="1.8" stroke-linecap="round"'
             # Repeat a single point: the round caps make the zero-length line visible.
@@ -285,7 +288,7 @@ def _render_panel(
     return text
 
 
-def _x_position(at: float, span: tuple[int, int]) -> float:
+def _second_to_x_position(at: float, span: tuple[int, int]) -> float:
     return _LEFT + (at - span[0]) * (_WIDTH - _LEFT) / max(span[1] - span[0], 1)
 
 
@@ -294,10 +297,10 @@ def _render_time_axis(base: int, begins: Sequence[tuple[ShownBlock, int]], span:
     step = next((step for step in _TIME_TICKS_S if (span[1] - span[0]) / step <= 10), _TIME_TICKS_S[-1])
     text = ""
     for second in range(-(-span[0] // step) * step, span[1] + 1, step):
-        x = _x_position(second, span)
+        x = _second_to_x_position(second, span)
         text += f'<text x="{x:.1f}" y="{base + 16}" text-anchor="middle">{second}</text>'
     for _, begin in begins:
-        x = _x_position(begin - 0.5, span)
+        x = _second_to_x_position(begin - 0.5, span)
         if x > _LEFT:
             text += f'<line x1="{x:.1f}" x2="{x:.1f}" y1="{_TOP}" y2="{base}" stroke="#bbb" stroke-dasharray="1 3"/>'
     middle = (_LEFT + _WIDTH) / 2

@@ -33,7 +33,7 @@ from labkit.loadgen.workloads.base import KeysFunction, Parameters, Workload, ge
 STATEMENT_NAME = b"labkit"
 BINARY = 1
 _MAX_CONNECTIONS_PER_HOST = 2
-"""The limit on one slot's connections to one host: the current one, and an abandoned one that is being cancelled."""
+"""A slot may have two connections per host: the current one, and an abandoned one that is being cancelled."""
 
 
 class PostgresTransport:
@@ -76,7 +76,7 @@ class HostSelector:
         self._conninfo = conninfo
 
     def candidates(self) -> list[tuple[int | None, str]]:
-        """Return (target index, conninfo) for each host, last attempt first. Index None keeps the slot's target."""
+        """Return (target index, conninfo) per host, in reverse order of trying. Index None keeps the slot's target."""
         return [(None, self._conninfo)]
 
     def expiry_ns(self) -> int:
@@ -115,7 +115,7 @@ class PostgresConnection(ConnectionSlot):
         super().__init__()
         self._hosts, self._statement, self._types = hosts, workload.statement.encode(), workload.types
         self._pre_encoded = get_keys_method(workload) is not None
-        """Whether its requests are of the type `EncodedRequest`, and so may bypass libpq."""
+        """Whether this connection's requests are of the type `EncodedRequest`, and so may bypass libpq."""
         self._pgconn: pq.abc.PGconn | None = None
         self._direct_socket: DirectSocket | None = None
         self._step: Callable[[], int]
@@ -163,7 +163,7 @@ class PostgresConnection(ConnectionSlot):
         self._conninfo, self._unencrypted = conninfo, False
         self._pgconn = pgconn = pq.PGconn.connect_start(conninfo.encode())
         if pgconn.status == pq.ConnStatus.BAD:
-            raise OperationalError(_error_message(pgconn))
+            raise OperationalError(_decode_error_message(pgconn))
         pgconn.notice_handler = self._on_notice
         self._step = self._poll_login
 
@@ -173,26 +173,26 @@ class PostgresConnection(ConnectionSlot):
         assert self._pgconn is not None
         step = self._pgconn.connect_poll()
         if step == pq.PollingStatus.FAILED:
-            raise OperationalError(_error_message(self._pgconn))
+            raise OperationalError(_decode_error_message(self._pgconn))
         if step != pq.PollingStatus.OK:
             return OUT if step == pq.PollingStatus.WRITING else IN
         self._pgconn.nonblocking = 1
         self.consume, self.busy, self.get = self._pgconn.consume_input, self._pgconn.is_busy, self._pgconn.get_result
         self.flush = self._pgconn.flush
         if self._hosts.identity_query is None:
-            return self._prepare()
-        self._step = self._poll_identity
+            return self._prepare_statement()
+        self._step = self._poll_identity_query
         self._pgconn.send_query_params(self._hosts.identity_query, None)
         return IN | OUT if self.flush() else IN
 
-    def _poll_identity(self) -> int:
+    def _poll_identity_query(self) -> int:
         mask, result = self._poll_result(pq.ExecStatus.TUPLES_OK)
         if result is None:
             return mask
         self.node = self._hosts.identify_node(result)
-        return self._prepare()
+        return self._prepare_statement()
 
-    def _prepare(self) -> int:
+    def _prepare_statement(self) -> int:
         assert self._pgconn is not None
         self._step = self._poll_prepare
         self._pgconn.send_prepare(STATEMENT_NAME, self._statement, self._types)
@@ -202,9 +202,9 @@ class PostgresConnection(ConnectionSlot):
         if self._pre_encoded and not self._unencrypted:
             self._unencrypted = is_unencrypted(self.fileno())
         mask, _ = self._poll_result(pq.ExecStatus.COMMAND_OK)
-        return mask or self._send_next_setup() or self._on_ready()
+        return mask or self._send_next_setup_statement() or self._on_ready()
 
-    def _send_next_setup(self) -> int:
+    def _send_next_setup_statement(self) -> int:
         return 0
 
     def _on_ready(self) -> int:
@@ -261,7 +261,7 @@ class PostgresConnection(ConnectionSlot):
         severity = result.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
         # Omit the DETAIL field, which may quote a row.
         message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY)
-        text = message.decode(errors="replace") if message else _error_message(result)
+        text = message.decode(errors="replace") if message else _decode_error_message(result)
         return RequestFailure(sqlstate, text, lost=severity != b"ERROR" or not self._is_usable)
 
     def finish(self) -> None:
@@ -296,16 +296,17 @@ class PostgresConnection(ConnectionSlot):
             return IN | OUT if unsent else IN, None
         result, self.result = self.result, None
         if result is None or result.status != status:
-            raise OperationalError(_error_message(result) if result else "the server closed the connection")
+            raise OperationalError(_decode_error_message(result) if result else "the server closed the connection")
         return 0, result
 
     def _on_notice(self, notice: pq.abc.PGresult) -> None:
         severity = notice.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
         if severity == b"WARNING":
             self.warning = notice.error_message.decode(errors="replace").strip()
-        elif severity == b"FATAL":  # sent to an idle connection, as by idle_session_timeout, before it closes
+        elif severity == b"FATAL":
+            # The server sends FATAL before it closes an idle connection, for example on idle_session_timeout.
             self.until_ns = 0
 
 
-def _error_message(source: pq.abc.PGconn | pq.abc.PGresult) -> str:
+def _decode_error_message(source: pq.abc.PGconn | pq.abc.PGresult) -> str:
     return source.error_message.decode(errors="replace").strip()

@@ -1,7 +1,8 @@
 """Writers behind a pooler, a proxy or a virtual IP, where each transaction may reach a different server.
 
-They use no prepared statements and no session settings. Each INSERT returns pg_postmaster_start_time(). That needs no
-privilege, and identifies a server even where address and port do not, as with a pooler on each server's machine.
+These writers use no prepared statements and no session settings. Each INSERT returns pg_postmaster_start_time(). This
+function needs no privilege, and identifies a server even where address and port do not, as with a pooler on each
+server's machine.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.base import Workload
 
 UNKNOWN_SERVER = Target("unknown", "", 0)
-"""The last target of proxied writers: a placeholder for when no server responded, or an unlisted one did."""
+"""A placeholder target, listed last. It is recorded when no server responded, or the server is not a known target."""
 START_TIME_SQL = "timestamptz_send(pg_postmaster_start_time())"
-# A WARNING is the only sign that a commit's wait for a replica was cancelled. This setting outlasts that wait.
+# Enable warnings until the commit ends: only a WARNING shows that its wait for a replica was cancelled.
 _RETURNING = f" RETURNING {START_TIME_SQL}, set_config('client_min_messages', 'warning', true)"
 _PRE_COMMIT_ERROR_CLASSES = ("25", "42")
 """SQLSTATE classes of errors that precede the commit: a read-only server, a missing table or a missing privilege."""
@@ -55,7 +56,7 @@ class ServerIdentifier:
             self._waiting.append((started, callback))
             if self._lookup_thread is None:
                 self._lookup_thread = threading.Thread(
-                    target=self._resolve_pending, name="labkit-start-times", daemon=True
+                    target=self._resolve_pending_start_times, name="labkit-start-times", daemon=True
                 )
                 self._lookup_thread.start()
 
@@ -64,7 +65,7 @@ class ServerIdentifier:
         if (thread := self._lookup_thread) is not None:
             thread.join()
 
-    def _resolve_pending(self) -> None:
+    def _resolve_pending_start_times(self) -> None:
         while True:
             with self._lock:
                 if not (pending := {started for started, _ in self._waiting}):
@@ -78,7 +79,8 @@ class ServerIdentifier:
             with self._lock:
                 for started in pending:
                     self._run_callbacks(started, self.unknown)
-            time.sleep(0.1)  # an unlisted server would otherwise cause nonstop queries to the others
+            # Pause, because responses from an unknown server would otherwise trigger lookups continuously.
+            time.sleep(0.1)
 
     def _query_start_time(self, index: int, barrier: threading.Barrier) -> None:
         with contextlib.suppress(psycopg.Error), psycopg.connect(self._targets[index].conninfo) as connection:
@@ -109,8 +111,8 @@ class ProxiedConnection(PostgresConnection):
         self.node = self.servers.unknown
         super()._connect(conninfo)
 
-    def _prepare(self) -> int:
-        self.send, self.get = self._send_unprepared, self._get
+    def _prepare_statement(self) -> int:
+        self.send, self.get = self._send_unprepared, self._get_result_and_identify_server
         return 0
 
     def _send_unprepared(self, values: Sequence[Any]) -> int:
@@ -118,7 +120,7 @@ class ProxiedConnection(PostgresConnection):
         self._pgconn.send_query_params(self._statement, values, self._types, [BINARY] * len(values), BINARY)
         return self.flush()
 
-    def _get(self) -> pq.abc.PGresult | None:
+    def _get_result_and_identify_server(self) -> pq.abc.PGresult | None:
         assert self._pgconn is not None
         result = self._pgconn.get_result()
         if result is not None and result.ntuples:

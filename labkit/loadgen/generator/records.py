@@ -18,7 +18,7 @@ from labkit.results.schema import DROPPED as DROPPED
 from labkit.results.schema import OUTCOMES
 from labkit.results.schema import WRONG_ANSWER as WRONG_ANSWER
 
-# Client-side conditions in the form of SQLSTATEs; class LK is in the range left to implementations.
+# Client-side errors are recorded as SQLSTATEs of class LK, which the SQL standard leaves to implementations.
 DEADLINE = "LK001"
 COMMIT_WARNING = "LK004"
 ROUTED_AWAY = "LK005"
@@ -87,13 +87,14 @@ class Recorder:
         self._writer, self._block, self._nodes = writer, block, list(nodes)
         self._scripts = scripts
         self._codes = {("", OK): SUCCESS_CODE}
-        self._seen = 0  # buffer rows that `take_new_records` has already returned
+        self._seen = 0  # `take_new_records` has already returned this many rows of the buffer.
         self._keep_fresh = keep_fresh
         self._unseen: list[np.ndarray[Any, Any]] = []
         self.rows = 0
-        self.window = (0, 0)  # start and end of the measurement window, in ns like start_ns
-        self.measured = 0  # requests completed in the window
-        self.busy_ns = 0  # connection time within the window, including requests that overlap its ends
+        self.window = (0, 0)  # The start and end of the measurement window, on the same clock as start_ns.
+        self.measured = 0  # This counts the requests that completed in the measurement window.
+        # The total time that connections were busy in the window. Requests that overlap its ends count in part.
+        self.busy_ns = 0
 
     @property
     def count(self) -> int:

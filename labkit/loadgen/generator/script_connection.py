@@ -37,7 +37,7 @@ _ROLLBACK: Final = StatementStep(Statement("ROLLBACK", (), 0), b"", 0, in_pipeli
 _NO_TRANSACTION: Final = int(pq.TransactionStatus.IDLE)
 
 SetupStatement = tuple[bytes | None, bytes, *tuple[int, ...]]
-"""A statement for each new connection: (name, SQL, *parameter types). It is prepared if named, and else executed."""
+"""A statement for each new connection: (name, SQL, *parameter types). Unnamed ones run; named ones are prepared."""
 
 
 class TimerPoller:
@@ -61,7 +61,7 @@ class TimerPoller:
         now = time.monotonic_ns()
         while due and due[0][0] <= now:
             wakes_ns, _, slot = heapq.heappop(due)
-            if slot.wakes_ns == wakes_ns:  # otherwise the connection was abandoned during the sleep
+            if slot.wakes_ns == wakes_ns:  # Ignore the timer if the connection was abandoned during the sleep.
                 events.append((slot.fd, IN))
         return events
 
@@ -123,7 +123,7 @@ class ScriptConnection(PostgresConnection):
         self._remaining_setup = list(self._setup_statements)
         super()._connect(conninfo)
 
-    def _send_next_setup(self) -> int:
+    def _send_next_setup_statement(self) -> int:
         assert self._pgconn is not None
         if not self._remaining_setup:
             return 0
@@ -142,7 +142,7 @@ class ScriptConnection(PostgresConnection):
 
     def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
         del pgconn
-        self.send, self.consume, self.get = self._start_script, self._consume, _NO_MORE_RESULTS
+        self.send, self.consume, self.get = self._start_script, self._consume_results, _NO_MORE_RESULTS
 
     def is_alive(self) -> bool:
         with contextlib.suppress(OperationalError):
@@ -160,15 +160,15 @@ class ScriptConnection(PostgresConnection):
         self.busy = _BUSY
         self._run_steps()
         if self.result is not None:
-            self.sleep(0)  # nothing was sent, so only an alarm will wake the engine
+            self.sleep(0)  # Nothing was sent, so schedule a timer to wake the engine.
         return 0
 
-    def _consume(self) -> None:
+    def _consume_results(self) -> None:
         """Read the available results, and continue the script."""
         pgconn = self._ready_pgconn
         pgconn.consume_input()
         if self.wakes_ns and not self._resume_if_due():
-            return  # still sleeping; the input was only a notice
+            return  # The script is still sleeping, and the input was only a notice.
         while (step := self.pending) is not None and not pgconn.is_busy():
             if (result := pgconn.get_result()) is not None:
                 self._last_result = result
@@ -203,7 +203,7 @@ class ScriptConnection(PostgresConnection):
             result = pgconn.get_result()
             if result is None:
                 if self._last_result is None:
-                    return  # between two results
+                    return  # The next result has not arrived yet.
                 result, self._last_result = self._last_result, None
                 failure = self._check_result(result, self.queued.popleft())
                 self._failure = self._failure or failure  # the server skips the statements after the first error

@@ -107,14 +107,14 @@ class PresampledLookups:
 
     def requests(self, rng: np.random.Generator) -> Iterator[LookupRequest]:
         """Yield requests forever, choosing among the scripts by their weights."""
-        streams = [self._script_requests(i, rng) for i in range(len(self.limits))]
+        streams = [self._generate_script_requests(i, rng) for i in range(len(self.limits))]
         return streams[0] if len(streams) == 1 else (next(streams[i]) for i in self.workload.sample_scripts(rng, ""))
 
-    def _script_requests(self, number: int, rng: np.random.Generator) -> Iterator[LookupRequest]:
+    def _generate_script_requests(self, number: int, rng: np.random.Generator) -> Iterator[LookupRequest]:
         script = self.workload.scripts[number]
         at, (statement,) = len(script.steps) - 1, script.statements
         step = StatementStep(statement, statement_name(number, at), 0, in_pipeline=False, script=script.name)
-        # Leave writes to libpq. It is also faster at checking a column in every row.
+        # Send through libpq if the workload writes, or if a column must be checked in every row, where libpq is faster.
         if self.workload.writes or not all(isinstance(expectation, ExpectedRows) for expectation in statement.expects):
             step.prepared.libpq_countdown = sys.maxsize
         while not statement.variables:

@@ -88,7 +88,7 @@ class CompiledScript:
                     StatementStep(step, statement_name(number, i), i + 1, in_pipeline=in_pipeline, script=self.name)
                 )
             elif isinstance(step, SetVariable):
-                self.steps.append(_SetStep(step.name, evaluator.compile_expression(step.value), i + 1))
+                self.steps.append(_SetVariableStep(step.name, evaluator.compile_expression(step.value), i + 1))
             elif isinstance(step, Sleep):
                 self.steps.append(_SleepStep(evaluator.compile_expression(step.time), step.unit_s, i + 1))
             elif isinstance(step, Jump):
@@ -99,7 +99,7 @@ class CompiledScript:
                 self.steps.append(_PipelineStep(step.does, i + 1))
             else:
                 self.steps.append(_RandomRowStep(step.names, step.rows, rng, i + 1))
-        self.steps.append(_EndStep(len(self.steps)))
+        self.steps.append(_EndScriptStep(len(self.steps)))
 
     def location(self, step: int) -> str:
         """Return the file name and line number of a step."""
@@ -173,7 +173,7 @@ class StatementStep:
                 if not _COMPARISONS[expected.comparison](rows, expected.number):
                     return f"rows {expected.comparison} {expected.number} is expected, there are {rows}"
             else:
-                column = self._column_index(result, expected.column)
+                column = self._find_column_index(result, expected.column)
                 if any(result.get_value(row, column) is None for row in range(result.ntuples)):
                     return f"column {expected.column} is null"
         if self._into is None:
@@ -185,14 +185,14 @@ class StatementStep:
             variables[self._into + decode_text(name)] = None if value is None else decode_text(value)
         return ""
 
-    def _column_index(self, result: pq.abc.PGresult, name: str) -> int:
+    def _find_column_index(self, result: pq.abc.PGresult, name: str) -> int:
         """Return the index of a result column. Its existence was checked on a server before the load."""
         if name not in self._columns:
             self._columns = {decode_text(result.fname(i) or b""): i for i in range(result.nfields)}
         return self._columns[name]
 
 
-class _SetStep:
+class _SetVariableStep:
     __slots__ = ("_name", "_next_step", "_value")
 
     def __init__(self, name: str, value: CompiledExpression, next_step: int) -> None:
@@ -248,7 +248,7 @@ class _PipelineStep:
         return ~self._next_step if client.run_pipeline_command(self._action) else self._next_step
 
 
-class _EndStep:
+class _EndScriptStep:
     """The last step of a script. It runs a second time after an open transaction has been rolled back."""
 
     __slots__ = ("_number",)

@@ -1,4 +1,4 @@
-"""The connection limits and timeouts that a server imposes on the load's role. They override looser labkit values."""
+"""The connection limits and timeouts that a server imposes on the load's role. labkit applies them if stricter."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ class LoadSpec:
         beside: the Parquet file for an additional table, if any: `timings` (the latency breakdown) for HTTP, or
             `scripts` (the script of each request) for a mix of scripts.
         policy: the routing policy that picks each request's target.
-        route: a file that names the serving targets and may change during the load. Without it, all targets serve.
+        route: a file that lists the targets to use, and may change during the load. Without it, all targets are used.
         clients: clients that choose their own nodes. If set, the targets have no connections of their own.
     """
 
@@ -95,8 +95,9 @@ class LoadSpec:
     def fails_fast(self) -> bool:
         """Whether a request for a node that refuses connections fails at once.
 
-        The exceptions have no fixed node: `clients` search for one, and writers with a `route` wait to be sent to the
-        new primary. Their requests wait for the next attempt to connect, so they resume as soon as a node accepts them.
+        Two kinds of load do not fail fast, because they have no fixed node: `clients` search for a node, and writers
+        with a `route` wait to be rerouted to the new primary. Their requests wait for the next attempt to connect, so
+        they resume as soon as a node accepts them.
         """
         return self.clients is None and not (self.route and self.workload.writes)
 
@@ -114,7 +115,7 @@ class LoadSpec:
         return [
             replace(
                 self,
-                targets=self._shard_targets(i, n),
+                targets=self._build_shard_targets(i, n),
                 arrivals=arrivals,
                 seed=int(seeds[i]),
                 part=layout.shard_path(self.part, i),
@@ -126,7 +127,7 @@ class LoadSpec:
             for i, arrivals in enumerate(shards)
         ]
 
-    def _shard_targets(self, i: int, n: int) -> tuple[Target, ...]:
+    def _build_shard_targets(self, i: int, n: int) -> tuple[Target, ...]:
         """Return the targets with the connection counts for the i-th of n shards.
 
         Connections are dealt to the shards round-robin, target after target. The shards' counts therefore differ by at
@@ -167,7 +168,7 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         sqlstates=dict(sum((Counter(shard.sqlstates) for shard in shards), Counter[str]())),
         problems={state: text for shard in reversed(shards) for state, text in shard.problems.items()},
         clock_bound_ns=max(shard.clock_bound_ns for shard in shards),
-        reported=first.reported,  # set only by an external generator, which has a single shard
+        reported=first.reported,  # Only an external generator sets this field, and it has a single shard.
     )
 
 

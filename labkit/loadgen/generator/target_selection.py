@@ -24,11 +24,11 @@ class RouteFile:
         self.reload()
 
     def pick(self) -> int:
-        """Return the index of the node for the next request, chosen by the policy among the serving nodes."""
+        """Return the index of the node for the next request, chosen by the policy among the nodes in the route file."""
         return self.serving[self._pick()]
 
     def reload(self) -> bool:
-        """Reread the file if it was modified, and return whether the set of serving nodes has changed."""
+        """Reread the file if it was modified, and return whether the set of listed nodes has changed."""
         stat = self._path.stat()
         version = (stat.st_mtime_ns, stat.st_ino)
         if version == self._file_version:
@@ -66,11 +66,11 @@ def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodePool]], Picke
 def with_latency_tracking(pack: Callable[..., None], pools: Sequence[NodePool]) -> Callable[..., None]:
     """Wrap a recorder's `pack_into` to update each node's average latency, for the latency-weighted policy."""
 
-    def pack_and_track(
+    def pack_record_and_track_latency(
         buffer: bytearray, at: int, start: int, wait: int, latency: int, rows: int, ended: int, node: int, script: int
     ) -> None:
         pack(buffer, at, start, wait, latency, rows, ended, node, script)
         if ended == SUCCESS_CODE:  # a fast error must not make a node look fast
             pools[node].latency_ns = update_ewma(pools[node].latency_ns, latency)
 
-    return pack_and_track
+    return pack_record_and_track_latency

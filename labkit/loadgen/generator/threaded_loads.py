@@ -31,7 +31,7 @@ class EndlessLoad:
     def __init__(self, spec: LoadSpec) -> None:
         self._stopping, self._started = threading.Event(), threading.Event()
         self._failure: Exception | None = None
-        self._thread = threading.Thread(target=self._run, args=(spec,), name="labkit-load", daemon=True)
+        self._thread = threading.Thread(target=self._run_engine, args=(spec,), name="labkit-load", daemon=True)
         self._thread.start()
         try:
             self._started.wait()
@@ -52,7 +52,7 @@ class EndlessLoad:
         self._stopping.set()
         self._thread.join(_JOIN_TIMEOUT_S)
 
-    def _run(self, spec: LoadSpec) -> None:
+    def _run_engine(self, spec: LoadSpec) -> None:
         def signal_start() -> int:
             self._started.set()
             return 0
@@ -84,7 +84,7 @@ def run_concurrent_loads(loads: ConcurrentLoads) -> list[LoadStats]:
     """
     barrier, connecting = threading.Barrier(len(loads.specs), loads.begun.touch), threading.Lock()
 
-    def run(spec: LoadSpec) -> LoadStats:
+    def run_one_load(spec: LoadSpec) -> LoadStats:
         with contextlib.ExitStack() as connect_lock:
             connect_lock.enter_context(connecting)
 
@@ -100,7 +100,7 @@ def run_concurrent_loads(loads: ConcurrentLoads) -> list[LoadStats]:
                 raise
 
     with concurrent.futures.ThreadPoolExecutor(len(loads.specs)) as threads:
-        futures = [threads.submit(run, spec) for spec in loads.specs]
+        futures = [threads.submit(run_one_load, spec) for spec in loads.specs]
     errors = [error for future in futures if (error := future.exception()) is not None]
     for error in sorted(errors, key=lambda error: isinstance(error, threading.BrokenBarrierError)):
         if isinstance(error, threading.BrokenBarrierError):

@@ -1,8 +1,8 @@
 """Short reads that bypass libpq: the request is written to libpq's socket, and a simple response is read from it.
 
 A simple response arrives in one piece and holds only a few rows. libpq handles everything else: errors, notices,
-fragmented responses, lost connections and abandoned requests. `DirectSocket.hand_back` first brings libpq up to date,
-so this module needs to parse no other protocol messages.
+fragmented responses, lost connections and abandoned requests. `DirectSocket.hand_back_to_libpq` first brings libpq up
+to date, so this module needs to parse no other protocol messages.
 """
 
 from __future__ import annotations
@@ -20,12 +20,14 @@ from psycopg import pq
 from labkit.loadgen.generator.connections import ConnectionSlot
 
 MAX_ROWS: Final = 24
-"""The row limit of a simple response. At about 20 rows the costs are equal, and beyond that libpq is faster."""
-_MAX_REQUEST_BYTES: Final = 1024  # any empty socket buffer takes a request of this size in one write
-MAX_READ_BYTES: Final = 8000  # the server sends 8 KiB at a time, and a socketpair holds no more on macOS
+"""The most rows that are parsed without libpq. Beyond about 20 rows, libpq is faster than this module."""
+_MAX_REQUEST_BYTES: Final = 1024  # A request of this size always fits into an empty socket buffer in one write.
+# Read less than 8 KiB: the server sends that much at a time, and a socketpair on macOS holds no more.
+MAX_READ_BYTES: Final = 8000
 _MAX_TEMPLATES: Final = 4096
-_ENCODE_BATCH_SIZE: Final = 128  # requests encoded at a time, which takes about 0.1 ms
-# Requests sent through libpq after a response that was not simple: a hand-back costs as much as five requests.
+_ENCODE_BATCH_SIZE: Final = 128  # Encoding a batch of this many requests takes about 0.1 ms.
+# After a response that libpq had to parse, send this many requests through libpq, because handing a request back
+# to libpq costs as much as five requests.
 _LIBPQ_FALLBACK_REQUESTS: Final = 100
 
 
@@ -248,6 +250,6 @@ def is_unencrypted(fd: int) -> bool:
 
 
 def abort_connection(fd: int) -> None:
-    """Shut the connection down after a partial write, caused by a kernel short of memory. The request is lost."""
+    """Shut the connection down after a partial write, which means the kernel is low on memory. The request is lost."""
     with contextlib.suppress(OSError), _borrow_socket(fd) as sock:
         sock.shutdown(socket.SHUT_RDWR)

@@ -49,7 +49,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
         self.serving = node.name
 
     def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
-        """Wait until the serving node, or any node if none is set, has acknowledged this many more transactions.
+        """Wait until the writers' current node (any node if they have none) acknowledges this many more transactions.
 
         Raises LoadError if the load ends first, or WaitTimeout.
         """
@@ -59,7 +59,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
             lambda: ledger.count_acknowledged(self._ledger, self.serving, before) >= transactions, deadline_s, what
         )
 
-    def _crash_error(self) -> LoadError:
+    def _build_crash_error(self) -> LoadError:
         remedy = Remedy("audit", "reads it", run=self.run.id)
         return LoadError("the load generator died; its ledger is kept", remedy=remedy)
 
@@ -82,7 +82,8 @@ def create_table(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.
 def ensure_table(primary: Node, workload: InsertWorkload) -> str:
     """Create the table of `insert` unless it exists; return the cluster's system identifier. Raises ClusterError."""
     with primary.session() as connection, connection.transaction():
-        connection.execute("SET LOCAL synchronous_commit = local")  # the load may be meant to show that commits hang
+        # Do not wait for replicas here, because the load may be meant to demonstrate hanging commits.
+        connection.execute("SET LOCAL synchronous_commit = local")
         table_ownership.check_replaceable(connection, workload.table)
         if table_ownership.is_marked(connection, workload.table) is None:
             for statement in workload.schema:

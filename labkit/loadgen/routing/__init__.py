@@ -74,7 +74,7 @@ def nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
     """Return the nodes that serve reads in an arm, using their current roles. Raises BadInput."""
     replicas = cluster.replicas() if arm.replicas or arm.more_connections else []
     if not replicas and arm.min_replicas:
-        cluster.primary()  # raises a more accurate error if no server responds at all
+        cluster.primary()  # This call raises a more accurate error if no server responds at all.
         remedy = cluster.remedy("up", "adds them", replicas=arm.min_replicas)
         raise BadInput(f"arm {arm}: cluster {cluster.name} has no replica", remedy=remedy)
     if len(replicas) < arm.min_replicas:

@@ -15,12 +15,12 @@ from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.routing import ServingNodes
 
 UNLIMITED_LIFETIME_S = 365 * 24 * 3600.0
-_CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_NS / 1e9  # the same timeout as with one pool per node
+_CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_NS / 1e9  # Use the same connect timeout as a load with one pool per node.
 
 
 @dataclass(frozen=True)
 class WatchedNodes(ServingNodes):
-    """Serving nodes restricted to those listed in the file `route`, which `watch_replicas` keeps up to date."""
+    """Load targets limited to the nodes listed in the file `route`, which `watch_replicas` keeps up to date."""
 
     route: Path | None = None
 

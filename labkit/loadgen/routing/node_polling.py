@@ -18,7 +18,8 @@ from labkit.errors import ClusterError
 from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
 
 POLL_INTERVAL_S, RESPONSE_TIMEOUT_S = 0.1, 1.0
-_CONNECT_TIMEOUT_S = 2  # does not lengthen a measured outage: a resumed server accepts the pending connection
+# This timeout does not lengthen a measured outage, because a server that resumes accepts the pending connection.
+_CONNECT_TIMEOUT_S = 2
 _FIRST_POLL_TIMEOUT_S = 25.0
 _ROLE_AND_LSN_SQL = f"SELECT pg_is_in_recovery() || ' ' || coalesce({CURRENT_LSN_SQL}, '0/0')".encode()
 
@@ -66,7 +67,7 @@ class NodePoller:
         self._stop_event = threading.Event()
         self._node_count = len(nodes)
         for node in nodes.items():
-            threading.Thread(target=self._poll, args=node, daemon=True).start()
+            threading.Thread(target=self._poll_role_and_lsn, args=node, daemon=True).start()
 
     def stop(self) -> None:
         """Stop polling without waiting. The thread of a hung node exits when its query times out."""
@@ -76,7 +77,7 @@ class NodePoller:
         """Wait until every node has been polled once, successfully or not. Raises WaitTimeout."""
         wait_until(lambda: len(self.answering) == self._node_count, _FIRST_POLL_TIMEOUT_S, "every node to be polled")
 
-    def _poll(self, name: str, conninfo: str) -> None:
+    def _poll_role_and_lsn(self, name: str, conninfo: str) -> None:
         connect = functools.partial(psycopg.connect, conninfo, autocommit=True)
         for value in poll_node(connect, _ROLE_AND_LSN_SQL, self._stop_event):
             if value is not None:

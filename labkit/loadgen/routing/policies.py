@@ -38,15 +38,15 @@ def make_picker(name: Policy, nodes: Sequence[NodeLoad], rng: random.Random | No
         case "round-robin":
             return round_robin(nodes)
         case "round-robin-locked":
-            return _round_robin_locked(nodes)
+            return _make_locked_round_robin_picker(nodes)
         case "random":
-            return _uniform_random(nodes, rng or random.Random())
+            return _make_random_picker(nodes, rng or random.Random())
         case "least-in-flight":
-            return _least_in_flight(nodes)
+            return _make_least_in_flight_picker(nodes)
         case "two-random-choices":
-            return _two_random_choices(nodes, rng or random.Random())
+            return _make_two_random_choices_picker(nodes, rng or random.Random())
         case "latency-weighted":
-            return _latency_weighted(nodes, rng or random.Random())
+            return _make_latency_weighted_picker(nodes, rng or random.Random())
         case _:
             assert_never(name)
 
@@ -56,39 +56,39 @@ def round_robin(nodes: Sequence[object]) -> Picker:
     return itertools.cycle(range(len(nodes))).__next__
 
 
-def _round_robin_locked(nodes: Sequence[object]) -> Picker:
+def _make_locked_round_robin_picker(nodes: Sequence[object]) -> Picker:
     """Return a round-robin picker whose counter is guarded by a mutex, as in the original system."""
     lock, count, next_index = threading.Lock(), len(nodes), 0
 
-    def pick() -> int:
+    def pick_node() -> int:
         nonlocal next_index
         with lock:
             picked = next_index
             next_index = (picked + 1) % count
         return picked
 
-    return pick
+    return pick_node
 
 
-def _uniform_random(nodes: Sequence[object], rng: random.Random) -> Picker:
+def _make_random_picker(nodes: Sequence[object], rng: random.Random) -> Picker:
     uniform, count = rng.random, len(nodes)
     return lambda: int(uniform() * count)
 
 
-def _least_in_flight(nodes: Sequence[NodeLoad]) -> Picker:
+def _make_least_in_flight_picker(nodes: Sequence[NodeLoad]) -> Picker:
     """Return a picker that chooses the node with the fewest operations in flight. Ties are broken round-robin."""
     count, picked = len(nodes), len(nodes) - 1
 
-    def pick() -> int:
+    def pick_node() -> int:
         nonlocal picked
         after = picked + 1
         picked = min(range(after, after + count), key=lambda i: nodes[i % count].in_flight) % count
         return picked
 
-    return pick
+    return pick_node
 
 
-def _two_random_choices(nodes: Sequence[NodeLoad], rng: random.Random) -> Picker:
+def _make_two_random_choices_picker(nodes: Sequence[NodeLoad], rng: random.Random) -> Picker:
     """Return a picker that samples two nodes and chooses the one with fewer operations in flight.
 
     Comparing only two nodes is enough to keep the busiest node close to the average: M. Mitzenmacher, "The Power of Two
@@ -98,27 +98,27 @@ def _two_random_choices(nodes: Sequence[NodeLoad], rng: random.Random) -> Picker
     if count == 1:
         return int
 
-    def pick() -> int:
+    def pick_node() -> int:
         one, other = int(uniform() * count), int(uniform() * (count - 1))
         other += other >= one
         return one if nodes[one].in_flight <= nodes[other].in_flight else other
 
-    return pick
+    return pick_node
 
 
-def _latency_weighted(nodes: Sequence[NodeLoad], rng: random.Random) -> Picker:
+def _make_latency_weighted_picker(nodes: Sequence[NodeLoad], rng: random.Random) -> Picker:
     """Return a random picker that weights each node by the inverse of its recent latency.
 
     A node without a latency sample gets the weight of the fastest node.
     """
     indexes, choices = range(len(nodes)), rng.choices
 
-    def pick() -> int:
+    def pick_node() -> int:
         latencies = [node.latency_ns for node in nodes]
         fastest = min(filter(None, latencies), default=1.0)
         return choices(indexes, [fastest / (latency or fastest) for latency in latencies])[0]
 
-    return pick
+    return pick_node
 
 
 _EWMA_WINDOW = 32

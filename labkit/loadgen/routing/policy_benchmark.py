@@ -17,7 +17,8 @@ THREADS = 4
 _SINGLE_THREAD_BATCHES = 41
 _PICKS_PER_BATCH = 500  # the clock is read once per batch
 _CONTENDED_BATCHES = 9
-_CONTENDED_NS = 15_000_000  # length of a contended batch; Python switches threads every 5 ms
+# A multi-threaded batch lasts this long, which covers several of Python's 5 ms thread switches.
+_CONTENDED_NS = 15_000_000
 
 
 @dataclass(frozen=True)
@@ -34,15 +35,15 @@ def measure_pick_costs(nodes: int = 2) -> list[PickCost]:
     and the CPU time that threads spend waiting for each other.
     """
     picks = {name: make_picker(name, [_IdleNode()] * nodes) for name in get_args(Policy)}
-    loop_ns = min(_time_batch(None) for _ in range(_SINGLE_THREAD_BATCHES)) / _PICKS_PER_BATCH
+    loop_ns = min(_time_pick_batch(None) for _ in range(_SINGLE_THREAD_BATCHES)) / _PICKS_PER_BATCH
     batches: dict[tuple[Policy, int], list[float]] = {(name, count): [] for count in (1, THREADS) for name in picks}
     for _ in range(_SINGLE_THREAD_BATCHES):
         for name, pick in picks.items():
-            batches[name, 1].append(_time_batch(pick) / _PICKS_PER_BATCH)
+            batches[name, 1].append(_time_pick_batch(pick) / _PICKS_PER_BATCH)
     with ThreadPoolExecutor(THREADS) as threads:
         for _ in range(_CONTENDED_BATCHES):
             for name, pick in picks.items():
-                batches[name, THREADS].append(_time_contended(pick, threads))
+                batches[name, THREADS].append(_time_contended_picks(pick, threads))
     return [
         PickCost(
             policy=name,
@@ -54,7 +55,7 @@ def measure_pick_costs(nodes: int = 2) -> list[PickCost]:
     ]
 
 
-def _time_batch(pick: Picker | None) -> int:
+def _time_pick_batch(pick: Picker | None) -> int:
     """Return the CPU time of one batch of picks in ns, or that of the empty loop if `pick` is None."""
     iterations = itertools.repeat(None, _PICKS_PER_BATCH)
     began = thread_time_ns()
@@ -67,7 +68,7 @@ def _time_batch(pick: Picker | None) -> int:
     return thread_time_ns() - began
 
 
-def _time_contended(pick: Picker, threads: ThreadPoolExecutor) -> float:
+def _time_contended_picks(pick: Picker, threads: ThreadPoolExecutor) -> float:
     """Return the CPU time per pick in ns while all threads pick as fast as they can."""
     start = threading.Barrier(THREADS)
 

@@ -46,7 +46,7 @@ def watch_replicas(
     target_selection.write_route_file(path, *names)
     poller = NodePoller({node.name: node.own_conninfo("app", application_name="labkit-watch") for node in nodes})
 
-    def watch() -> None:
+    def keep_route_file_updated() -> None:
         current = names
         while not stop_event.wait(POLL_INTERVAL_S / 2):
             eligible = eligible_replicas(poller.seen.copy(), names, time.monotonic(), _UNRESPONSIVE_S, max_lag_bytes)
@@ -54,7 +54,7 @@ def watch_replicas(
                 target_selection.write_route_file(path, *eligible)
                 current = eligible
 
-    thread = threading.Thread(target=watch, name="labkit-watch", daemon=True)
+    thread = threading.Thread(target=keep_route_file_updated, name="labkit-watch", daemon=True)
     thread.start()
     try:
         yield

@@ -32,23 +32,23 @@ class ReadRoute:
         return self.watched or (self.balancer is not None and BALANCERS[self.balancer].health_checks != "none")
 
 
-def _policy_route(policy: names.Policy, *, watched: bool) -> ReadRoute:
+def _make_policy_route(policy: names.Policy, *, watched: bool) -> ReadRoute:
     return ReadRoute(names.health_checked_route(policy) if watched else policy, policy, watched)
 
 
-def _balancer_route(balancer: str, mode: str) -> ReadRoute:
+def _make_balancer_route(balancer: str, mode: str) -> ReadRoute:
     return ReadRoute(f"{balancer}-{mode}", balancer=balancer, mode=mode)
 
 
 _ALL_ROUTES = (
-    *(_policy_route(policy, watched=False) for policy in get_args(names.Policy)),
-    *(_policy_route(policy, watched=True) for policy in get_args(names.Policy)),
+    *(_make_policy_route(policy, watched=False) for policy in get_args(names.Policy)),
+    *(_make_policy_route(policy, watched=True) for policy in get_args(names.Policy)),
     ReadRoute(names.LIBPQ),
-    *(_balancer_route(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.routes),
+    *(_make_balancer_route(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.routes),
 )
 ROUTES = {route.name: route for route in _ALL_ROUTES}
 """All routes, keyed by the name under which runs record them."""
 DEFAULT_BALANCER_ROUTES = tuple(
-    _balancer_route(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.default_routes
+    _make_balancer_route(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.default_routes
 )
 """The balancer routes that are measured by default."""

@@ -105,7 +105,7 @@ def make_router(
     wait_s: for `token-wait` and `wait-for-lsn`, how long to wait for a replica before falling back to the primary.
     poll_s: for `token-wait`, the interval between polls.
     """
-    routers = _Routers(servers, after_write_s, wait_s, poll_s)
+    routers = _ReadPolicyRouters(servers, after_write_s, wait_s, poll_s)
     match policy:
         case names.PRIMARY_ONLY:
             return routers.primary
@@ -127,7 +127,7 @@ def make_router(
             assert_never(policy)
 
 
-class _Routers:
+class _ReadPolicyRouters:
     def __init__(self, servers: ClusterView, after_write_s: float, wait_s: float, poll_s: float) -> None:
         self._servers, self._after_write_s, self._wait_s, self._poll_s = servers, after_write_s, wait_s, poll_s
 
@@ -136,18 +136,18 @@ class _Routers:
         return self._servers.primary
 
     async def round_robin(self, memory: SessionState) -> int:
-        return self._next_node(memory, (self._servers.primary, *self._servers.replicas))
+        return self._pick_next_node(memory, (self._servers.primary, *self._servers.replicas))
 
     async def sticky(self, memory: SessionState) -> int:
         """Keep the session on its replica, and switch only when that replica is down."""
         if memory.home is None or memory.home not in self._servers.replicas:
-            return self._next_node(memory, self._servers.replicas)
+            return self._pick_next_node(memory, self._servers.replicas)
         return memory.home
 
     async def primary_after_write(self, memory: SessionState) -> int:
         if time.monotonic() - memory.wrote_s < self._after_write_s:
             return self._servers.primary
-        return self._next_node(memory, self._servers.replicas)
+        return self._pick_next_node(memory, self._servers.replicas)
 
     async def skip_lagging(self, memory: SessionState) -> int:
         """Pick the session's replica or the next one that has replayed the token, or else the primary.
@@ -156,7 +156,7 @@ class _Routers:
         last one returned.
         """
         replicas = self._servers.replicas
-        for replica in (await self.sticky(memory), *(self._next_node(memory, replicas) for _ in replicas)):
+        for replica in (await self.sticky(memory), *(self._pick_next_node(memory, replicas) for _ in replicas)):
             if replica in replicas and await self._servers.has_replayed(replica, memory.required_lsn(replica)):
                 return replica
         return self._servers.primary
@@ -199,9 +199,9 @@ class _Routers:
                     break
             else:
                 return self._servers.primary
-        return self._next_node(memory, replicas)
+        return self._pick_next_node(memory, replicas)
 
-    def _next_node(self, memory: SessionState, nodes: Sequence[int]) -> int:
+    def _pick_next_node(self, memory: SessionState, nodes: Sequence[int]) -> int:
         """Return the session's next node in round-robin order, or the primary if `nodes` is empty."""
         if not nodes:
             return self._servers.primary

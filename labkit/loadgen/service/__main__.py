@@ -62,8 +62,8 @@ def main() -> int:
         signal.signal(number, _ignore_signal)
     try:
         spec = _load_spec(sys.argv[1]) if len(sys.argv) > 1 else ServiceSpec.from_json(sys.stdin.readline())
-        with _listen(spec) as listener, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(_serve(spec, listener, status_out, with_parent=len(sys.argv) == 1))
+        with _create_listening_socket(spec) as listener, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(_serve_requests(spec, listener, status_out, with_parent=len(sys.argv) == 1))
     except LabkitError as error:
         _print_status(status_out, {"error": error.as_dict()})
         if len(sys.argv) > 1:  # otherwise the parent reports the error
@@ -72,7 +72,7 @@ def main() -> int:
     return 0
 
 
-async def _serve(spec: ServiceSpec, listener: socket.socket, status_out: TextIO, *, with_parent: bool) -> None:
+async def _serve_requests(spec: ServiceSpec, listener: socket.socket, status_out: TextIO, *, with_parent: bool) -> None:
     metrics = Metrics()
     nodes = NodePools(spec, prepared_statements(), metrics)
     if with_parent:
@@ -112,7 +112,7 @@ def _load_spec(path: str) -> ServiceSpec:
         raise BadInput(f"{path} is not a valid service specification: {error}") from error
 
 
-def _listen(spec: ServiceSpec) -> socket.socket:
+def _create_listening_socket(spec: ServiceSpec) -> socket.socket:
     """Create the listening socket. Raises BadInput."""
     try:
         family = socket.getaddrinfo(spec.host, spec.port, type=socket.SOCK_STREAM)[0][0]

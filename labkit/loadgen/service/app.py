@@ -36,7 +36,7 @@ _Handler = Callable[[Request], Awaitable[Response]]
 
 def prepared_statements() -> list[str]:
     """Return the statements that every connection prepares."""
-    return [_workload_sql(name) for name in SERVICE_ENDPOINTS]
+    return [_build_workload_sql(name) for name in SERVICE_ENDPOINTS]
 
 
 def make_app(nodes: NodePools, metrics: Metrics) -> Router:
@@ -44,55 +44,57 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
     document = openapi.build_document()
     page = openapi.render_docs_page(document)
 
-    async def health(request: Request) -> Response:
+    async def handle_health_check(request: Request) -> Response:
         del request
         return JSONResponse({"status": "alive"})
 
-    async def ready(request: Request) -> Response:
+    async def handle_readiness_check(request: Request) -> Response:
         del request
         states = {pool.name: pool.down_reason or pool.lag_reason or "ready" for pool in nodes.pools}
         if all(pool.down_reason for pool in nodes.pools):
             reasons = "; ".join(f"{name}: {why}" for name, why in states.items())
-            return _unavailable(f"no node answers: {reasons or 'none exists yet'}")
+            return _build_unavailable_response(f"no node answers: {reasons or 'none exists yet'}")
         return JSONResponse({"nodes": states})
 
-    async def read_metrics(request: Request) -> Response:
+    async def serve_metrics(request: Request) -> Response:
         try:
             encoder, content_type = choose_encoder(request.headers.get("accept", ""))
         except (TypeError, ValueError):  # choose_encoder fails on malformed version numbers in the Accept header
             encoder, content_type = choose_encoder("")
         return Response(encoder(metrics.registry), headers={"Content-Type": content_type})
 
-    async def read_document(request: Request) -> Response:
+    async def serve_openapi_document(request: Request) -> Response:
         del request
         return JSONResponse(document)
 
-    async def read_docs(request: Request) -> Response:
+    async def serve_docs_page(request: Request) -> Response:
         del request
         return HTMLResponse(page)
 
-    reads = {name: _make_read_handler(nodes, _workload_sql(name), served) for name, served in SERVICE_ENDPOINTS.items()}
+    reads = {
+        name: _make_read_handler(nodes, _build_workload_sql(name), served) for name, served in SERVICE_ENDPOINTS.items()
+    }
     # Sorting puts /v1/user/search before /v1/user/{id}, which would otherwise match `search` as an id.
     paths = dict(sorted((path, reads[name]) for name, served in SERVICE_ENDPOINTS.items() for path in served.paths)) | {
-        "/health": health,
-        "/ready": ready,
-        "/metrics": read_metrics,
-        "/openapi.json": read_document,
-        "/docs": read_docs,
+        "/health": handle_health_check,
+        "/ready": handle_readiness_check,
+        "/metrics": serve_metrics,
+        "/openapi.json": serve_openapi_document,
+        "/docs": serve_docs_page,
     }
 
-    def endpoint(path: str, handler: _Handler) -> TimedEndpoint:
-        return TimedEndpoint(path, handler, _error_response, metrics.requests)
+    def make_timed_endpoint(path: str, handler: _Handler) -> TimedEndpoint:
+        return TimedEndpoint(path, handler, _build_error_response, metrics.requests)
 
     # All unknown paths share one route label in the metrics, so that clients cannot create new time series.
     return Router(
-        [Route(path, endpoint(path, handler)) for path, handler in paths.items()],
+        [Route(path, make_timed_endpoint(path, handler)) for path, handler in paths.items()],
         redirect_slashes=False,  # a redirect would send a client to whatever host the request names
-        default=endpoint("none", _not_found),
+        default=make_timed_endpoint("none", _raise_not_found),
     )
 
 
-def _workload_sql(name: str) -> str:
+def _build_workload_sql(name: str) -> str:
     """Return a workload's SQL. For endpoints that return a list, append a LIMIT parameter."""
     read = READ_WORKLOADS[name]
     if SERVICE_ENDPOINTS[name].one:
@@ -105,16 +107,16 @@ def _make_read_handler(nodes: NodePools, statement: str, endpoint: Endpoint) -> 
     validate = TypeAdapter(openapi.request_model(endpoint)).validate_python
     has_query = any(f"{{{name}}}" not in path for name in endpoint.parameters for path in endpoint.paths)
 
-    async def get_one(request: Request) -> Response:
+    async def serve_single_row(request: Request) -> Response:
         params = {**request.query_params, **request.path_params} if has_query else request.path_params
         values = vars(validate(params)).values()
         rows = await nodes.read(statement, *endpoint.arguments(*values), timing=request.scope[TIMING_SCOPE_KEY])
         if not rows:
             key = " ".join(params[name] for name in endpoint.parameters)
-            return _json_error(404, f"there is no {endpoint.row.__name__.lower()} {key}")
+            return _build_json_error(404, f"there is no {endpoint.row.__name__.lower()} {key}")
         return Response(to_json(_row_to_dict(rows[0])), media_type="application/json")
 
-    async def get_list(request: Request) -> Response:
+    async def serve_row_list(request: Request) -> Response:
         *values, limit = vars(validate({**request.query_params, **request.path_params})).values()
         rows = await nodes.read(
             statement, *endpoint.arguments(*values), limit + 1, timing=request.scope[TIMING_SCOPE_KEY]
@@ -124,10 +126,10 @@ def _make_read_handler(nodes: NodePools, statement: str, endpoint: Endpoint) -> 
             to_json([_row_to_dict(row) for row in rows[:limit]]), media_type="application/json", headers=headers
         )
 
-    return get_one if endpoint.one else get_list
+    return serve_single_row if endpoint.one else serve_row_list
 
 
-async def _not_found(request: Request) -> Response:
+async def _raise_not_found(request: Request) -> Response:
     del request
     raise HTTPException(404)
 
@@ -137,25 +139,27 @@ def _row_to_dict(row: Any) -> dict[str, Any]:
     return {**row, "id": str(row_id)} if isinstance(row_id := row.get("id"), UUID) else dict(row)
 
 
-def _error_response(request: Request, error: Exception) -> Response:
+def _build_error_response(request: Request, error: Exception) -> Response:
     """Map an exception to an HTTP error response."""
     match error:
         case ValidationError():
-            return _json_error(400, "; ".join(f"{problem['loc'][-1]}: {problem['msg']}" for problem in error.errors()))
+            return _build_json_error(
+                400, "; ".join(f"{problem['loc'][-1]}: {problem['msg']}" for problem in error.errors())
+            )
         case HTTPException():
-            return _json_error(error.status_code, error.detail, error.headers)
+            return _build_json_error(error.status_code, error.detail, error.headers)
         case NodeUnavailable():
-            return _unavailable(str(error))
+            return _build_unavailable_response(str(error))
         case asyncpg.PostgresError():
             logger.error("%s: %s", request.url.path, error)
-            return _unavailable("the database refused the query")
+            return _build_unavailable_response("the database refused the query")
     logger.error("%s", request.url.path, exc_info=error)
-    return _json_error(500, "internal error")
+    return _build_json_error(500, "internal error")
 
 
-def _json_error(status: int, message: str, headers: Mapping[str, str] | None = None) -> Response:
+def _build_json_error(status: int, message: str, headers: Mapping[str, str] | None = None) -> Response:
     return JSONResponse({"message": message}, status, headers)
 
 
-def _unavailable(message: str) -> Response:
-    return _json_error(503, message, {"Retry-After": str(RETRY_AFTER_S)})
+def _build_unavailable_response(message: str) -> Response:
+    return _build_json_error(503, message, {"Retry-After": str(RETRY_AFTER_S)})

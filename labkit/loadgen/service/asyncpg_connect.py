@@ -17,13 +17,13 @@ _ASYNCPG_KEYWORDS = {
     *("host", "port", "dbname", "user", "password", "passfile", "service", "target_session_attrs"),
     *("sslmode", "sslcert", "sslkey", "sslpassword", "sslrootcert", "sslcrl", "sslnegotiation"),
     *("ssl_min_protocol_version", "ssl_max_protocol_version", "krbsrvname", "gsslib"),
-    *("application_name", "options"),  # passed on to the server
+    *("application_name", "options"),  # asyncpg passes these two on to the server.
 }
 """The libpq keywords that asyncpg understands. It would send any other keyword to the server as a setting."""
 _MESSAGE_HEADER = struct.Struct("!ci")
 _SCRAM_STEPS = (10, 11, 12, 0)
 """AuthenticationSASL, AuthenticationSASLContinue, AuthenticationSASLFinal, AuthenticationOk."""
-_MAX_MESSAGE_BYTES = 30_000  # before authentication, as in libpq
+_MAX_MESSAGE_BYTES = 30_000  # libpq applies the same size limit to messages before authentication.
 
 
 def conninfo_to_dsn(conninfo: str) -> str:
@@ -52,11 +52,11 @@ async def connect(dsn: str, **options: Any) -> Any:
     if "sslrootcert" in extras:
         options["ssl"] = ssl.create_default_context()
     if "require_auth" in extras:
-        options["loop"] = _ScramLoop(asyncio.get_running_loop())
+        options["loop"] = _ScramEnforcingLoop(asyncio.get_running_loop())
     return await asyncpg.connect(dsn, **options)
 
 
-class _ScramLoop:
+class _ScramEnforcingLoop:
     """An event loop proxy that enforces SCRAM. By itself, asyncpg sends its password to any server that requests it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -64,15 +64,16 @@ class _ScramLoop:
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._loop, name)
-        setattr(self, name, attribute)  # cache it: asyncpg starts a timer for every query
+        # Cache the attribute, because asyncpg uses the loop to start a timer for every query.
+        setattr(self, name, attribute)
         return attribute
 
     async def create_connection(self, protocol_factory: Callable[[], Any], host: str, port: int) -> tuple[Any, Any]:
-        transport, login = await self._loop.create_connection(lambda: _ScramLogin(protocol_factory()), host, port)
+        transport, login = await self._loop.create_connection(lambda: _ScramLoginFilter(protocol_factory()), host, port)
         return transport, login.client
 
 
-class _ScramLogin(asyncio.Protocol):
+class _ScramLoginFilter(asyncio.Protocol):
     """A filter in front of asyncpg's protocol that removes itself once the server has completed the SCRAM exchange."""
 
     def __init__(self, client: asyncio.Protocol) -> None:

@@ -59,7 +59,7 @@ def make_limited_protocol(spec: ServiceSpec) -> type[HttpToolsProtocol]:
             super().connection_made(transport)
             self._response_buffer = _BufferedTransport(transport)
             if len(self.connections) > spec.max_clients:
-                self._reject(HTTPStatus.SERVICE_UNAVAILABLE, "too many clients are connected")
+                self._reject_request(HTTPStatus.SERVICE_UNAVAILABLE, "too many clients are connected")
             else:
                 self._request_timer = self._start_abort_timer()
 
@@ -120,9 +120,11 @@ def make_limited_protocol(spec: ServiceSpec) -> type[HttpToolsProtocol]:
         def send_400_response(self, msg: str) -> None:
             """Reject a request that failed to parse. uvicorn also calls this when a parser callback raises."""
             if self._head_bytes > MAX_HEADER_BYTES:
-                self._reject(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"over {MAX_HEADER_BYTES} bytes of headers")
+                self._reject_request(
+                    HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"over {MAX_HEADER_BYTES} bytes of headers"
+                )
             else:
-                self._reject(HTTPStatus.BAD_REQUEST, msg)
+                self._reject_request(HTTPStatus.BAD_REQUEST, msg)
 
         def pause_writing(self) -> None:
             super().pause_writing()
@@ -135,14 +137,14 @@ def make_limited_protocol(spec: ServiceSpec) -> type[HttpToolsProtocol]:
 
         def timeout_keep_alive_handler(self) -> None:
             if self.transport.get_write_buffer_size():
-                self.transport.abort()  # closing would wait for the client to read
+                self.transport.abort()  # Abort the connection, because close() would wait for the client to read.
             else:
                 super().timeout_keep_alive_handler()
 
         def _start_abort_timer(self) -> asyncio.TimerHandle:
             return self.loop.call_later(spec.client_timeout_s, self.transport.abort)
 
-        def _reject(self, status: HTTPStatus, message: str) -> None:
+        def _reject_request(self, status: HTTPStatus, message: str) -> None:
             if self.transport.is_closing():
                 return
             self._abandon_response()

@@ -58,10 +58,10 @@ class Metrics:
         disable_created_metrics()  # drop the unused `_created` series of every counter
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
-        self._size = self._gauge("labkit_pool_size", "Open connections to the node.")
-        self._in_use = self._gauge("labkit_pool_in_use", "Connections currently serving a request.")
-        self._idle = self._gauge("labkit_pool_idle", "Idle connections.")
-        self._waiting = self._gauge("labkit_pool_waiting", "Requests waiting for a connection.")
+        self._size = self._create_node_gauge("labkit_pool_size", "Open connections to the node.")
+        self._in_use = self._create_node_gauge("labkit_pool_in_use", "Connections currently serving a request.")
+        self._idle = self._create_node_gauge("labkit_pool_idle", "Idle connections.")
+        self._waiting = self._create_node_gauge("labkit_pool_waiting", "Requests waiting for a connection.")
         self.opened = Counter(
             "labkit_pool_opened_total", "Connections opened since the start.", ["node"], registry=self.registry
         )
@@ -93,5 +93,5 @@ class Metrics:
         ):
             gauge.labels(node).set_function(callback)
 
-    def _gauge(self, name: str, text: str) -> Gauge:
+    def _create_node_gauge(self, name: str, text: str) -> Gauge:
         return Gauge(name, text, ["node"], registry=self.registry)

@@ -31,7 +31,7 @@ _TRANSIENT_ERRORS = (
     asyncpg.InternalClientError,  # the server's role does not match `target_session_attrs`
     OSError,
 )
-_DNS_RETRY_S = 1.0  # retry interval for host names that do not resolve yet
+_DNS_RETRY_S = 1.0  # A host name that does not resolve yet is retried at this interval.
 _LSN_POLL_INTERVAL_S, _LSN_TIMEOUT_S = 0.3, 3.0
 
 
@@ -62,8 +62,8 @@ class NodePools:
         permanent = {pool: error for pool, error in errors.items() if not isinstance(error, _TRANSIENT_ERRORS)}
         if permanent or len(errors) == len(self.pools):
             await self.close()
-            raise _connection_error(permanent or errors)
-        self._monitor_tasks = [asyncio.create_task(self._monitor(pool)) for pool in self.pools]
+            raise _combine_connection_errors(permanent or errors)
+        self._monitor_tasks = [asyncio.create_task(self._monitor_pool(pool)) for pool in self.pools]
 
     def open_in_background(self) -> None:
         """Open each pool as soon as its node responds, so that the service can start together with its servers.
@@ -94,14 +94,14 @@ class NodePools:
 
     async def _monitor_once_resolved(self, node: ServedNode) -> None:
         host = str(conninfo_to_dict(node.conninfo).get("host") or "localhost")
-        while not await _resolves(host):
+        while not await _is_host_resolvable(host):
             await asyncio.sleep(_DNS_RETRY_S)
         pool = self._create_pool(node)
         self.pools.append(pool)
         self.pools.sort(key=lambda other: other.name)
-        await self._monitor(pool)
+        await self._monitor_pool(pool)
 
-    async def _monitor(self, pool: Pool) -> None:
+    async def _monitor_pool(self, pool: Pool) -> None:
         """Monitor a pool and, if `max_lag_bytes` is set, its node's LSN."""
         monitors = [pool.monitor()]
         if self._spec.max_lag_bytes is not None:
@@ -119,10 +119,10 @@ class NodePools:
                 f"{count(highest - lsn, 'byte')} behind" if highest - lsn > self._spec.max_lag_bytes else ""
             )
         if lagging_before != [other for other in self.pools if other.lag_reason]:
-            self._refresh_available()
+            self._refresh_available_pools()
 
     def _create_pool(self, node: ServedNode) -> Pool:
-        return Pool(node, self._statements, self._spec, self._metrics, self._refresh_available)
+        return Pool(node, self._statements, self._spec, self._metrics, self._refresh_available_pools)
 
     def _pick_pool(self, avoid: Pool | None = None) -> Pool:
         available = self._available
@@ -133,7 +133,7 @@ class NodePools:
             return available[available.index(picked) - 1]
         return picked
 
-    def _refresh_available(self) -> None:
+    def _refresh_available_pools(self) -> None:
         responsive = [pool for pool in self.pools if not pool.down_reason]
         self._available = [pool for pool in responsive if not pool.lag_reason] or responsive
         if self._available:
@@ -157,7 +157,7 @@ async def _poll_lsn(dsn: str, on_lsn: Callable[[int], None]) -> None:
         await asyncio.sleep(_LSN_POLL_INTERVAL_S)
 
 
-async def _resolves(host: str) -> bool:
+async def _is_host_resolvable(host: str) -> bool:
     try:
         await asyncio.get_running_loop().getaddrinfo(host, None)
     except socket.gaierror:
@@ -165,7 +165,7 @@ async def _resolves(host: str) -> bool:
     return True
 
 
-def _connection_error(errors: dict[Pool, BaseException]) -> ClusterError:
+def _combine_connection_errors(errors: dict[Pool, BaseException]) -> ClusterError:
     """Combine the nodes' connection errors into one ClusterError."""
     remedies = []
     if any(isinstance(error, asyncpg.UndefinedTableError) for error in errors.values()):

@@ -22,9 +22,9 @@ from labkit.loadgen.service.timing import RequestTiming
 logger = logging.getLogger("labkit.service")
 
 _CONNECT_TIMEOUT_S = 3.0
-_RELEASE_TIMEOUT_S = 1.0  # time allowed for cancelling an abandoned query
-_CHECK_INTERVAL_S = 1.0  # how often a healthy pool is checked for missing connections
-_BACKOFF_S = (0.05, 2.0)  # initial and maximum delay between attempts to reach a node that is down
+_RELEASE_TIMEOUT_S = 1.0  # Cancelling an abandoned query may take this long.
+_CHECK_INTERVAL_S = 1.0  # A healthy pool is checked for missing connections at this interval.
+_BACKOFF_S = (0.05, 2.0)  # The initial and the maximum delay between attempts to reach a node that is down.
 
 CONNECT_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 """The errors that a connection attempt can raise: from the server, asyncpg or the OS (including TimeoutError)."""
@@ -33,7 +33,7 @@ _CONNECTION_LOST_ERRORS = (
     asyncpg.AdminShutdownError,
     asyncpg.CrashShutdownError,
     asyncpg.InterfaceError,
-    asyncpg.InternalClientError,  # raised while asyncpg is still reading the server's final message
+    asyncpg.InternalClientError,  # asyncpg raises this while it is still reading the server's final message.
     OSError,
 )
 """The errors that mean that the connection closed during a query, or that the query timed out."""
@@ -67,11 +67,12 @@ class FifoSemaphore:
         loop = asyncio.get_running_loop()
         waiter = loop.create_future()
         self._waiting.append(waiter)
-        timer = loop.call_later(self._timeout_s, self._expire, waiter)
+        timer = loop.call_later(self._timeout_s, self._time_out_waiter, waiter)
         try:
             await waiter
         except asyncio.CancelledError:
-            if not waiter.cancelled() and waiter.exception() is None:  # granted a slot just as it was cancelled
+            # The waiter may have been granted a slot just as it was cancelled.
+            if not waiter.cancelled() and waiter.exception() is None:
                 self.release()
             raise
         finally:
@@ -86,7 +87,7 @@ class FifoSemaphore:
                 return
         self._free += 1
 
-    def _expire(self, waiter: asyncio.Future[None]) -> None:
+    def _time_out_waiter(self, waiter: asyncio.Future[None]) -> None:
         if not waiter.done():
             waiter.set_exception(TimeoutError())
         while self._waiting and self._waiting[0].done():
@@ -142,7 +143,8 @@ class Pool:
                     raise
                 return  # the server is up, and the existing connections still work
             try:
-                for statement in self._statements if self.down_reason else ():  # PREPARE blocks on a locked table
+                # Prepare the statements only if the node was down, because PREPARE blocks on a locked table.
+                for statement in self._statements if self.down_reason else ():
                     await probe.prepare(statement)
             finally:
                 await probe.close()
@@ -153,7 +155,7 @@ class Pool:
                 max_size=self._size,
                 timeout=_CONNECT_TIMEOUT_S,
                 connect=connect,
-                init=self._count_opened,
+                init=self._count_opened_connection,
                 reset=_skip_reset,
             )
         elif self.down_reason:
@@ -181,7 +183,7 @@ class Pool:
                 await self.open()
                 failures = 0
             except CONNECT_ERRORS as error:
-                self._mark_down(str(error) or f"no connection within {_CONNECT_TIMEOUT_S:g} s")
+                self._mark_node_down(str(error) or f"no connection within {_CONNECT_TIMEOUT_S:g} s")
                 if self._response_count == responses:
                     for connection in self._in_use:
                         connection.terminate()  # the node hangs, so let these requests retry on another node
@@ -204,7 +206,7 @@ class Pool:
             raise PoolExhausted(f"{self.name}: {self._spec.max_waiting} requests are already queued")
         self.in_flight += 1
         try:
-            connection = await self._acquire(timing)
+            connection = await self._acquire_connection(timing)
         except BaseException:
             self.in_flight -= 1
             raise
@@ -221,7 +223,7 @@ class Pool:
         except _CONNECTION_LOST_ERRORS as error:
             self._needs_check.set()
             if isinstance(error, asyncpg.InternalClientError):
-                connection.terminate()  # it would fail the next request too
+                connection.terminate()  # This connection would make the next request fail too.
             raise NodeUnavailable(f"{self.name}: {str(error) or 'no response in time'}") from error
         finally:
             spent_ns = monotonic_ns() - sent_ns
@@ -240,7 +242,7 @@ class Pool:
             finally:
                 self._slots.release()
 
-    async def _acquire(self, timing: RequestTiming) -> Any:
+    async def _acquire_connection(self, timing: RequestTiming) -> Any:
         requested_ns = monotonic_ns()
         try:
             await self._slots.acquire()
@@ -268,18 +270,18 @@ class Pool:
             timing.pool_ns += spent_ns
             self._acquire_time(spent_ns)
 
-    def _mark_down(self, reason: str) -> None:
+    def _mark_node_down(self, reason: str) -> None:
         if reason != self.down_reason:
             logger.warning("%s is down: %s", self.name, reason)
         while self._idle:
             connection = self._idle.pop()
-            if _is_open(connection):  # it may only appear to be open
+            if _is_open(connection):  # The node is down, so close even the connections that appear to be open.
                 connection.terminate()
         was_up, self.down_reason = not self.down_reason, reason
         if was_up:
             self._on_change()
 
-    async def _count_opened(self, connection: Any) -> None:
+    async def _count_opened_connection(self, connection: Any) -> None:
         del connection
         self._opened.inc()
 

@@ -47,7 +47,7 @@ def run_service(spec: ServiceSpec, log: Path | None = None) -> Iterator[Service]
             stderr=output,
             start_new_session=True,  # Ctrl-C reaches only this process, which then stops the service
         )
-        stack.callback(_stop, process)
+        stack.callback(_stop_service_process, process)
         assert process.stdin is not None
         assert process.stdout is not None
         # Send passwords over stdin, because every user can read a command line.
@@ -58,23 +58,23 @@ def run_service(spec: ServiceSpec, log: Path | None = None) -> Iterator[Service]
             raise LabkitError.from_dict(status["error"])
         yield Service(str(status["url"]), process)
         if process.poll():
-            raise ClusterError(f"the service crashed with exit code {process.returncode}", log_tail=_log_tail(log))
+            raise ClusterError(f"the service crashed with exit code {process.returncode}", log_tail=_read_log_tail(log))
 
 
 def _read_status(stdout: IO[bytes], log: Path | None) -> dict[str, Any]:
     """Read the JSON line in which the service reports its URL or its startup error. Raises ClusterError."""
     if not select.select([stdout], [], [], _START_TIMEOUT_S)[0]:
         raise ClusterError(
-            f"timed out after {_START_TIMEOUT_S:g} s waiting for the service to start", log_tail=_log_tail(log)
+            f"timed out after {_START_TIMEOUT_S:g} s waiting for the service to start", log_tail=_read_log_tail(log)
         )
     line = stdout.readline()
     if not line:
-        raise ClusterError("the service exited during startup", log_tail=_log_tail(log))
+        raise ClusterError("the service exited during startup", log_tail=_read_log_tail(log))
     status: dict[str, Any] = json.loads(line)
     return status
 
 
-def _stop(process: subprocess.Popen[bytes]) -> None:
+def _stop_service_process(process: subprocess.Popen[bytes]) -> None:
     """Send SIGTERM, then SIGKILL if the process does not exit in time."""
     process.terminate()
     try:
@@ -88,7 +88,7 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
                 pipe.close()
 
 
-def _log_tail(log: Path | None, lines: int = 20) -> str:
+def _read_log_tail(log: Path | None, lines: int = 20) -> str:
     if log is None:
         return ""
     return "\n".join(log.read_text(encoding="utf-8", errors="replace").splitlines()[-lines:])

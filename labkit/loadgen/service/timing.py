@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 TIMING_SCOPE_KEY = "labkit.timing"
-"""The key under which a request's ASGI scope holds its Timing."""
+"""The key under which a request's ASGI scope holds its RequestTiming."""
 _METHODS = ("GET", "HEAD")
 
 

@@ -19,7 +19,7 @@ from labkit.loadgen.generator.sessions.spec import SessionsSpec
 from labkit.results.schema import LoadStats
 
 _POLL_INTERVAL_S = 0.01
-_GRACE_S = 1.0  # time allowed for the last responses; a commit that waits for a replica may need this long
+_GRACE_S = 1.0  # The last responses get this long to arrive, because a commit may be waiting for a replica.
 _SCRIPT_GRACE_S = 0.4  # scripts may run on attached servers, so Ctrl-C must end them quickly
 _CONNECT_TIMEOUT_S = 30.0
 _MAX_PARALLEL_CONNECTS = 8
@@ -32,10 +32,10 @@ def run_sessions(spec: SessionsSpec) -> LoadStats:
         gc_disabled(),
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
-        return runner.run(_run(spec, operations, snapshots))
+        return runner.run(_run_clients_until_stopped(spec, operations, snapshots))
 
 
-async def _run(spec: SessionsSpec, operations: RowBuffer, snapshots: RowBuffer) -> LoadStats:
+async def _run_clients_until_stopped(spec: SessionsSpec, operations: RowBuffer, snapshots: RowBuffer) -> LoadStats:
     nodes, state = NodeTracker(spec), LoadState(spec.epoch_ns)
     scripts = SessionScripts(spec.scripts, spec.seed) if spec.scripts else None
     sessions = [Session(number, spec, nodes, operations, state, scripts) for number in range(spec.sessions)]
@@ -92,7 +92,7 @@ async def _open_connections(
     used_nodes = [nodes.primary] if spec.policy == PRIMARY_ONLY else range(len(nodes.names))
     semaphore = asyncio.Semaphore(_MAX_PARALLEL_CONNECTS)
 
-    async def open_one(client: Session | SnapshotReader, node: int) -> None:
+    async def open_connection(client: Session | SnapshotReader, node: int) -> None:
         async with semaphore:
             await client.open(node, _CONNECT_TIMEOUT_S)
 
@@ -100,6 +100,6 @@ async def _open_connections(
         (client, client.node) for client in observers
     ]
     try:
-        await asyncio.gather(*(open_one(client, node) for client, node in wanted))
+        await asyncio.gather(*(open_connection(client, node) for client, node in wanted))
     except NotConnected as error:
         raise LoadError(f"a session could not connect: {error}") from error

@@ -19,8 +19,8 @@ from labkit.loadgen.generator.sessions.spec import SessionsSpec
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 from labkit.loadgen.service.pool import CONNECT_ERRORS
 
-_POLL_INTERVAL_S = 0.01  # how often the route file is read
-_RETRY_S = 0.05  # delay between attempts to reach an unreachable node
+_POLL_INTERVAL_S = 0.01  # The route file is read at this interval.
+_RETRY_S = 0.05  # An unreachable node is retried at this interval.
 CONNECT_TIMEOUT_S = 2.0
 
 
@@ -164,7 +164,7 @@ class NodeConnections:
     async def fetch_row(self, node: int, statement: str, *arguments: object) -> Sequence[Any]:
         """Run a statement and return its first row.
 
-        Raises NotConnected if nothing was sent, and otherwise one of the errors in CANNOT_CONNECT.
+        Raises NotConnected if nothing was sent, and otherwise one of the errors in CONNECT_ERRORS.
         """
         await self.open(node)
         prepared, timeout_s = self._prepared[node].get(statement), self._nodes.timeout_s

@@ -77,7 +77,7 @@ class ScriptRunner:
                 slot.start_connect()
                 mask = OUT
                 while mask:
-                    await self._wait(slot, mask)
+                    await self._wait_for_socket_or_timer(slot, mask)
                     mask = slot.poll_connect()
         except CONNECTION_ERRORS as error:
             self._disconnect(node)
@@ -94,21 +94,21 @@ class ScriptRunner:
             self._busy_node = node
             try:
                 await self.open(node)
-                await self._run(node, kind)
+                await self._execute_next_script(node, kind)
             finally:
                 self._busy_node = None
                 if self._is_closed:
                     self._disconnect(node)
         return ()
 
-    async def _run(self, node: int, kind: ScriptKind) -> None:
+    async def _execute_next_script(self, node: int, kind: ScriptKind) -> None:
         slot = self._slots[node]
         slot.next_script = self._scripts.next[kind]
         try:
             async with asyncio.timeout(self._nodes.timeout_s):
                 slot.send(())
                 while slot.busy() or slot.wakes_ns:
-                    await self._wait(slot, IN | OUT if slot.flush() else IN)
+                    await self._wait_for_socket_or_timer(slot, IN | OUT if slot.flush() else IN)
                     slot.consume()
         except CONNECTION_ERRORS as error:
             self._disconnect(node)
@@ -139,22 +139,22 @@ class ScriptRunner:
         self._is_open[node] = False
         self._slots[node].finish()
 
-    async def _wait(self, slot: ScriptConnection, mask: int) -> None:
+    async def _wait_for_socket_or_timer(self, slot: ScriptConnection, mask: int) -> None:
         """Wait for a socket event or the end of the script's sleep. Raises OperationalError once the load is over."""
         if self._is_closed:
             raise OperationalError(_LOAD_OVER_MESSAGE)
         loop, fd = asyncio.get_running_loop(), slot.fileno()
         self._wakeup = wakeup = loop.create_future()
 
-        def wake() -> None:
+        def wake_waiter() -> None:
             if not wakeup.done():
                 wakeup.set_result(None)
 
         if mask & IN:
-            loop.add_reader(fd, wake)
+            loop.add_reader(fd, wake_waiter)
         if mask & OUT:
-            loop.add_writer(fd, wake)
-        alarm = loop.call_later((slot.wakes_ns - time.monotonic_ns()) / 1e9, wake) if slot.wakes_ns else None
+            loop.add_writer(fd, wake_waiter)
+        alarm = loop.call_later((slot.wakes_ns - time.monotonic_ns()) / 1e9, wake_waiter) if slot.wakes_ns else None
         try:
             await wakeup
         finally:

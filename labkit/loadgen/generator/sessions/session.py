@@ -121,7 +121,7 @@ class Session:
         self._timeout_s, self._think_s = spec.timeout_s, spec.think_s
         self._rng = random.Random(f"{spec.seed}:{number}")
         self._shared, self._reloads = spec.registers, spec.reloads
-        self._written: Counter[int] = Counter()  # register -> its last version
+        self._written: Counter[int] = Counter()  # This maps each register to the last version written.
 
     async def open(self, node: int, timeout_s: float) -> None:
         """Connect to a node that the session will query. Raises NotConnected."""
@@ -150,10 +150,10 @@ class Session:
             for _ in range(self._reloads):
                 await self.read(private_key)
             if self._number < self._shared:
-                await self._reply()
+                await self._write_reply_register()
             await self._read_reply_and_original(self._rng.randrange(self._shared))
 
-    async def _reply(self) -> None:
+    async def _write_reply_register(self) -> None:
         """Read the preceding shared register, and write this session's shared register as a reply to that version."""
         key = self._number
         original = await self.read(key - 1) if key else 0

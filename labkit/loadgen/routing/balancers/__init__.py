@@ -1,6 +1,6 @@
 """External load balancers (HAProxy, Envoy, PgBouncer, Pgpool-II) that labkit runs on loopback in front of a cluster.
 
-Each module in known/ declares one balancer with the types in spec.py. runner.py starts any of them.
+Each module in supported/ declares one balancer with the types in spec.py. runner.py starts any of them.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.loadgen.routing.node_polling import RESPONSE_TIMEOUT_S, NodePoller
 
 _MAX_CLIENTS = 64
-"""The connection limit per port. It keeps nine nodes below the usual limit of 1,024 open files."""
+"""The connection limit per port. Even with nine nodes, the process stays below the usual 1,024 open files."""
 
 
 def serve_health_checks(nodes: Mapping[int, str]) -> None:
@@ -41,7 +41,7 @@ def serve_health_checks(nodes: Mapping[int, str]) -> None:
         threading.Thread(target=server.serve_forever, daemon=True).start()
 
 
-def _passes_check(positions: NodePoller, node: str, path: str) -> bool:
+def _passes_health_check(positions: NodePoller, node: str, path: str) -> bool:
     """Return whether the node has the role, and at most the lag, that the check's `path` requires."""
     if not positions.answering[node]:
         return False
@@ -85,7 +85,7 @@ class _HealthHandler(http.server.BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        is_healthy = _passes_check(self.server.positions, str(self.server.server_port), self.path)
+        is_healthy = _passes_health_check(self.server.positions, str(self.server.server_port), self.path)
         self.send_response_only(HTTPStatus.OK if is_healthy else HTTPStatus.SERVICE_UNAVAILABLE)
         self.end_headers()
 

@@ -84,7 +84,7 @@ class Balancer:
         Raises BadInput and ProviderUnavailable, or ClusterError with the balancer's own message if it rejects its
         configuration.
         """
-        version, mode, nodes = self.check(mode), mode or self.modes[0], _upstreams(cluster)
+        version, mode, nodes = self.check(mode), mode or self.modes[0], _list_upstreams(cluster)
         if max_lag_bytes is not None and self.declared.health_checks == "none":
             raise ClusterError(
                 f"{self.title} does not know how far a replica is behind", remedy=text_remedy("use HAProxy")
@@ -106,14 +106,14 @@ class Balancer:
                 max_lag_bytes=max_lag_bytes,
                 folder=directory.folder,
                 ask=lambda *statements, **keywords: _run_statements(
-                    _conninfo(cluster, ports[0], "admin", keywords), statements
+                    _build_endpoint_conninfo(cluster, ports[0], "admin", keywords), statements
                 ),
             )
             stack.enter_context(workdir.run_sidecar(directory, sidecar_checks))
             for program in self.declared.programs(plan):
                 directory.start(program)
             running = RunningBalancer(cluster, directory, plan, stack.pop_all().close)
-            stack.callback(running.stop)  # cancelled below once the balancer is ready
+            stack.callback(running.stop)  # Stop the balancer if it does not become ready.
             running.wait_ready()
             stack.pop_all()
         return running
@@ -157,7 +157,7 @@ class RunningBalancer:
 
     def read(self, user: User = "app") -> str:
         """Return the connection string of the endpoint that forwards to replicas."""
-        return _conninfo(self._cluster, self._plan.port, user, {})
+        return _build_endpoint_conninfo(self._cluster, self._plan.port, user, {})
 
     def write(self, user: User = "app") -> str:
         """Return the connection string of the endpoint that forwards to the primary.
@@ -170,7 +170,7 @@ class RunningBalancer:
                 "after a failover it would still route to the old one",
                 remedy=text_remedy("connect to the primary itself, or through HAProxy"),
             )
-        return _conninfo(self._cluster, self._plan.endpoints[1].port, user, self._declared.writer)
+        return _build_endpoint_conninfo(self._cluster, self._plan.endpoints[1].port, user, self._declared.writer)
 
     def connections(self) -> Mapping[str, int]:
         """Return the balancer's connection count for each node. Raises ClusterError if it does not respond."""
@@ -193,7 +193,7 @@ class RunningBalancer:
         """Wait until the balancer responds and has health-checked its nodes. Raises ClusterError, WaitTimeout."""
         last_error = ""
 
-        def runs_and_is_ready() -> bool:
+        def is_running_and_ready() -> bool:
             nonlocal last_error
             self.check_running()
             try:
@@ -203,7 +203,7 @@ class RunningBalancer:
                 return False
 
         try:
-            wait_until(runs_and_is_ready, _READY_TIMEOUT_S, f"{self._declared.title} to respond and check its nodes")
+            wait_until(is_running_and_ready, _READY_TIMEOUT_S, f"{self._declared.title} to respond and check its nodes")
         except WaitTimeout as error:
             error.log_tail = files.read_tail(self.log, 20)
             if last_error:
@@ -217,7 +217,7 @@ class RunningBalancer:
             raise ClusterError(f"{self._declared.title} does not respond: {error}") from error
 
 
-def _upstreams(cluster: Cluster) -> list[Upstream]:
+def _list_upstreams(cluster: Cluster) -> list[Upstream]:
     """Return the cluster's nodes with their current roles. Raises ClusterError if there is no replica."""
     if not (replicas := cluster.replicas()):
         raise ClusterError(
@@ -225,12 +225,12 @@ def _upstreams(cluster: Cluster) -> list[Upstream]:
             remedy=cluster.remedy("up", "adds some", replicas=2),
         )
 
-    def upstream(node: Node) -> Upstream:
+    def make_upstream(node: Node) -> Upstream:
         app, admin = conninfo_to_dict(node.conninfo("app")), conninfo_to_dict(node.conninfo("admin"))
         private, application_name = workdir.socket_dir_or_host(node), node.application_name or ""
         return Upstream(node.name, node.host, node.port, private, application_name, node in replicas, app, admin)
 
-    return [upstream(node) for node in cluster.nodes]
+    return [make_upstream(node) for node in cluster.nodes]
 
 
 @runtime_checkable
@@ -253,14 +253,14 @@ def _assign_health_ports(cluster: Cluster, taken: Sequence[int]) -> tuple[dict[s
     return {node.name: port for port, node in nodes.items()}, sidecar_checks
 
 
-def _conninfo(cluster: Cluster, port: int, user: User, keywords: Mapping[str, str]) -> str:
+def _build_endpoint_conninfo(cluster: Cluster, port: int, user: User, keywords: Mapping[str, str]) -> str:
     return make_conninfo(cluster.nodes[0].conninfo(user), **{"host": HOST, "port": str(port), **keywords})
 
 
 def _run_statements(conninfo: str, statements: Sequence[str]) -> list[list[dict[str, Any]]]:
     """Run statements over the simple query protocol, the only one that the balancers' admin consoles support.
 
-    Uses `sql.connect_within`, because psycopg.connect does not accept abstract Unix sockets.
+    Uses `sql.connect_with_timeout`, because psycopg.connect does not accept abstract Unix sockets.
     """
     with contextlib.closing(
         sql.connect_with_timeout(make_conninfo(conninfo, require_auth=SCRAM), _CONNECT_TIMEOUT_S)

@@ -103,14 +103,14 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
     """
     name, user = balancer.name, account.choose_server_account()
     log = logs.resolve() / f"{name}-{mode}.log"
-    folder = _workdir_path(cluster, f"{name}-{mode}", user)
+    folder = _choose_workdir_path(cluster, f"{name}-{mode}", user)
 
-    def busy(process: str) -> ClusterError:
+    def build_already_running_error(process: str) -> ClusterError:
         running = f"{name} runs in front of cluster {cluster.name} already, in mode {mode} (process {process})"
         return ClusterError(running, remedy=text_remedy("stop that balancer first"))
 
-    with files.hold_lock(folder.with_name(f".{folder.name}.lock"), busy):
-        server_files.kill_and_remove(folder)  # left over if labkit was killed
+    with files.hold_lock(folder.with_name(f".{folder.name}.lock"), build_already_running_error):
+        server_files.kill_and_remove(folder)  # Remove what an earlier labkit process left behind if it was killed.
         server_files.make_folder(folder, user)
         log.parent.mkdir(parents=True, exist_ok=True)
         try:
@@ -119,7 +119,7 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
             server_files.kill_and_remove(folder)
 
 
-def _workdir_path(cluster: Cluster, name: str, user: Account) -> Path:
+def _choose_workdir_path(cluster: Cluster, name: str, user: Account) -> Path:
     """Return the path of the working directory, next to the servers' directories if there are any."""
     recorded = state.read(paths.clusters(), cluster.name) if cluster.provider == EMBEDDED.name else None
     if recorded is not None:

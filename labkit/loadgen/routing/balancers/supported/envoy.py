@@ -27,8 +27,8 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     configuration = {
         "admin": {"address": {"pipe": {"path": ADMIN_SOCKET, "mode": 0o600}}},
         "static_resources": {
-            "listeners": [_listener(endpoint, plan) for endpoint in plan.endpoints],
-            "clusters": [_cluster(endpoint, plan) for endpoint in plan.endpoints],
+            "listeners": [_build_listener_config(endpoint, plan) for endpoint in plan.endpoints],
+            "clusters": [_build_cluster_config(endpoint, plan) for endpoint in plan.endpoints],
         },
     }
     yield ProcessSpec(
@@ -70,22 +70,22 @@ BALANCER = BalancerSpec(
 )
 
 
-def _address(host: str, port: int) -> dict[str, Any]:
+def _build_socket_address(host: str, port: int) -> dict[str, Any]:
     return {"socket_address": {"address": host, "port_value": port}}
 
 
-def _listener(endpoint: Frontend, plan: BalancerConfig) -> dict[str, Any]:
+def _build_listener_config(endpoint: Frontend, plan: BalancerConfig) -> dict[str, Any]:
     # Disable the idle timeout, because pooled connections are often idle.
     settings = {"stat_prefix": endpoint.name, "cluster": endpoint.name, "idle_timeout": "0s", "max_connect_attempts": 3}
     tcp_proxy = {"name": "envoy.filters.network.tcp_proxy", "typed_config": {"@type": _TCP_PROXY, **settings}}
     return {
         "name": endpoint.name,
-        "address": _address(plan.host, endpoint.port),
+        "address": _build_socket_address(plan.host, endpoint.port),
         "filter_chains": [{"filters": [tcp_proxy]}],
     }
 
 
-def _cluster(endpoint: Frontend, plan: BalancerConfig) -> dict[str, Any]:
+def _build_cluster_config(endpoint: Frontend, plan: BalancerConfig) -> dict[str, Any]:
     """Return the Envoy cluster for an endpoint.
 
     As with HAProxy, two consecutive health checks change a node's state, and connections to a node that fails its
@@ -94,7 +94,7 @@ def _cluster(endpoint: Frontend, plan: BalancerConfig) -> dict[str, Any]:
     nodes = [
         {
             "endpoint": {
-                "address": _address(node.host, node.port),
+                "address": _build_socket_address(node.host, node.port),
                 "health_check_config": {"port_value": plan.health[node.name]},
             }
         }

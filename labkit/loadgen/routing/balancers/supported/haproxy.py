@@ -23,14 +23,14 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     )
     yield ProcessSpec(
         ["-db", "-f", _CONFIG_FILE],
-        {_CONFIG_FILE: head + "".join(_listen_section(endpoint, plan) for endpoint in plan.endpoints)},
+        {_CONFIG_FILE: head + "".join(_render_listen_section(endpoint, plan) for endpoint in plan.endpoints)},
     )
 
 
 def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
     """Read the backends with "show stat" on the admin socket (see HAProxy's management.txt)."""
     with plan.connect_admin_socket() as connection:
-        connection.sendall(b"show stat -1 4 -1\n")  # all proxies, server rows only
+        connection.sendall(b"show stat -1 4 -1\n")  # Request only the server rows, for all proxies.
         with connection.makefile(encoding="utf-8") as response:
             rows = list(csv.DictReader(line for line in response if line.strip()))
     for row in rows:
@@ -43,7 +43,7 @@ BALANCER = BalancerSpec(
     title="HAProxy",
     position=1,
     package="haproxy",
-    oldest=(2, 2),  # http-check send
+    oldest=(2, 2),  # HAProxy 2.2 added `http-check send`.
     version_option="-v",
     modes=("roundrobin", "leastconn"),
     routes=("roundrobin", "leastconn"),
@@ -54,7 +54,7 @@ BALANCER = BalancerSpec(
 )
 
 
-def _listen_section(endpoint: Frontend, plan: BalancerConfig) -> str:
+def _render_listen_section(endpoint: Frontend, plan: BalancerConfig) -> str:
     servers = [
         f"    server {node.name} {node.host}:{node.port} check port {plan.health[node.name]}" for node in plan.nodes
     ]

@@ -29,7 +29,7 @@ _UNPREPARED_MODE = "transaction-unprepared"
 _MAX_PREPARED_STATEMENTS = 200
 
 
-def _check_supported(version: str, mode: str) -> None:
+def _check_platform_and_version(version: str, mode: str) -> None:
     if sys.platform != "linux":
         raise ProviderUnavailable("only Linux balances the connections to one port across several PgBouncers")
     if mode == "transaction" and tuple(map(int, version.split(".")[:2])) < _PREPARED_STATEMENTS_SINCE:
@@ -46,7 +46,7 @@ def _check_supported(version: str, mode: str) -> None:
 def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     """Yield one PgBouncer per current replica. The set does not change when roles change later."""
     for node in plan.replicas:
-        # Separate files per process: one that read a shared auth_file while it was rewritten would find no users.
+        # Give each process its own files. A shared auth_file could appear empty while it is being rewritten.
         file, users = f"{node.name}.ini", f"{node.name}.users"
         text = _CONFIG_TEMPLATE.format(
             database=node.app["dbname"],
@@ -54,7 +54,7 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
             server_port=node.port,
             host=plan.host,
             port=plan.port,
-            console=_console_socket(node, plan),
+            console=_get_admin_console_socket(node, plan),
             users=users,
             admin=node.admin["user"],
             mode=plan.mode.partition("-")[0],
@@ -69,11 +69,11 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
 
 def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
     for node in plan.replicas:
-        (servers,) = plan.ask("SHOW SERVERS", host=_console_socket(node, plan), dbname="pgbouncer")
+        (servers,) = plan.ask("SHOW SERVERS", host=_get_admin_console_socket(node, plan), dbname="pgbouncer")
         yield Backend(READ, node.name, len(servers))
 
 
-def _console_socket(node: Upstream, plan: BalancerConfig) -> str:
+def _get_admin_console_socket(node: Upstream, plan: BalancerConfig) -> str:
     """Return the abstract Unix socket (see unix(7)) that reaches the admin console of this node's PgBouncer."""
     return f"@labkit-{plan.port}-{node.name}"
 
@@ -83,17 +83,18 @@ BALANCER = BalancerSpec(
     title="PgBouncer",
     position=3,
     package="pgbouncer",
-    oldest=(1, 16),  # abstract sockets
-    modes=("session", "transaction", _UNPREPARED_MODE),  # how long a client keeps a server connection
+    oldest=(1, 16),  # PgBouncer 1.16 added abstract Unix sockets.
+    modes=("session", "transaction", _UNPREPARED_MODE),  # The mode decides how long a client keeps a server connection.
     routes=("session",),
     default_routes=("session",),
     health_checks="none",
-    # Since 1.23 other signals make it wait for clients, and it has nothing to clean up. Windows has no SIGKILL, but
+    # Use SIGKILL: PgBouncer has nothing to clean up, and since 1.23 it waits for clients after other signals.
+    # The fallback is for Windows, which has no SIGKILL but
     # must be able to import this module.
     ended_by=getattr(signal, "SIGKILL", signal.SIGTERM),
     programs=_build_processes,
     look=_list_backends,
-    check=_check_supported,
+    check=_check_platform_and_version,
 )
 
 # auth_file holds plaintext passwords, readable only by PgBouncer's user: with a SCRAM verifier it could not log in to

@@ -41,7 +41,7 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
         users=_PASSWORD_FILE,
     )
     files = {
-        _CONFIG_FILE: text + "".join(_backend_settings(number, node) for number, node in enumerate(plan.nodes)),
+        _CONFIG_FILE: text + "".join(_render_backend_settings(number, node) for number, node in enumerate(plan.nodes)),
         _PASSWORD_FILE: "\n".join(f"{login['user']}:TEXT{login.get('password', '')}" for login in (app, admin)),
         _HBA_FILE: f"host all all {plan.host}/32 scram-sha-256",
         _PCP_FILE: "",
@@ -65,18 +65,19 @@ BALANCER = BalancerSpec(
     position=4,
     package="pgpool2",
     oldest=(4, 3),
-    modes=("session", "statement"),  # how long a client keeps its replica
+    modes=("session", "statement"),  # The mode decides how long a client keeps its replica.
     routes=("session",),
     default_routes=("session",),
     health_checks="sql",
     writer={"application_name": _WRITER_APP_NAME},
-    ended_by=signal.SIGINT,  # fast shutdown: releases shared memory and does not wait for clients
+    # SIGINT requests a fast shutdown, which releases shared memory and does not wait for clients.
+    ended_by=signal.SIGINT,
     programs=_build_processes,
     look=_list_backends,
 )
 
 
-def _backend_settings(number: int, node: Upstream) -> str:
+def _render_backend_settings(number: int, node: Upstream) -> str:
     settings = {
         "hostname": quote_config_value(node.private_host),
         "port": str(node.port),
