@@ -38,7 +38,7 @@ class _LegacyModuleFinder:
 
 
 def names(module: str) -> Callable[[str], Any]:
-    """Install a `__getattr__` that resolves a module's former names. Type checkers do not see it, and flag them."""
+    """Install a `__getattr__` that resolves a module's former names. Type checkers still flag those names."""
 
     def __getattr__(name: str) -> Any:
         folders = vars(sys.modules[module]).get("__path__")
@@ -57,7 +57,7 @@ class _CallableModule(types.ModuleType):
     _home: str
 
     @property
-    def __wrapped__(self) -> Any:  # where `inspect.signature` looks
+    def __wrapped__(self) -> Any:  # `inspect.signature` reads this attribute.
         return getattr(importlib.import_module(self._home), self.__name__.rpartition(".")[2])
 
     def __call__(self, /, *args: Any, **named: Any) -> Any:
@@ -67,7 +67,7 @@ class _CallableModule(types.ModuleType):
         return importlib.import_module, (self.__name__,)  # picklable, so that a process pool can call it
 
     def __dir__(self) -> list[str]:
-        return [name for name in super().__dir__() if name != "__doc__"]  # looking it up imports the function
+        return [name for name in super().__dir__() if name != "__doc__"]  # Reading it would import the function.
 
     __doc__ = property(lambda self: self.__wrapped__.__doc__)
 

@@ -15,9 +15,9 @@ from labkit._internal.remedies import DEFAULT_PROVIDER, VERBS, Argument, Remedy
 RemedyFormatter = Callable[[Remedy], str]
 """A function that formats a remedy's verb and arguments."""
 
-_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")  # surrogates are undecodable bytes of a file name
+_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")  # Surrogates represent undecodable file name bytes.
 _NON_DEBIAN_PACKAGES = {"etcd-server": "etcd", "etcd-client": "etcd", "haproxy": "haproxy", "pgbouncer": "pgbouncer"}
-"""Debian package -> its name in Homebrew and conda-forge."""
+"""Maps each Debian package to its name in Homebrew and conda-forge."""
 _CLUSTER_ARGUMENTS = ("name", "provider")
 
 
@@ -77,17 +77,19 @@ def _format_remedy(remedy: Remedy, *, python: bool) -> str:
         )
     quoted = {name: shlex.quote(str(value)) for name, value in arguments.items()}
     if form.line:
-        line = form.line.format(**quoted, installing=_install_command(arguments) if remedy.verb == "install" else "")
+        line = form.line.format(
+            **quoted, installing=_build_install_command(arguments) if remedy.verb == "install" else ""
+        )
         return f"`{line}` in a shell" if python else f"`{line}`"
     options = _format_options({name: value for name, value in arguments.items() if f"{{{name}}}" not in form.command})
     line = f"{form.command.format_map(quoted)} {options}".rstrip()
     if not python:
         text = f"`labkit {line}`"
     elif form.call:
-        literals = {name: _python_literal(value) for name, value in arguments.items()}
+        literals = {name: _format_python_literal(value) for name, value in arguments.items()}
         text = f"`{form.call.format(**literals, arguments=_format_call_arguments(arguments))}`"
     else:
-        text = f"`labkit.command({_python_literal(line)})`"
+        text = f"`labkit.command({_format_python_literal(line)})`"
     if remedy.verb != "recreate":
         return text
     purge = Remedy("down", **{name: arguments[name] for name in _CLUSTER_ARGUMENTS if name in arguments}, purge=True)
@@ -96,8 +98,10 @@ def _format_remedy(remedy: Remedy, *, python: bool) -> str:
 
 def _format_call_arguments(given: Mapping[str, Argument]) -> str:
     """Format the arguments of a Python call, with the cluster's name first."""
-    first = [_python_literal(value) for name, value in given.items() if name == "name"]
-    return ", ".join([*first, *(f"{name}={_python_literal(value)}" for name, value in given.items() if name != "name")])
+    first = [_format_python_literal(value) for name, value in given.items() if name == "name"]
+    return ", ".join(
+        [*first, *(f"{name}={_format_python_literal(value)}" for name, value in given.items() if name != "name")]
+    )
 
 
 def _format_options(given: Mapping[str, Argument]) -> str:
@@ -112,11 +116,11 @@ def _format_options(given: Mapping[str, Argument]) -> str:
     return " ".join(words)
 
 
-def _python_literal(value: Argument) -> str:
+def _format_python_literal(value: Argument) -> str:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
 
 
-def _install_command(given: Mapping[str, Argument]) -> str:
+def _build_install_command(given: Mapping[str, Argument]) -> str:
     """Return the install command. Without apt, Debian packages are mapped to Homebrew or conda if possible."""
     if kernel := given.get("kernel"):
         return shlex.join([sys.executable, "-m", "ipykernel", "install", "--sys-prefix", "--name", str(kernel)])

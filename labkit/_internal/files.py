@@ -15,9 +15,9 @@ from labkit._internal.remedies import env_variable_remedy
 from labkit.errors import BadInput, LabkitError
 
 _RETRY_INTERVAL_S = 0.05
-HAS_LOCKS = find_spec("fcntl") is not None  # not on Windows, where labkit only reads runs
+HAS_LOCKS = find_spec("fcntl") is not None  # Windows lacks fcntl; labkit only reads runs there.
 _NOT_INHERITED: set[int] = set()
-"""Locks and pipes that must end with this process, even if a forked child outlives it."""
+"""Descriptors of locks and pipes that must be closed when this process ends, even if a forked child outlives it."""
 
 
 def write_atomically(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:
@@ -28,7 +28,7 @@ def write_atomically(file: Path, content: str | bytes, *, mode: int = 0o666, dur
     leaves the file unchanged.
     """
     temporary = file.with_name(f"{file.name}.tmp")
-    temporary.unlink(missing_ok=True)  # left by a killed process, possibly with another mode
+    temporary.unlink(missing_ok=True)  # A killed process may have left this file, with another mode.
     try:
         with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as opened:
             opened.write(content.encode() if isinstance(content, str) else content)
@@ -52,7 +52,7 @@ def create_atomically(folder: Path, what: str) -> Iterator[Path]:
         if folder.exists():
             raise FileExistsError(errno.EEXIST, "it exists")
         folder.parent.mkdir(parents=True, exist_ok=True)
-        shutil.rmtree(temporary, ignore_errors=True)  # left by a killed process
+        shutil.rmtree(temporary, ignore_errors=True)  # A killed process may have left this folder behind.
         temporary.mkdir(mode=0o700)
     except OSError as error:
         raise BadInput(f"{folder} cannot become {what}: {error.strerror}") from error
@@ -139,12 +139,14 @@ def drop_on_fork(descriptor: int) -> Iterator[None]:
         _NOT_INHERITED.discard(descriptor)
 
 
-def _drop_descriptors() -> None:
-    while _NOT_INHERITED:  # do not just close it: its owner in the child would later close a reused descriptor number
+def _drop_descriptors_after_fork() -> None:
+    # Do not simply close a descriptor: its number could be reused, and its owner in the child would close the wrong
+    # file.
+    while _NOT_INHERITED:
         null = os.open(os.devnull, os.O_RDWR)
         os.dup2(null, _NOT_INHERITED.pop(), inheritable=False)
         os.close(null)
 
 
 if hasattr(os, "register_at_fork"):  # Windows does not fork
-    os.register_at_fork(after_in_child=_drop_descriptors)
+    os.register_at_fork(after_in_child=_drop_descriptors_after_fork)

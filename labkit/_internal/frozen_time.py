@@ -8,7 +8,7 @@ _DEADLINE_MODULES = ("labkit.", "psycopg.", "subprocess")
 """The modules that enforce labkit's deadlines."""
 
 
-def _ignore_lists() -> list[tuple[str, ...]]:
+def _get_freezegun_ignore_lists() -> list[tuple[str, ...]]:
     """Return the ignored modules of each active `freeze_time`."""
     return getattr(sys.modules.get("freezegun.api"), "ignore_lists", [])
 
@@ -19,7 +19,7 @@ def is_frozen() -> bool:
     On start, freezegun looks up every name that `dir` lists in every module, with its own `datetime` class patched in.
     A module that is lazily imported at that point keeps the fake class, and pandas crashes the interpreter.
     """
-    return bool(_ignore_lists())
+    return bool(_get_freezegun_ignore_lists())
 
 
 def use_real_time() -> None:
@@ -27,6 +27,6 @@ def use_real_time() -> None:
 
     `freezegun.configure` would come too late: a decorator reads the configuration when its test is collected.
     """
-    freezes = _ignore_lists()
+    freezes = _get_freezegun_ignore_lists()
     if freezes and _DEADLINE_MODULES[0] not in freezes[-1]:
         freezes[-1] = (*freezes[-1], *_DEADLINE_MODULES)

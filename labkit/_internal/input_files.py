@@ -45,7 +45,7 @@ def read_text(file: Path, most_mib: int = 1) -> str:
     return re.sub(r"\r\n?", "\n", text)
 
 
-class _StrictLoader(yaml.SafeLoader):
+class _StrictYamlLoader(yaml.SafeLoader):
     """A YAML loader that rejects duplicate keys (PyYAML would keep the last) and leaves scalars as strings.
 
     Values are taken literally, as on the command line: YAML 1.1 would read `1000:5` as 60005, `0123` as 83 and `off` as
@@ -64,24 +64,24 @@ class _StrictLoader(yaml.SafeLoader):
         return super().construct_mapping(node, deep)
 
     def construct_document(self, node: yaml.Node) -> Any:
-        if _expanded_size(node, {}) > MIB:
+        if _measure_expanded_size(node, {}) > MIB:
             raise BadInput("with its aliases expanded the YAML is larger than 1 MiB, the limit for such a file")
         return super().construct_document(node)
 
 
-_StrictLoader.yaml_implicit_resolvers = {
+_StrictYamlLoader.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in known if tag in (f"{_YAML_TAG}null", f"{_YAML_TAG}merge")]
     for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
 
 
-def _expanded_size(node: yaml.Node, cache: dict[yaml.Node, int]) -> int:
+def _measure_expanded_size(node: yaml.Node, cache: dict[yaml.Node, int]) -> int:
     """Return the number of characters in a node with its aliases expanded. Each node is visited once."""
     if isinstance(node, yaml.ScalarNode):
         return len(node.value) + 1
     if node not in cache:
         parts = node.value if isinstance(node, yaml.SequenceNode) else [each for pair in node.value for each in pair]
-        cache[node] = 1 + sum(_expanded_size(part, cache) for part in parts)
+        cache[node] = 1 + sum(_measure_expanded_size(part, cache) for part in parts)
     return cache[node]
 
 
@@ -91,7 +91,7 @@ def parse_yaml(text: str) -> Any:
     Raises BadInput with the position of the error. The caller adds the file name.
     """
     try:
-        return yaml.load(text, _StrictLoader)
+        return yaml.load(text, _StrictYamlLoader)
     except yaml.MarkedYAMLError as error:
         mark, context = error.problem_mark or error.context_mark, f"{error.context}, " if error.context else ""
         where = f" in line {mark.line + 1}, column {mark.column + 1}" if mark else ""
@@ -101,7 +101,8 @@ def parse_yaml(text: str) -> Any:
         raise BadInput(f"not valid YAML: {error.reason} (#x{error.character:04x}) in line {line}") from error
     except RecursionError:
         raise BadInput("the YAML is nested too deeply, or an alias refers to itself") from None
-    except (ValueError, LookupError, AttributeError) as error:  # PyYAML's, for `!!int x`, `!!bool x`, `!!timestamp x`
+    # PyYAML raises these errors for `!!int x`, `!!bool x` and `!!timestamp x`.
+    except (ValueError, LookupError, AttributeError) as error:
         raise BadInput("not valid YAML: a value does not match its `!!` type tag") from error
 
 

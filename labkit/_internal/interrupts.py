@@ -24,7 +24,7 @@ class Terminated(KeyboardInterrupt):
 
 
 @dataclass
-class _State:
+class _SigtermState:
     sections: int = 0
     """The number of open `raise_on_sigterm()` blocks."""
     shields: int = 0
@@ -36,7 +36,7 @@ class _State:
     left_open: list[Callable[[str], object]] = field(default_factory=list)
 
 
-_state = _State()
+_state = _SigtermState()
 
 
 @contextlib.contextmanager

@@ -33,10 +33,10 @@ class _MissingPackageFinder:
             return
         if sys.excepthook is sys.__excepthook__:
             sys.excepthook = _excepthook
-        raise PackageMissing(f"labkit needs {name}, which is not installed: {_install_hint(name)}", name=name)
+        raise PackageMissing(f"labkit needs {name}, which is not installed: {_build_install_hint(name)}", name=name)
 
 
-def _install_hint(package: str) -> str:
+def _build_install_hint(package: str) -> str:
     import shlex
     from pathlib import Path
 

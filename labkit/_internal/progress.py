@@ -23,8 +23,8 @@ _BETWEEN_LINES_S = 10.0
 _MAX_SILENCE_S = 300.0
 _UPDATE_INTERVAL_S = 0.5
 _IN_REPORT = ContextVar("in_report", default=False)
-_active: list[_TerminalBar | _LogLines | _NotebookBar] = []
-"""The display in use. Of nested tasks, only the outermost is shown."""
+_active: list[_TerminalBar | _ProgressLogLines | _NotebookBar] = []
+"""The active progress display. If tasks are nested, only the outermost one is shown."""
 
 
 def print_notice(text: str) -> None:
@@ -45,12 +45,12 @@ def print_outside_report(text: str) -> None:
 
 def is_interactive_notebook() -> bool:
     """Return whether a person is using this notebook. papermill and nbconvert run their kernels without stdin."""
-    return _accepts_input() and not in_report()
+    return _kernel_accepts_input() and not in_report()
 
 
 def is_unattended_notebook() -> bool:
     """Return whether this is a notebook cell that runs unattended. It is False in a script."""
-    return in_report() or (_ipython_kernel() is not None and not _accepts_input())
+    return in_report() or (_get_ipython_kernel() is not None and not _kernel_accepts_input())
 
 
 def in_report() -> bool:
@@ -71,7 +71,7 @@ def report_mode() -> Iterator[None]:
 @contextlib.contextmanager
 def show_waiting(label: str, about_s: float) -> Iterator[None]:
     """Show a notebook user the current step and its expected duration: `creating three servers (5 s)`."""
-    if not _accepts_input():
+    if not _kernel_accepts_input():
         yield
         return
     outer = next((each for each in _active if isinstance(each, _NotebookBar)), None)
@@ -98,16 +98,16 @@ class Progress:
         self.label, self.total, self.unit = label, total, unit
         self._about_s = total if unit == "s" else about_s
         self._done: float = 0
-        self._shows: _TerminalBar | _LogLines | _NotebookBar | None = None
+        self._shows: _TerminalBar | _ProgressLogLines | _NotebookBar | None = None
 
     def __enter__(self) -> Self:
         if not _active:
             log.info("%s: %s %s to go", self.label, f"{self.total:,.0f}", self.unit)
-            if _accepts_input():
+            if _kernel_accepts_input():
                 self._shows = _NotebookBar(self.label, self._about_s)
             else:
-                drawn = not _ipython_kernel() and sys.stderr.isatty()
-                self._shows = (_TerminalBar if drawn else _LogLines)(self.label, self.total, self.unit)
+                drawn = not _get_ipython_kernel() and sys.stderr.isatty()
+                self._shows = (_TerminalBar if drawn else _ProgressLogLines)(self.label, self.total, self.unit)
             _active.append(self._shows)
         return self
 
@@ -128,7 +128,7 @@ class Progress:
             self._shows.show(done, max(self.total, done))
 
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
-        if error is None:  # finished, even if the estimated total was wrong
+        if error is None:  # The task is complete, even if the estimated total was wrong.
             self.total = self._done = self._done or self.total
         if self._shows is not None:
             display, self._shows = self._shows, None
@@ -136,14 +136,14 @@ class Progress:
             display.close(self.total, ended=error is None)
 
 
-def _ipython_kernel() -> Any:
+def _get_ipython_kernel() -> Any:
     """Return the IPython kernel of this process, or None."""
     return getattr(sys.modules["IPython"].get_ipython(), "kernel", None) if "IPython" in sys.modules else None
 
 
-def _accepts_input() -> bool:
+def _kernel_accepts_input() -> bool:
     """Return whether this kernel is handling an interactive request: one that allows stdin, or a widget message."""
-    request = kernel.get_parent() if (kernel := _ipython_kernel()) else {}
+    request = kernel.get_parent() if (kernel := _get_ipython_kernel()) else {}
     return bool(request.get("content", {}).get("allow_stdin")) or request.get("msg_type") == "comm_msg"
 
 
@@ -174,13 +174,13 @@ class _NotebookBar:
         if self._handle is not None:
             took = _format_duration(time.monotonic() - self._began)
             text = f"✓ {self._plain} took {took}" if ended else f"✗ {self._plain} stopped after {took}"
-            self._publish(text, f'<span style="opacity:.65">{html.escape(text)}</span>')
+            self._update_cell_output(text, f'<span style="opacity:.65">{html.escape(text)}</span>')
 
     def _render(self) -> None:
         now = f" now: {html.escape(self._substep)}" * bool(self._substep)
-        self._publish(self._label, f"<b>{html.escape(self._label)}</b> {self._bar}{now}")
+        self._update_cell_output(self._label, f"<b>{html.escape(self._label)}</b> {self._bar}{now}")
 
-    def _publish(self, plain: str, marked: str) -> None:
+    def _update_cell_output(self, plain: str, marked: str) -> None:
         from IPython.display import display
 
         self._rendered_at, data = time.monotonic(), {"text/plain": plain, "text/html": marked}
@@ -221,7 +221,7 @@ class _TerminalBar:
         self._bar.close()
 
 
-class _LogLines:
+class _ProgressLogLines:
     """Progress as occasional lines in a file or pipe."""
 
     def __init__(self, label: str, total: float, unit: str) -> None:
@@ -236,7 +236,7 @@ class _LogLines:
         if not 0 < done < total:
             return
         if self._opening and now - self._began >= DELAY_S:
-            self._print(self._opening)
+            self._print_line(self._opening)
             self._opening = ""
         # Estimate the rate from the first update seen: a resumed run starts with many units done.
         since, before = self._first = self._first or (now, done)
@@ -245,23 +245,23 @@ class _LogLines:
         if due and done > before:
             self._quarters, self._printed_at = quarters, now
             left_s = (total - done) * (now - since) / (done - before)
-            self._print(f"{int(100 * done / total)} %, about {_format_duration(left_s)} left")
+            self._print_line(f"{int(100 * done / total)} %, about {_format_duration(left_s)} left")
 
     def clear(self) -> None:
         pass
 
     def close(self, _: float, *, ended: bool) -> None:
         if ended and (took_s := time.monotonic() - self._began) >= DELAY_S:
-            self._print(f"100 %, took {_format_duration(took_s)}")
+            self._print_line(f"100 %, took {_format_duration(took_s)}")
 
-    def _print(self, text: str) -> None:
+    def _print_line(self, text: str) -> None:
         if not _write_to_job_log(line := f"{self._label}: {text}"):
             print(line, file=sys.stderr, flush=True)
 
 
 def _write_to_job_log(line: str) -> bool:
     """Write a line to papermill's stderr. Return False if this is not a kernel in a batch job."""
-    if _ipython_kernel() and not _accepts_input():
+    if _get_ipython_kernel() and not _kernel_accepts_input():
         # In a kernel, sys.stderr goes to the cell, but its file descriptor goes to the job's log.
         with contextlib.suppress(io.UnsupportedOperation):
             os.write(sys.stderr.fileno(), f"{line}\n".encode())

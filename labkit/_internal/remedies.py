@@ -14,7 +14,7 @@ DEFAULT_PROVIDER = "embedded"
 
 
 class RemedyTemplate(NamedTuple):
-    """The template that displays a verb. It has one of `command`, `line` and `words`.
+    """The display template for one kind of remedy. It has one of `command`, `line` and `words`.
 
     _internal/error_text.py fills in the arguments.
 
@@ -34,7 +34,7 @@ class RemedyTemplate(NamedTuple):
 VERBS: Mapping[Verb, RemedyTemplate] = {
     "up": RemedyTemplate("up", call="labkit.up({arguments})"),
     "down": RemedyTemplate("down", call="labkit.down({arguments})"),
-    "recreate": RemedyTemplate("up", call="labkit.up({arguments})"),  # after `down` with `purge`
+    "recreate": RemedyTemplate("up", call="labkit.up({arguments})"),  # The remedy first shows `down` with `purge`.
     "status": RemedyTemplate("status"),
     "failover": RemedyTemplate("failover"),
     "switchover": RemedyTemplate("switchover"),

@@ -133,14 +133,14 @@ class Replication(str):
 
 
 def strictest(found: Sequence[Replication]) -> Replication:
-    """Return the setting that guarantees the most replicas, then the highest level; the first of equals, or `off`.
+    """Return the first setting with the most guaranteed replicas, then the highest level; `off` if there is none.
 
     Listed replicas count even if commits do not wait for them: a session may raise its own synchronous_commit.
     """
 
-    def rank(setting: Replication) -> tuple[int, int, int]:
+    def rank_by_durability(setting: Replication) -> tuple[int, int, int]:
         return setting.guaranteed_replicas, 0 if setting.mode == "off" else setting.k, LEVELS.index(setting.level)
 
-    best = max(found, key=rank, default=Replication("off"))
+    best = max(found, key=rank_by_durability, default=Replication("off"))
     # Preferring a setting for its replica list must not turn off the primary's local WAL flush.
     return best.with_level("local") if best.level == "off" and any(each.level != "off" for each in found) else best

@@ -25,12 +25,12 @@ _DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
 _UNSUPPORTED = {b"PK\x03\x04": "a zip archive or a workbook", b"\x28\xb5\x2f\xfd": "compressed with zstd"}
 _XML_ENCODING = re.compile(rb"""\s*<\?xml[^>]*encoding=["'](?!utf-?(?:8|16))([\w.-]+)""", re.IGNORECASE)
 _CHUNK_BYTES = 1 << 20
-# In order of preference: a few words often fit several encodings equally well.
+# Encodings are listed in order of preference, because a short sample often fits several equally well.
 _LATIN = ("cp1252", "cp1250")
 _OTHER_SCRIPTS = ("cp1251", "cp866", "koi8_r", "cp932", "gb18030", "cp949", "big5", "cp1253")
 _SAMPLE_WORDS = 2000
 _BYTES_FOR_LANGUAGE = 100
-"""The letter frequencies of a shorter sample do not show its language."""
+"""The minimum sample size at which letter frequencies identify a language."""
 
 
 @dataclass
@@ -56,10 +56,10 @@ def open_text(file: Path, encoding: str = "") -> Iterator[TextFile]:
             head = stream.peek(200)[:200]
             if kind := _UNSUPPORTED.get(head[:4]):
                 raise BadInput(f"{file} is {kind}; pass a text file, plain or compressed with gzip, bzip2 or xz")
-            if encoding := _wide_encoding(head) or encoding or _declared_encoding(head):
+            if encoding := _detect_utf16_or_utf32(head) or encoding or _read_xml_encoding(head):
                 yield TextFile(io.TextIOWrapper(stream, "utf-8-sig" if head.startswith(codecs.BOM_UTF8) else encoding))
             else:
-                yield _Transcoder(stream).file
+                yield _Utf8Transcoder(stream).file
     except UnicodeError as error:
         raise BadInput(f"{file} is not written in {encoding}; specify its encoding with --encoding") from error
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
@@ -74,7 +74,7 @@ def check_encoding(encoding: str) -> None:
         raise BadInput(f"--encoding: {encoding!r} is unknown; examples are utf-8, cp1251 and cp1252") from None
 
 
-def _wide_encoding(head: bytes) -> str:
+def _detect_utf16_or_utf32(head: bytes) -> str:
     if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
         return "utf-32"
     if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
@@ -84,7 +84,7 @@ def _wide_encoding(head: bytes) -> str:
     return ""
 
 
-def _declared_encoding(head: bytes) -> str:
+def _read_xml_encoding(head: bytes) -> str:
     if declared := _XML_ENCODING.match(head):
         with contextlib.suppress(BadInput):
             check_encoding(declared[1].decode())
@@ -93,15 +93,15 @@ def _declared_encoding(head: bytes) -> str:
 
 
 def _guess_encoding(lines: list[bytes]) -> str:
-    """Guess from the words with non-ASCII bytes alone: the rest of a log would drown them out."""
-    from charset_normalizer import from_bytes  # takes a while to load, and few files need it
+    """Guess the encoding from only the non-ASCII words, because ASCII text would dominate the statistics."""
+    from charset_normalizer import from_bytes  # This import is slow, and few files need it.
 
     words = dict.fromkeys(word for line in lines for word in re.findall(rb"[@-\xff]+", line) if not word.isascii())
     sample = b" ".join(list(words)[:_SAMPLE_WORDS])
     # Latin scripts have single accented letters among ASCII ones; other scripts have whole words of high bytes.
     in_runs = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
     candidates: tuple[str, ...] = _OTHER_SCRIPTS if 2 * in_runs > len(re.findall(rb"[\x80-\xff]", sample)) else _LATIN
-    if re.search(rb"(?:\x83[@-~]){2}", sample):  # katakana, whose second bytes are ASCII letters
+    if re.search(rb"(?:\x83[@-~]){2}", sample):  # This matches katakana, whose second bytes are ASCII letters.
         candidates = ("cp932",)
     ranked = [
         (round(match.chaos, 1), -round(match.coherence, 1) * (len(sample) >= _BYTES_FOR_LANGUAGE), place, name)
@@ -112,8 +112,8 @@ def _guess_encoding(lines: list[bytes]) -> str:
     return min(ranked)[-1] if ranked else candidates[0]
 
 
-class _Transcoder(io.RawIOBase):
-    """A binary stream as UTF-8. It reads its source once, so that a pipe works too."""
+class _Utf8Transcoder(io.RawIOBase):
+    """A wrapper that converts a binary stream to UTF-8. It reads its source only once, so it also works on a pipe."""
 
     def __init__(self, source: io.BufferedIOBase) -> None:
         self._source, self._undecoded, self._ready = source, b"", io.BytesIO()

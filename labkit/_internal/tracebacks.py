@@ -32,17 +32,17 @@ def load_ipython_extension(_: Any) -> None:
 def _show_exception(
     shell: Any, kind: type[BaseException], error: Any, trace: TracebackType, tb_offset: Any = None
 ) -> None:
-    if message := _short_message(error):
+    if message := _format_short_message(error):
         error._render_traceback_ = lambda: [*caller_line(error), f"{kind.__name__}: {message}"]
     shell.showtraceback((kind, error, trace), tb_offset=tb_offset)
 
 
-def _short_message(error: BaseException) -> str:
+def _format_short_message(error: BaseException) -> str:
     """Return the one-line message for an error; "" if it is unrelated to labkit, or is a bug in labkit."""
     frames = traceback.extract_tb(error.__traceback__)
     in_labkit = any(Path(frame.filename).is_relative_to(Path(__file__).parents[1]) for frame in frames)
     if isinstance(error, NameError):
-        if in_labkit or error.name not in _names_defined_by_lessons():
+        if in_labkit or error.name not in _find_names_defined_by_lessons():
             return ""
         return f"`{error.name}` is not set yet. Run the cells above this one first: Run > Run All Above Selected Cell."
     return "what was measured until then, if anything, is kept: `labkit runs` lists it." * in_labkit
@@ -54,7 +54,7 @@ def notebook_code_cells() -> list[list[str]]:
     return [["".join(cell["source"]) for cell in each["cells"] if cell["cell_type"] == "code"] for each in notebooks]
 
 
-def _names_defined_by_lessons() -> set[str]:
+def _find_names_defined_by_lessons() -> set[str]:
     """Return the names that the original notebooks assign or import."""
     code = [cell for cells in notebook_code_cells() for cell in cells]
     lists = re.findall(r"^([\w, ]+) = |\bimport (.+)$", "\n".join(code), re.MULTILINE)

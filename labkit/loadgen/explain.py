@@ -32,7 +32,7 @@ _CONTROL_QUERY = (
 _CONTROL_SETTINGS = "SET LOCAL work_mem = '4MB'; SET LOCAL jit = off"
 _MAX_CONTROL_MS = 200.0
 _CONCURRENT_TURNS, _CONCURRENT_TURN_MS = 6, 250.0
-"""Each turn must last longer than the 100 ms period of a container's CPU quota."""
+"""The number and length of the concurrent CPU measurements. Each must outlast a container's 100 ms CPU quota period."""
 # TIMING is off: reading the clock for every row would cost more than the differences to be measured.
 _JSON_OPTIONS, _TEXT_OPTIONS = (
     "ANALYZE, BUFFERS, TIMING OFF, VERBOSE, FORMAT JSON",
@@ -114,13 +114,15 @@ def compare_executions(
                 order = sessions[:: -1 if on_replica.turns % 2 else 1]
                 measurements = [session.measure_turn(statement, repeats) for session in order]
             except ReplayConflict as error:
-                on_primary.explain(statement, "COSTS OFF")  # only plans; raises if the primary is locked too
+                # Plan without executing. This raises an error if the table is also locked on the primary.
+                on_primary.explain(statement, "COSTS OFF")
                 on_replica.cancelled += 1
                 if is_late and on_replica.cancelled >= _MIN_ATTEMPTS:
                     reason = f"replay conflicts cancelled the statement {on_replica.cancelled} times: {error.reason}"
                     raise ReplayConflict(reason, node=replica.name) from error
                 continue
-            for session, turn in zip(order, measurements, strict=True):  # complete turns only, as times are paired
+            # Record a turn only if both servers completed it, because their times are compared in pairs.
+            for session, turn in zip(order, measurements, strict=True):
                 session.record_turn(*turn)
         return StatementExplained(statement=name, primary=on_primary.summarize(), replica=on_replica.summarize())
 
@@ -137,15 +139,15 @@ def time_concurrent_cpu_query(
     with ThreadPoolExecutor(sessions) as threads, contextlib.ExitStack() as stack:
         groups = [[stack.enter_context(_open_session(node, timeout_s)) for _ in range(sessions)] for node in nodes]
 
-        def mean_ms(group: list[_ExplainSession], repeats: int) -> float:
+        def measure_mean_ms(group: list[_ExplainSession], repeats: int) -> float:
             return statistics.fmean(threads.map(lambda session: session.time_control_query(repeats), group))
 
         repeats, times = 1, [list[float]() for _ in nodes]
         for share in (0.2, 1.0):  # calibrate twice: the first run is too short for the sessions to overlap
-            repeats = math.ceil(share * _CONCURRENT_TURN_MS / max(mean_ms(group, repeats) for group in groups))
+            repeats = math.ceil(share * _CONCURRENT_TURN_MS / max(measure_mean_ms(group, repeats) for group in groups))
         for turn in range(_CONCURRENT_TURNS):
             for group, took_ms in list(zip(groups, times, strict=True))[:: -1 if turn % 2 else 1]:
-                took_ms.append(mean_ms(group, repeats))
+                took_ms.append(measure_mean_ms(group, repeats))
             if time.monotonic() > deadline:
                 break
         return [tuple(took_ms) for took_ms in times]
@@ -191,7 +193,8 @@ class _ExplainSession:
             "SET LOCAL lock_timeout = 1000",  # other sessions queue behind a statement that waits for a lock
             *(["SET LOCAL client_encoding = 'UTF8'"] if has_encoding else []),
         ]
-        with contextlib.suppress(BadInput), self._transaction(_SET_CONNECTION_CHECK):  # unsupported on some platforms
+        # Some platforms do not support client_connection_check_interval.
+        with contextlib.suppress(BadInput), self._read_only_transaction(_SET_CONNECTION_CHECK):
             self._begin_statements.append(_SET_CONNECTION_CHECK)
 
     def close(self) -> None:
@@ -231,20 +234,20 @@ class _ExplainSession:
         return round(took_ms / repeats, 4)
 
     def summarize(self) -> StatementTimings:
-        def pages(*kinds: str) -> int:
+        def count_median_pages(*kinds: str) -> int:
             return statistics.median_low(int(sum(t["Plan"][f"{kind} Blocks"] for kind in kinds)) for t in self._turns)
 
         plans = [_format_plan(turn) for turn in self._turns]
-        plan = statistics.mode(plans)  # a parallel worker may be missing once
+        plan = statistics.mode(plans)  # Use the most common plan: one execution may lack a parallel worker.
         nodes = _walk_plan(self._turns[plans.index(plan)]["Plan"])
         return StatementTimings(
             node=self._node_name,
             plan=plan,
             took_ms=tuple(turn["Execution Time"] for turn in self._turns),
             control_ms=tuple(self._control_ms),
-            hit=pages("Shared Hit"),
-            read=pages("Shared Read"),
-            temporary=pages("Temp Read", "Temp Written"),
+            hit=count_median_pages("Shared Hit"),
+            read=count_median_pages("Shared Read"),
+            temporary=count_median_pages("Temp Read", "Temp Written"),
             first_read=self._first_read,
             all_visible_rows=sum(
                 self._count_all_visible_rows(node) for _, node in nodes if node["Node Type"] == "Seq Scan"
@@ -255,22 +258,23 @@ class _ExplainSession:
 
     def explain(self, statement: BoundStatement, options: str, *settings: str) -> str:
         try:
-            with self._transaction(*settings):
+            with self._read_only_transaction(*settings):
                 return self._execute(dataclasses.replace(statement, text=f"EXPLAIN ({options}) {statement.text}"))
         except StatementLockTimeout as error:
-            with self._transaction():
+            with self._read_only_transaction():
                 if self._is_replica and self._execute(BoundStatement(_LOCKED_BY_REPLAY)) == "t":
                     raise ReplayConflict("it waits for a lock, while replay holds one", node=self._node_name) from error
             raise
 
     @contextlib.contextmanager
-    def _transaction(self, *settings: str) -> Iterator[None]:
+    def _read_only_transaction(self, *settings: str) -> Iterator[None]:
         """Run the block in a read-only transaction. The session stays usable after an SQL error or a conflict."""
         try:
             self._connection.pgconn.send_query(
                 "; ".join([*self._begin_statements, *settings, "SELECT pg_is_in_recovery()"]).encode()
             )
-            if self._wait_for_result() != "t" and self._is_replica:  # promoted, or a pooler chose another server
+            # The replica was promoted, or a pooler chose another server.
+            if self._wait_for_result() != "t" and self._is_replica:
                 raise ClusterError("the node is no longer a replica", node=self._node_name)
             yield
             began = time.perf_counter()
@@ -292,7 +296,7 @@ class _ExplainSession:
 
     def _count_all_visible_rows(self, scan: _PlanNode) -> int:
         names = [scan[key].encode() for key in ("Schema", "Relation Name")]
-        with self._transaction():
+        with self._read_only_transaction():
             share = float(self._execute(BoundStatement(_ALL_VISIBLE_SHARE, names)))
         rows: float = (scan["Actual Rows"] + scan.get("Rows Removed by Filter", 0)) * scan["Actual Loops"]
         return round(share * rows)

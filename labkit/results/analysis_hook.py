@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class RunApi(Protocol):
-    """Each function takes a `Run`. See the methods of `AnalysisMixin` for what they return."""
+    """The analysis functions for a `Run`. The methods of `AnalysisMixin` document their results."""
 
     def answer(self, run: Any) -> Answer: ...
     def problem(self, run: Any) -> str | None: ...

@@ -10,7 +10,7 @@ from labkit._internal.remedies import text_remedy
 from labkit.errors import RunDamaged
 from labkit.results.schema import LinesDigest
 
-ALGORITHM = "sha256"  # hashlib's fastest with CPU support, and comparable with `sha256sum` output
+ALGORITHM = "sha256"  # With CPU support this is hashlib's fastest hash, and `sha256sum` can verify it.
 MISMATCH = f"does not match its recorded {ALGORITHM} checksum"
 
 
@@ -25,14 +25,14 @@ def hash_file(file: Path) -> str:
 
 def hash_text(text: str) -> str:
     """Return the digest of a text in UTF-8, which equals the digest of its file."""
-    return _digest(text.encode())
+    return _hash_bytes(text.encode())
 
 
 def hash_lines(file: Path) -> LinesDigest:
     """Return the length and digest of a file's complete lines. A missing file counts as empty. Raises RunDamaged."""
     content = _read_bytes(file)
     complete = content[: content.rfind(b"\n") + 1]
-    return LinesDigest(bytes=len(complete), digest=_digest(complete))
+    return LinesDigest(bytes=len(complete), digest=_hash_bytes(complete))
 
 
 def verify_lines(file: Path, known: LinesDigest, *, ended: bool) -> None:
@@ -40,7 +40,7 @@ def verify_lines(file: Path, known: LinesDigest, *, ended: bool) -> None:
     content = _read_bytes(file)
     if known.bytes and not file.exists():
         raise damage_error(file, "is missing")
-    if len(content) < known.bytes or _digest(content[: known.bytes]) != known.digest:
+    if len(content) < known.bytes or _hash_bytes(content[: known.bytes]) != known.digest:
         raise damage_error(file, MISMATCH)
     if ended and len(content) > known.bytes:
         raise damage_error(file, "holds more than was recorded")
@@ -50,7 +50,7 @@ def hash_record(content: str | bytes) -> str:
     """Return the digest of the content of run.json, ignoring its formatting and its own `seal` field."""
     fields = json.loads(content)
     fields.pop("seal", None)
-    return _digest(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())
+    return _hash_bytes(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())
 
 
 def damage_error(file: Path, how: str, helps: str = "restore it from a copy of the run") -> RunDamaged:
@@ -65,5 +65,5 @@ def _read_bytes(file: Path) -> bytes:
         raise damage_error(file, f"cannot be read: {error.strerror}") from error
 
 
-def _digest(content: bytes) -> str:
+def _hash_bytes(content: bytes) -> str:
     return f"{ALGORITHM}:{hashlib.new(ALGORITHM, content).hexdigest()}"

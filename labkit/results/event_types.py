@@ -12,7 +12,7 @@ _DECLARED_TYPES = {
     for each in vars(events).values()
     if isinstance(each, type) and issubclass(each, Event) and not each.model_fields["kind"].is_required()
 }
-"""Kind -> class, for the classes that declare a default `kind`."""
+"""The event classes that declare a default `kind`, by that kind."""
 
 
 def types_by_kind() -> dict[str, type[Event]]:

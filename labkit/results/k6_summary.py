@@ -43,19 +43,21 @@ def read(file: Path, tags: str = "", measured_s: float | None = None) -> Generat
     Only the percentiles in the summary are returned, and k6's default has no p99. Raises BadInput with the file and the
     field.
     """
-    summary = _Summary(file, _read_metrics(file), tags)
+    summary = _K6Summary(file, _read_metrics(file), tags)
     over_http = summary.metric("http_reqs") is not None
     counter = summary.metric("http_reqs" if over_http else "iterations")
     if counter is None:
-        raise _bad_summary(file, f"metrics has neither {summary.name('http_reqs')} nor {summary.name('iterations')}")
+        raise _make_bad_summary_error(
+            file, f"metrics has neither {summary.name('http_reqs')} nor {summary.name('iterations')}"
+        )
     requests = int(counter.number("count"))
     if measured_s is None:
         rate = counter.number("rate")
         if not requests or not rate:
-            raise _bad_summary(file, f"{counter.path}: no request was made")
+            raise _make_bad_summary_error(file, f"{counter.path}: no request was made")
         measured_s = requests / rate
     errors = _count_errors(summary, requests, over_http=over_http)
-    trend = _success_durations(summary, errors) if over_http else summary.metric("iteration_duration")
+    trend = _find_success_duration_metric(summary, errors) if over_http else summary.metric("iteration_duration")
     of_requests = over_http or any(
         map(_LABKIT_METRIC.fullmatch, summary.metrics)
     )  # labkit exports requests as iterations
@@ -65,13 +67,13 @@ def read(file: Path, tags: str = "", measured_s: float | None = None) -> Generat
         measured_s=measured_s,
         requests=requests,
         errors=errors,
-        mean_ms=_mean(trend),
-        percentiles_ms=_percentiles(trend) if trend else {},
-        turn_ms=_mean(summary.metric("iteration_duration")),
+        mean_ms=_read_mean(trend),
+        percentiles_ms=_read_percentiles(trend) if trend else {},
+        turn_ms=_read_mean(summary.metric("iteration_duration")),
     )
 
 
-def _count_errors(summary: _Summary, requests: int, *, over_http: bool) -> int:
+def _count_errors(summary: _K6Summary, requests: int, *, over_http: bool) -> int:
     """Count the failed requests, or the failed checks if k6 did not classify the requests."""
     if over_http and (failed := summary.metric("http_req_failed")):
         return int(failed.number("passes"))  # in http_req_failed, a "pass" is a failed request
@@ -79,16 +81,16 @@ def _count_errors(summary: _Summary, requests: int, *, over_http: bool) -> int:
     return min(int(checks.number("fails")), requests) if checks else 0  # one request may fail several checks
 
 
-def _success_durations(summary: _Summary, errors: int) -> _Metric | None:
+def _find_success_duration_metric(summary: _K6Summary, errors: int) -> _K6Metric | None:
     successful = summary.metric("http_req_duration", "expected_response:true")
     return successful if errors and successful else summary.metric("http_req_duration")
 
 
-def _mean(trend: _Metric | None) -> float | None:
+def _read_mean(trend: _K6Metric | None) -> float | None:
     return trend.number("avg") if trend and "avg" in trend.values else None
 
 
-def _percentiles(trend: _Metric) -> dict[str, float]:
+def _read_percentiles(trend: _K6Metric) -> dict[str, float]:
     known = {name: _parse_percent(name) for name in trend.values}
     return {f"{percent:g}": trend.number(name) for name, percent in known.items() if percent is not None}
 
@@ -100,7 +102,7 @@ def _parse_percent(name: str) -> float | None:
 
 
 @dataclass(frozen=True)
-class _Metric:
+class _K6Metric:
     file: Path
     path: str
     values: dict[str, Any]
@@ -108,15 +110,17 @@ class _Metric:
     def number(self, name: str) -> float:
         """Return a value. Raises BadInput if it is missing, or is not a finite, non-negative number."""
         if name not in self.values:
-            raise _bad_summary(self.file, f"{self.path}.{name} is missing")
+            raise _make_bad_summary_error(self.file, f"{self.path}.{name} is missing")
         value = self.values[name]
         if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
-            raise _bad_summary(self.file, f"{self.path}.{name} is {value!r:.60}, which is neither a count nor a time")
+            raise _make_bad_summary_error(
+                self.file, f"{self.path}.{name} is {value!r:.60}, which is neither a count nor a time"
+            )
         return value
 
 
 @dataclass(frozen=True)
-class _Summary:
+class _K6Summary:
     file: Path
     metrics: dict[str, Any]
     tags: str
@@ -126,7 +130,7 @@ class _Summary:
         all_tags = ",".join(filter(None, (self.tags, *tags)))
         return f"{metric}{{{all_tags}}}" if all_tags else metric
 
-    def metric(self, metric: str, *tags: str) -> _Metric | None:
+    def metric(self, metric: str, *tags: str) -> _K6Metric | None:
         """Return a metric, or None if it is absent. Raises BadInput if its values are not a JSON object."""
         name = self.name(metric, *tags)
         if name not in self.metrics:
@@ -135,23 +139,23 @@ class _Summary:
         if isinstance(values, dict) and "values" in values:
             path, values = f"{path}.values", values["values"]
         if not isinstance(values, dict):
-            raise _bad_summary(self.file, f"{path} is {values!r:.60}, not a JSON object")
-        return _Metric(self.file, path, values)
+            raise _make_bad_summary_error(self.file, f"{path} is {values!r:.60}, not a JSON object")
+        return _K6Metric(self.file, path, values)
 
 
 def _read_metrics(file: Path) -> dict[str, Any]:
     try:
         content = from_json(read_text(file, _MAX_MIB))
     except ValueError as error:
-        raise _bad_summary(file, f"it is not JSON, or is truncated: {error}") from error
+        raise _make_bad_summary_error(file, f"it is not JSON, or is truncated: {error}") from error
     match content:
         case {"metrics": dict(metrics)}:
             return metrics
         case {"results": {"metrics": list(listed)} as results}:
-            duration_s = _Metric(file, "config", _dict_or_empty(content.get("config"))).number("duration")
+            duration_s = _K6Metric(file, "config", _dict_or_empty(content.get("config"))).number("duration")
             checks = _dict_or_empty(results.get("checks")).get("metrics")
             return _convert_metric_list(file, [*listed, *(checks if isinstance(checks, list) else [])], duration_s)
-    raise _bad_summary(file, "it has neither metrics, a JSON object, nor results.metrics, a list")
+    raise _make_bad_summary_error(file, "it has neither metrics, a JSON object, nor results.metrics, a list")
 
 
 def _convert_metric_list(file: Path, listed: list[Any], duration_s: float) -> dict[str, Any]:
@@ -159,7 +163,7 @@ def _convert_metric_list(file: Path, listed: list[Any], duration_s: float) -> di
     metrics = {}
     for entry in map(_dict_or_empty, listed):
         name, values = str(entry.get("name")), _dict_or_empty(entry.get("values"))
-        metric = _Metric(file, f"metrics.{name}.values", values)
+        metric = _K6Metric(file, f"metrics.{name}.values", values)
         if name.partition("{")[0] in ("http_reqs", "iterations"):
             values = values | {"rate": metric.number("count") / duration_s if duration_s else 0}
         elif "matches" in values:
@@ -172,6 +176,6 @@ def _dict_or_empty(value: object) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _bad_summary(file: Path, reason: str) -> BadInput:
+def _make_bad_summary_error(file: Path, reason: str) -> BadInput:
     remedy = text_remedy("export a summary from k6: k6 run --summary-export summary.json script.js")
     return BadInput(f"{file} cannot be read as a k6 summary: {reason}", remedy=remedy)

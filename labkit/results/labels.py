@@ -36,12 +36,12 @@ def find_problems(label: object, note: object = "") -> list[str]:
             messages.append(f"{name}: {len(text.strip()):,} characters exceed the limit of {max_length:,}")
         elif escape_controls(text.strip(), keep) != text.strip():
             messages.append(f"{name}: {text!r:.60} holds a control character")
-    if isinstance(label, str) and _names_a_run(label.strip()):
+    if isinstance(label, str) and _is_existing_run_name(label.strip()):
         messages.append(f"label: {label!r} already names a run; choose another")
     return messages
 
 
-def _names_a_run(label: str) -> bool:
+def _is_existing_run_name(label: str) -> bool:
     """Return whether the label is already a run's name. Labels are looked up first, so it would hide that run."""
     last = label.rpartition("/")[2]
     if label == PREVIOUS or last == layout.LATEST:
@@ -82,7 +82,7 @@ def current_label_and_note() -> UpdatableRunFields:
     return fields
 
 
-def _start_time_if_labelled(path: Path, label: str) -> str:
+def _read_start_time_if_labelled(path: Path, label: str) -> str:
     """Return a run's start time; "" if it lacks the label or is unreadable. This is faster than opening the run."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError, RunUnreadable):
         sanitize.check_entry(file := path / layout.RECORD)
@@ -94,6 +94,6 @@ def _start_time_if_labelled(path: Path, label: str) -> str:
 def find_runs(root: Path, label: str, experiment: str | None = None) -> list[Path]:
     """Return the runs under `root` that have the label, oldest first, optionally of one experiment only."""
     folders = [path for path in layout.list_runs(root) if experiment in (None, path.parent.name)] if label else []
-    started = {path: when for path in folders if (when := _start_time_if_labelled(path, label))}
+    started = {path: when for path in folders if (when := _read_start_time_if_labelled(path, label))}
     # Directory names have a resolution of one second, and several imports can happen within one.
     return sorted(started, key=lambda path: (path.name.partition("-")[0], started[path]))

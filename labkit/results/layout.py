@@ -56,7 +56,7 @@ def part_path(folder: Path, table: Table, name: str) -> Path:
 def list_parts(folder: Path, table: Table, begins: str = "") -> list[Path]:
     """Return the finished parts of a table whose names start with `begins`, sorted."""
     with contextlib.suppress(FileNotFoundError):
-        # Called for each block on thousands of files: building a Path for each would take four times as long.
+        # This runs for each block on thousands of files. Building a Path for each would take four times as long.
         names = os.listdir(folder / table)  # noqa: PTH208
         return [folder / table / name for name in sorted(names) if name.startswith(begins) and name.endswith(_PART)]
     return []

@@ -58,7 +58,7 @@ class Ledger:
     def record_intent(self, key: int, rows: int, node: int, now: int) -> None:
         """Record that a transaction with `rows` rows, starting at `key`, is about to be sent to a node."""
         if self._transactions == self._max_transactions:
-            self._rotate()
+            self._rotate_file()
         self._transactions += 1
         os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, b"", node, INTENT))
 
@@ -77,7 +77,7 @@ class Ledger:
         os.write(file, self._header)
         return file
 
-    def _rotate(self) -> None:
+    def _rotate_file(self) -> None:
         next_path = self._path.with_name(f"{self._path.name}.next")
         file = self._create_file(next_path)
         next_path.replace(self._path)
@@ -118,8 +118,8 @@ class LedgerTail:
                 self._file = os.open(self._path, os.O_RDONLY)
                 current_inode = os.fstat(self._file).st_ino
         except FileNotFoundError:
-            return [] if self._file is None else self._read(self._file)
-        entries = self._read(self._file)
+            return [] if self._file is None else self._read_new_entries(self._file)
+        entries = self._read_new_entries(self._file)
         if os.fstat(self._file).st_ino != current_inode:
             self.close()
             entries += self.read_new()
@@ -130,7 +130,7 @@ class LedgerTail:
             os.close(self._file)
         self._file, self._nodes, self._unread = None, None, b""
 
-    def _read(self, file: int) -> list[LedgerEntry]:
+    def _read_new_entries(self, file: int) -> list[LedgerEntry]:
         while more := os.read(file, 2**16):
             self._unread += more
         if self._nodes is None:
@@ -156,9 +156,9 @@ def read(path: Path) -> tuple[dict[str, Any], int]:
     by_key = np.argsort(endings["key"], kind="stable")
     endings = endings[by_key]
     intents = records[records["kind"] == INTENT]
-    surplus = endings[_occurrence_index(endings["key"]) >= _count_occurrences(intents["key"], endings["key"])]
+    surplus = endings[_count_earlier_occurrences(endings["key"]) >= _count_occurrences(intents["key"], endings["key"])]
     intents = np.concatenate([intents, surplus])
-    index = np.searchsorted(endings["key"], intents["key"]) + _occurrence_index(intents["key"])
+    index = np.searchsorted(endings["key"], intents["key"]) + _count_earlier_occurrences(intents["key"])
     has_outcome = np.zeros(len(intents), dtype=bool)
     inside = index < len(endings)
     has_outcome[inside] = endings["key"][index[inside]] == intents["key"][inside]
@@ -183,7 +183,7 @@ def read(path: Path) -> tuple[dict[str, Any], int]:
     return columns, int((~has_outcome).sum())
 
 
-def _occurrence_index(keys: Keys) -> Keys:
+def _count_earlier_occurrences(keys: Keys) -> Keys:
     """Return, for each key, the number of equal keys before it."""
     order = np.argsort(keys, kind="stable")
     ordered = keys[order]

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 pa.set_memory_pool(pa.system_memory_pool())
 
 _MIN_ROWS_FOR_THREADS = 100_000
-"""Fewer rows are decoded in the calling thread: a handover to Arrow's thread pool would cost more than it saves."""
+"""Below this row count, Parquet is decoded in the calling thread, because Arrow's thread pool would be slower."""
 
 TEXT = pa.dictionary(pa.int32(), pa.string())
 
@@ -175,7 +175,9 @@ class Tables:
         """Return whether a table, or one block or view of it, has a part on disk or listed in run.json."""
         begins = layout.optional_prefix(block, view)
         kept = (self._folder / table).exists()
-        return bool(layout.list_parts(self._folder, table, begins) or (kept and self._listed_parts(table, begins)))
+        return bool(
+            layout.list_parts(self._folder, table, begins) or (kept and self._list_parts_with_digest(table, begins))
+        )
 
     def table(
         self, table: Table, columns: Sequence[str] | None = None, block: int | None = None, view: View | None = None
@@ -185,7 +187,7 @@ class Tables:
         Raises RunUnreadable if there are no parts, and RunDamaged if one differs from what was recorded.
         """
         read = []
-        for part in self._verified_parts(table, block, view):
+        for part in self._list_verified_parts(table, block, view):
             with _open_part(part) as file:
                 _check_columns(part, table, file)
                 threads = file.metadata.num_rows >= _MIN_ROWS_FOR_THREADS
@@ -206,26 +208,26 @@ class Tables:
         self, table: Table, columns: Sequence[str], block: int | None = None
     ) -> Iterator[tuple[RowGroupLocation, pd.DataFrame]]:
         """Yield the same frames as `batches`, each with its location for `read_at`."""
-        for part in self._verified_parts(table, block):
+        for part in self._list_verified_parts(table, block):
             with _open_part(part) as file:
                 _check_columns(part, table, file)
                 for group in range(file.num_row_groups):
                     yield (
                         RowGroupLocation(part, group),
-                        sanitize.check_text_columns(_read_group(file, group, columns), part),
+                        sanitize.check_text_columns(_read_row_group(file, group, columns), part),
                     )
 
     def read_at(self, place: RowGroupLocation, columns: Sequence[str]) -> pd.DataFrame:
         """Read the row group at a location from `located_batches`, which has verified the part. Raises RunDamaged."""
         with _open_part(place.part) as file:
-            return _read_group(file, place.group, columns)
+            return _read_row_group(file, place.group, columns)
 
     def collect_digests(self, without: Sequence[Path] = ()) -> dict[str, str]:
         """Return part -> digest: the recorded digests, plus those of parts that this process has since finished."""
-        excluded = {self._relative_name(file) for file in without}
+        excluded = {self._get_relative_name(file) for file in without}
         by_part = {name: digest for name, digest in self._digests.items() if name not in excluded}
-        for part in self._all_parts():
-            name = self._relative_name(part)
+        for part in self._list_all_parts():
+            name = self._get_relative_name(part)
             if name not in by_part and name not in excluded and self._was_created_here(part):
                 by_part[name] = digests.hash_file(part)
                 self._verified.add(name)
@@ -236,40 +238,42 @@ class Tables:
         errors = []
         for name in self._digests:
             try:
-                self._verify(name)
+                self._verify_part_digest(name)
             except RunDamaged as error:
                 errors.append(error)
         return errors + [
-            _unlisted_error(part) for part in self._unlisted_parts(self._all_parts()) if not self._is_unfinished(part)
+            _make_unlisted_part_error(part)
+            for part in self._filter_parts_without_digest(self._list_all_parts())
+            if not self._is_unfinished(part)
         ]
 
     def unfinished_parts(self) -> list[Path]:
         """Return the parts that have no digest because their block did not finish. They are never read."""
-        return [part for part in self._unlisted_parts(self._all_parts()) if self._is_unfinished(part)]
+        return [part for part in self._filter_parts_without_digest(self._list_all_parts()) if self._is_unfinished(part)]
 
-    def _all_parts(self) -> list[Path]:
+    def _list_all_parts(self) -> list[Path]:
         return [part for table in SCHEMAS for part in layout.list_parts(self._folder, table)]
 
     @property
     def _digests(self) -> Mapping[str, str]:
         return (self._record.digests if self._record is not None else None) or {}
 
-    def _relative_name(self, part: Path) -> str:
+    def _get_relative_name(self, part: Path) -> str:
         return part.relative_to(self._folder).as_posix()
 
-    def _listed_parts(self, table: Table, begins: str) -> list[str]:
+    def _list_parts_with_digest(self, table: Table, begins: str) -> list[str]:
         """Return the table's parts that have a digest in run.json and whose names start with `begins`."""
         prefix = f"{table}/{begins}"  # built once: this runs for each block, over thousands of parts
         return [name for name in self._digests if name.startswith(prefix)]
 
-    def _unlisted_parts(self, parts: Sequence[Path]) -> list[Path]:
+    def _filter_parts_without_digest(self, parts: Sequence[Path]) -> list[Path]:
         """Return the parts that have no digest and were not created here; none if the run has no digests at all."""
         if self._record is None or self._record.digests is None:
             return []
         return [
             part
             for part in parts
-            if self._relative_name(part) not in self._digests and not self._was_created_here(part)
+            if self._get_relative_name(part) not in self._digests and not self._was_created_here(part)
         ]
 
     def _was_created_here(self, part: Path) -> bool:
@@ -281,24 +285,24 @@ class Tables:
         finished = {block.block for block in self._record.blocks}
         return self._record.status != "complete" and layout.block_number(part) not in finished
 
-    def _verified_parts(self, table: Table, block: int | None, view: View | None = None) -> list[Path]:
+    def _list_verified_parts(self, table: Table, block: int | None, view: View | None = None) -> list[Path]:
         begins = layout.optional_prefix(block, view)
-        listed = self._listed_parts(table, begins)
+        listed = self._list_parts_with_digest(table, begins)
         for name in listed:
-            self._verify(name)
+            self._verify_part_digest(name)
         parts = layout.list_parts(self._folder, table, begins)
-        unlisted = self._unlisted_parts(parts)
+        unlisted = self._filter_parts_without_digest(parts)
         for part in unlisted:
             if not self._is_unfinished(part):
-                raise _unlisted_error(part)
+                raise _make_unlisted_part_error(part)
         parts = [part for part in parts if part not in unlisted]
         if unlisted and not parts:
             raise digests.damage_error(unlisted[0], "is not listed in run.json, its block did not end", "measure again")
         if not parts:
-            raise _missing_table_error(self._folder, table, self._record, was_noted=bool(listed))
+            raise _make_missing_table_error(self._folder, table, self._record, was_noted=bool(listed))
         return parts
 
-    def _verify(self, name: str) -> None:
+    def _verify_part_digest(self, name: str) -> None:
         """Raise RunDamaged if a part is missing or does not match its recorded digest."""
         part = self._folder / name
         if not part.exists():
@@ -312,7 +316,7 @@ class Tables:
         self._verified.add(name)
 
 
-def _read_group(file: pq.ParquetFile, group: int, columns: Sequence[str]) -> pd.DataFrame:
+def _read_row_group(file: pq.ParquetFile, group: int, columns: Sequence[str]) -> pd.DataFrame:
     threads = file.metadata.row_group(group).num_rows >= _MIN_ROWS_FOR_THREADS
     frame: pd.DataFrame = file.read_row_group(group, list(columns), use_threads=threads).to_pandas(use_threads=threads)
     return frame
@@ -329,7 +333,7 @@ def _open_part(part: Path) -> Iterator[pq.ParquetFile]:
 
 
 # Avoid `pa.array`: it imports pandas, which would cost every load generator most of a second and 40 MB.
-def _numeric_array(values: npt.ArrayLike, kind: pa.DataType) -> pa.Array:
+def _build_numeric_array(values: npt.ArrayLike, kind: pa.DataType) -> pa.Array:
     """Convert numbers to an Arrow array, without copying if the type matches. Raises ValueError if one does not fit."""
     given = np.asarray(values)
     numbers = np.ascontiguousarray(given, str(kind))  # older versions of `to_pandas_dtype` load pandas too
@@ -341,27 +345,29 @@ def _numeric_array(values: npt.ArrayLike, kind: pa.DataType) -> pa.Array:
 def _to_arrow(values: Any, kind: pa.DataType) -> pa.Array:
     """Convert a column passed to `PartWriter.write` to an Arrow array."""
     if isinstance(values, tuple):
-        return _dictionary_array(*values)
+        return _build_dictionary_array(*values)
     if kind == TEXT:
         codes: dict[str, int] = {}
-        return _dictionary_array([codes.setdefault(word, len(codes)) for word in values], codes)
+        return _build_dictionary_array([codes.setdefault(word, len(codes)) for word in values], codes)
     if isinstance(values, np.ndarray) and values.ndim == 2:
         ends = np.arange(len(values) + 1, dtype=np.int32) * np.int32(values.shape[1])
         return pa.ListArray.from_arrays(
-            _numeric_array(ends, pa.int32()), _numeric_array(values.ravel(), kind.value_type)
+            _build_numeric_array(ends, pa.int32()), _build_numeric_array(values.ravel(), kind.value_type)
         )
-    return _numeric_array(values, kind)
+    return _build_numeric_array(values, kind)
 
 
-def _dictionary_array(codes: npt.ArrayLike, words: Iterable[str]) -> pa.DictionaryArray:
+def _build_dictionary_array(codes: npt.ArrayLike, words: Iterable[str]) -> pa.DictionaryArray:
     """Build a dictionary-encoded text array from indices into `words`."""
     encoded = [word.encode() for word in words]
     ends = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
     dictionary = pa.StringArray.from_buffers(len(encoded), pa.py_buffer(ends), pa.py_buffer(b"".join(encoded)))
-    return pa.DictionaryArray.from_arrays(_numeric_array(codes, pa.int32()), dictionary)
+    return pa.DictionaryArray.from_arrays(_build_numeric_array(codes, pa.int32()), dictionary)
 
 
-def _missing_table_error(folder: Path, table: str, record: RunRecord[Any] | None, *, was_noted: bool) -> RunUnreadable:
+def _make_missing_table_error(
+    folder: Path, table: str, record: RunRecord[Any] | None, *, was_noted: bool
+) -> RunUnreadable:
     """Build the error for a table that a run lacks. `was_noted` means that run.json lists parts of it."""
     message, existing = f"{folder.parent.name}/{folder.name} holds no {table}", layout.list_tables(folder)
     if was_noted:
@@ -374,25 +380,25 @@ def _missing_table_error(folder: Path, table: str, record: RunRecord[Any] | None
     return RunUnreadable(f"{message}: {has}; run.table() has its figures, and run.requests() its measured requests")
 
 
-def _unlisted_error(part: Path) -> RunDamaged:
+def _make_unlisted_part_error(part: Path) -> RunDamaged:
     return digests.damage_error(part, "is not listed in run.json", "remove it from the run if it is a stray file")
 
 
 def _check_columns(part: Path, table: Table, file: pq.ParquetFile) -> None:
     """Raise RunDamaged if a part lacks a column of its table, or has one of the wrong type."""
-    actual = {column.name: _value_type(column.type) for column in file.schema_arrow}
+    actual = {column.name: _get_value_type(column.type) for column in file.schema_arrow}
     problems = [
-        f"column {column.name} is {actual[column.name]}, not {_value_type(column.type)}"
+        f"column {column.name} is {actual[column.name]}, not {_get_value_type(column.type)}"
         if column.name in actual
         else f"column {column.name} is missing"
         for column in SCHEMAS[table]
-        if actual.get(column.name) != _value_type(column.type)
+        if actual.get(column.name) != _get_value_type(column.type)
     ]
     if problems:
         raise digests.damage_error(part, f"cannot be read as a part of {table}: {'; '.join(problems)}")
 
 
-def _value_type(kind: pa.DataType) -> pa.DataType:
+def _get_value_type(kind: pa.DataType) -> pa.DataType:
     """Return the type of a column's values, ignoring dictionary encoding."""
     return kind.value_type if pa.types.is_dictionary(kind) else kind
 
@@ -432,7 +438,7 @@ class PartWriter:
         try:
             self._writer.write_batch(batch)
         except OSError as error:
-            self._write_error = error  # otherwise close() would succeed silently and leave a file without a footer
+            self._write_error = error  # Keep the error, or close() would succeed and leave a file without a footer.
             raise
         self.rows += batch.num_rows
 

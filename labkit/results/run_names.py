@@ -22,7 +22,7 @@ def list_ids(root: Path, experiment: str | None = None) -> list[str]:
 
 
 def find(root: Path, name: str | Path, experiment: str | None = None, *, parts: bool = True) -> Path | None:
-    """Implement `RunStore.find`. With `parts=False`, only a full id, its directory name or its short id matches."""
+    """Return a named run's directory, or None. With `parts=False`, a substring of a run id does not match."""
     text = str(name)
     for path in filter(paths.is_accessible, (Path(text).expanduser(), root / text)):
         if (path / layout.RECORD).exists():

@@ -69,7 +69,7 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
 def resolve_runs(
     given: RunReference | Sequence[RunReference], opened: Callable[[RunReference], Run] = open_run
 ) -> list[Run]:
-    """Return the runs on one side of a comparison, given as a run, a name, a sequence of these, or a label."""
+    """Return a comparison's baseline or candidate runs, given as a run, a name, a sequence of these, or a label."""
     if isinstance(given, str) and (repeated := labelled(given)):
         return repeated
     return [opened(each) for each in ([given] if isinstance(given, RunReference) else given)]

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _MAX_MIB = 64
-_SPARSE_MIN_BYTES, _SPARSE_RATIO = GIB, 10  # generous, because a compressing file system also stores less
+# The limits are generous, because a compressing file system also stores fewer bytes than a file's length.
+_SPARSE_MIN_BYTES, _SPARSE_RATIO = GIB, 10
 _LOADED_INTO_MEMORY = (layout.RECORD, layout.EVENTS, layout.SUMMARY)
 _NAME_FIELDS = frozenset({"experiment", "workload", "arm", "name", "node", "nodes", "old", "new", "cluster", "fault"})
 _MAY_HOLD_CONTROL = re.compile(rb"\\|\x7f|\xc2[\x80-\x9f]")
@@ -79,17 +80,17 @@ def escape_json(content: bytes, where: Path | str) -> bytes:
     Raises RunUnreadable if a key or a name field contains one.
     """
 
-    def escaped(value: Any, key: str) -> Any:
+    def escape_value(value: Any, key: str) -> Any:
         if isinstance(value, dict):
-            free = key == "parameters"  # stored as the user typed them, possibly with a newline
-            return {_check_name(name, where): escaped(each, "" if free else name) for name, each in value.items()}
+            free = key == "parameters"  # Parameters are stored as typed, and may contain a newline.
+            return {_check_name(name, where): escape_value(each, "" if free else name) for name, each in value.items()}
         if isinstance(value, list):
-            return [escaped(each, key) for each in value]
+            return [escape_value(each, key) for each in value]
         if isinstance(value, str):
             return _check_name(value, where) if key in _NAME_FIELDS else escape_controls(value)
         return value
 
-    return json.dumps(escaped(json.loads(content), "")).encode() if _MAY_HOLD_CONTROL.search(content) else content
+    return json.dumps(escape_value(json.loads(content), "")).encode() if _MAY_HOLD_CONTROL.search(content) else content
 
 
 def check_text_columns(rows: pd.DataFrame, part: Path) -> pd.DataFrame:

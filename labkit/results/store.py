@@ -67,7 +67,7 @@ class Run(AnalysisMixin, deprecation.Members):
         self._lock = threading.RLock()  # several threads may execute blocks of the same run
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return read_run, (self.path,)  # for pickle: another process opens it again
+        return read_run, (self.path,)  # Unpickling reopens the run from its directory.
 
     @property
     def id(self) -> str:
@@ -132,8 +132,8 @@ class Run(AnalysisMixin, deprecation.Members):
             raise TypeError(f"{', '.join(sorted(forbidden))}: cannot be set with Run.update()")
         for name, value in facts.items():
             setattr(self.record, name, value)  # pydantic validates the assignment
-        self._write()
-        _log_update(self.record, facts)
+        self._write_record()
+        _log_setup_progress(self.record, facts)
 
     def note_block(self, *blocks: Block) -> None:
         """Add blocks to run.json. Each replaces an existing block with the same number.
@@ -151,7 +151,7 @@ class Run(AnalysisMixin, deprecation.Members):
                 _log_block(self.record, block)
             recorded[index : index + 1] = [block]
         self._update_digests()
-        self._write()
+        self._write_record()
 
     def mark(self, status: Status, problem: str | None = None) -> None:
         """Set the run's status; `problem` says why a run failed."""
@@ -161,7 +161,7 @@ class Run(AnalysisMixin, deprecation.Members):
             (self.path / layout.RESERVE).unlink(missing_ok=True)
         self._update_digests()
         self.record.status, self.record.problem = status, problem and sanitize.anonymize_paths(problem)
-        self._write()
+        self._write_record()
         _log_status(self.record)
 
     def _update_digests(self) -> None:
@@ -171,7 +171,7 @@ class Run(AnalysisMixin, deprecation.Members):
                 self.record.digests = self.tables.collect_digests()
                 self.record.events = self._log.current_digest()
 
-    def _write(self) -> None:
+    def _write_record(self) -> None:
         with self._lock:
             self._file.write()
 
@@ -265,7 +265,8 @@ class Run(AnalysisMixin, deprecation.Members):
         with self._lock:
             if self.record.digests is not None:
                 self.record.digests = self.tables.collect_digests(without=unfinished)
-                self._write()  # before deleting: a missing part that still has a digest counts as damage
+                # Write run.json before deleting: a missing file that still has a digest counts as damage.
+                self._write_record()
             for file in unfinished:
                 file.unlink()
         if damaged := self.damaged():
@@ -334,7 +335,7 @@ class RunStore:
         run.update(**(labels.current_label_and_note() | facts))
         log.info("%s: started, and recorded in %s", experiment, path)
         link, new_link = folder / layout.LATEST, folder / f".latest-{path.name}"
-        with contextlib.suppress(OSError):  # a file system without symlinks only lacks `latest`
+        with contextlib.suppress(OSError):  # On a file system without symlinks, skip the `latest` link.
             new_link.symlink_to(path.name)
             new_link.replace(link)
         return run
@@ -423,7 +424,7 @@ def read_script(run: Run, name: str) -> str:
     return file.read_text(encoding="utf-8")
 
 
-def _log_update(record: RunRecord[Any], fields: UpdatableRunFields) -> None:
+def _log_setup_progress(record: RunRecord[Any], fields: UpdatableRunFields) -> None:
     """Log that the servers are up or that the dataset is loaded, if the updated fields show it."""
     if nodes := fields.get("nodes"):
         log.info("%s: servers are up: %s", record.experiment, ", ".join(f"{n.name} ({n.role})" for n in nodes))

@@ -25,11 +25,11 @@ from labkit.loadgen.capture.log_wrappers import (
 )
 
 _DATABASE, _PID, _SESSION, _SEVERITY, _MESSAGE, _DETAIL = 2, 3, 5, 11, 13, 14  # columns of csvlog
-_SQLSTATE: Final = r"(?:(?![A-Z]{5})[0-9A-Z]{5}: )?"  # with log_error_verbosity = verbose
+_SQLSTATE: Final = r"(?:(?![A-Z]{5})[0-9A-Z]{5}: )?"  # log_error_verbosity = verbose adds the SQLSTATE.
 _CALL_KEYWORD: Final = r"(?:duration:|statement:|execute|[Pp]arameters:)\s"
 _LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):(  | (?={_SQLSTATE}{_CALL_KEYWORD})){_SQLSTATE}")
 _COLLAPSED_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):( ){_SQLSTATE}")
-"""Web consoles collapse the two spaces after the severity."""
+"""Matches a severity followed by one space, because web consoles collapse PostgreSQL's two spaces."""
 _DATABASE_PATTERNS: Final = [
     (sign, re.compile(pattern))
     for sign, pattern in (
@@ -40,7 +40,7 @@ _DATABASE_PATTERNS: Final = [
         ("@", r"[\w\]]@\[?(?![\d.]+(?![\w-])|local\])([\w$.-]++)(?!@)"),  # %u@%d anywhere, but not %u@%h
     )
 ]
-"""Patterns for %d in log_line_prefix, each with a character whose absence quickly rules the pattern out."""
+"""Patterns for %d in log_line_prefix. For speed, each is tried only if the prefix contains its marker character."""
 _PLAIN_PID: Final = re.compile(r"\[(\d+)\]")
 _SESSION_ID: Final = re.compile(
     r'\[(\d+)-\d+\]|\b(?:pid|proc|process|p) ?[=:] ?"?(\d+)|\b([0-9a-f]{8}\.[0-9a-f]+)\b|\s\((\d+)\)'
@@ -73,12 +73,18 @@ def parse_entries(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEn
 def _parse_json_record(record: Record) -> LogEntry:
     """Convert a record of jsonlog, or of CloudNativePG, which uses csvlog's column names."""
 
-    def value(*keys: str) -> str:
+    def first_nonempty_field(*keys: str) -> str:
         return next((str(record[key]) for key in keys if record.get(key)), "")
 
-    message = "AUDIT: " if "audit" in record else value("message")
-    session = value("session_id", "pid", "process_id")
-    return LogEntry(value("error_severity"), message, value("detail"), value("dbname", "database_name"), session)
+    message = "AUDIT: " if "audit" in record else first_nonempty_field("message")
+    session = first_nonempty_field("session_id", "pid", "process_id")
+    return LogEntry(
+        first_nonempty_field("error_severity"),
+        message,
+        first_nonempty_field("detail"),
+        first_nonempty_field("dbname", "database_name"),
+        session,
+    )
 
 
 def _parse_csvlog(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:

@@ -110,18 +110,18 @@ class LogReader:
         if call.is_timed:  # only these calls are filtered by log_min_duration_statement
             self.quickest_ms = min(self.quickest_ms, call.time_ms)
         with contextlib.suppress(UnicodeError, LookupError):
-            database = self._decode(database)
-        if not call.is_complete:  # a DELETE may have lost its WHERE
+            database = self._decode_entry_text(database)
+        if not call.is_complete:  # A truncated DELETE may have lost its WHERE clause.
             return self.counts.add_unusable(_TRUNCATED, 1, call.time_ms, database)
         try:
-            sql, detail = self._decode(call.sql), self._decode(call.detail)
+            sql, detail = self._decode_entry_text(call.sql), self._decode_entry_text(call.detail)
         except (UnicodeError, LookupError):
             why = f"not in {self.encoding or 'UTF-8'}; specify the encoding of the log, as in --encoding latin1"
             return self.counts.add_unusable(why, 1, call.time_ms, database)
         parameters = dict(_PARAMETER.findall(detail)) if detail[:11].lower() == "parameters:" else {}
         return self.counts.add_logged(sql, parameters, call.time_ms, database)
 
-    def _decode(self, text: str) -> str:
+    def _decode_entry_text(self, text: str) -> str:
         """Decode one entry's non-UTF-8 bytes. Each database logs in its own encoding, so a log may mix several."""
         if text.isascii() or not INVALID_UTF8.search(text):
             return text
@@ -141,7 +141,7 @@ class LoggedCall:
 
 
 @dataclass
-class _Session:
+class _SessionParseState:
     call: LoggedCall | None = None
     database: str = ""
     awaits_detail: bool = False
@@ -153,10 +153,10 @@ def join_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> Iterator[Log
 
     Yield a call when its session logs the next statement or the log ends. Count the entries by kind in `tally`.
     """
-    sessions: OrderedDict[str, _Session] = OrderedDict()
-    running = 0  # statements without a session id whose duration is still to come
+    sessions: OrderedDict[str, _SessionParseState] = OrderedDict()
+    running = 0  # This counts statements without a session id whose duration has not been logged yet.
     for entry in entries:
-        session = sessions.setdefault(entry.session, _Session())
+        session = sessions.setdefault(entry.session, _SessionParseState())
         sessions.move_to_end(entry.session)
         if len(sessions) > _MAX_SESSIONS and (oldest := sessions.popitem(last=False)[1].call):
             yield oldest

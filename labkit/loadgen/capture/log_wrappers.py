@@ -26,7 +26,7 @@ _SYSLOG_LIMIT: Final = 900 - 3
 """PG_SYSLOG_LIMIT in bytes, less the part of a multibyte character that may not fit."""
 _MAX_PENDING_MESSAGES: Final = 2000
 _GAP: Final = "(a fragment is missing)\n"
-"""Marks a missing chunk. As it is no entry or continuation line, the entry before it counts as incomplete."""
+"""The marker for a missing syslog chunk. It is not a valid log line, so the preceding entry counts as incomplete."""
 
 DAMAGED: Final = "damaged"
 NOT_POSTGRESQL_FORMAT: Final = "not in PostgreSQL's log format"
@@ -89,7 +89,7 @@ def parse_document(lines: Iterator[str]) -> Iterator[Record | None]:
         except (ValueError, RecursionError) as error:
             # No JSON token spans lines, so only an error on the last line can be due to the end of the buffer.
             may_continue = text.find("\n", getattr(error, "pos", at)) < 0 and len(text) - at < MAX_LINE_CHARS
-            if may_continue and (more := _read_at_least(lines, max(_BUFFER_CHARS, len(text) - at))):
+            if may_continue and (more := _read_min_characters(lines, max(_BUFFER_CHARS, len(text) - at))):
                 text, at = text[at:] + more, 0
                 continue
             if at == len(text):
@@ -98,7 +98,7 @@ def parse_document(lines: Iterator[str]) -> Iterator[Record | None]:
         yield record if isinstance(record, dict) else None
 
 
-def _read_at_least(lines: Iterator[str], characters: int) -> str:
+def _read_min_characters(lines: Iterator[str], characters: int) -> str:
     taken = []
     for line in lines:
         taken.append(line)
@@ -150,7 +150,7 @@ LogItem = str | MessageOrigin | Record
 
 
 @dataclass
-class _Message:
+class _PendingMessage:
     origin: MessageOrigin
     is_chunked: bool
     texts: dict[int, str] = field(default_factory=dict)
@@ -179,13 +179,13 @@ def unwrap(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator[LogItem]
     """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
     for _ in range(_MAX_WRAPPERS):
         head, items = peek(items)
-        if (fragments := _unwrap_once(head, items, skipped)) is None:
+        if (fragments := _remove_outermost_wrapper(head, items, skipped)) is None:
             break
         items = reassemble(fragments)
     return items
 
 
-def _unwrap_once(
+def _remove_outermost_wrapper(
     head: list[str], items: Iterator[LogItem], skipped: Counter[str]
 ) -> Iterator[Fragment | Record] | None:
     if _JSON_DOCUMENT.match("".join(line[:100] for line in head)):
@@ -245,14 +245,14 @@ def _extract_payloads(
         elif key == "log" and (keeps_newlines or record[key].endswith("\n")):
             is_terminal = record.get("stream") == "stdout"
             yield Fragment(origin, record[key].replace("\r\n", "\n") if is_terminal else record[key])
-        else:  # one record is one message, whose further lines may have lost their tab
+        else:  # Each record is one message. Its continuation lines may have lost their leading tab.
             first, *rest = strip_markup(record[key]).removesuffix("\n").split("\n")
             rest = [line if line.startswith("\t") or _CLOUD_SQL_PREFIX.match(line) else f"\t{line}" for line in rest]
             yield Fragment(origin, "\n".join([first, *rest, ""]))
 
 
 def _join_partial_lines(fragments: Iterable[Fragment | Record]) -> Iterator[Fragment | Record]:
-    """Join the pieces of 16 KiB into which container runtimes split a long line. Only the last has a newline."""
+    """Rejoin long lines, which container runtimes split into 16 KiB fragments. Only the last has a newline."""
     partial: dict[MessageOrigin, list[str]] = {}
     for fragment in fragments:
         if isinstance(fragment, dict):
@@ -295,9 +295,9 @@ def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[Fragment | Record]:
 
 def reassemble(fragments: Iterable[Fragment | Record]) -> Iterator[LogItem]:
     """Yield the origin and the lines of each message, in the order in which the messages began."""
-    waiting: OrderedDict[int, _Message] = OrderedDict()
+    waiting: OrderedDict[int, _PendingMessage] = OrderedDict()
     keys: dict[int, tuple[MessageOrigin, str]] = {}
-    latest: dict[tuple[MessageOrigin, str], _Message] = {}
+    latest: dict[tuple[MessageOrigin, str], _PendingMessage] = {}
     for number, fragment in enumerate(fragments):
         if isinstance(fragment, dict):
             yield fragment
@@ -306,7 +306,7 @@ def reassemble(fragments: Iterable[Fragment | Record]) -> Iterator[LogItem]:
         key, is_numbered = (origin, sequence), bool(sequence and chunk)
         message = latest.get(key)
         if message is None or (chunk in message.texts if is_numbered else _MESSAGE_START.match(text)):
-            message = latest[key] = waiting[number] = _Message(origin, is_chunked=bool(chunk))
+            message = latest[key] = waiting[number] = _PendingMessage(origin, is_chunked=bool(chunk))
             keys[number] = key
         message.texts[chunk if is_numbered else len(message.texts) + 1] = text
         if not chunk and not text.startswith(("\t", "\n")) and not _LABEL.search(text):
@@ -320,15 +320,15 @@ def reassemble(fragments: Iterable[Fragment | Record]) -> Iterator[LogItem]:
         yield from _join_chunks(message)
 
 
-def _join_chunks(message: _Message) -> Iterator[LogItem]:
+def _join_chunks(message: _PendingMessage) -> Iterator[LogItem]:
     yield message.origin
     parts: list[str] = []
     for expected, (chunk, text) in enumerate(sorted(message.texts.items()), 1):
         if chunk != expected:
             parts.append(_GAP)
             break
-        if message.is_chunked and parts and not text.startswith("\t") and not _is_field(text, message.texts[1]):
-            if _was_split(message.texts[chunk - 1], text):
+        if message.is_chunked and parts and not text.startswith("\t") and not _is_message_field(text, message.texts[1]):
+            if _was_split_by_syslog(message.texts[chunk - 1], text):
                 parts[-1] = parts[-1].removesuffix("\n")
             elif text.startswith((" ", "\n")):  # the collector expanded or trimmed the tab
                 text = f"\t{text}"
@@ -336,13 +336,13 @@ def _join_chunks(message: _Message) -> Iterator[LogItem]:
     yield from re.findall(r".*\n|.+", "".join(parts))
 
 
-def _is_field(text: str, first: str) -> bool:
+def _is_message_field(text: str, first: str) -> bool:
     """Return whether a chunk is a line such as DETAIL: it repeats log_line_prefix, in which only numbers change."""
     prefixes = [re.sub(r"\d+", "", line[: label.start()]) for line in (text, first) if (label := _LABEL.search(line))]
     return len(prefixes) == 2 and prefixes[0] == prefixes[1]
 
 
-def _was_split(previous: str, text: str) -> bool:
+def _was_split_by_syslog(previous: str, text: str) -> bool:
     """Return whether write_syslog() ended the previous chunk because the next word exceeded its limit."""
     word = match[0] if (match := _FIRST_WORD.match(text)) else ""
     return len((previous + word).encode(errors="replace")) > _SYSLOG_LIMIT

@@ -141,7 +141,7 @@ class StatementCounts:
                 self.add_unusable("first seen when there were too many different statements", calls, time_ms, database)
                 return None
             counted = self._statements[key] = CountedStatement(shape, constants, database)
-            self._stored_chars += 2 * len(shape) + _estimate_size(constants)
+            self._stored_chars += 2 * len(shape) + _estimate_stored_size(constants)
         counted.calls += calls
         counted.time_ms += time_ms
         return counted
@@ -152,9 +152,9 @@ class StatementCounts:
             self._stored_chars < _MAX_STORED_CHARS / 2 or not counted.samples
         ):
             counted.samples.append(constants)
-            self._stored_chars += _estimate_size(constants)
+            self._stored_chars += _estimate_stored_size(constants)
         elif (at := int(self._rng.random() * counted.sampled_from)) < len(counted.samples):
-            self._stored_chars += _estimate_size(constants) - _estimate_size(counted.samples[at])
+            self._stored_chars += _estimate_stored_size(constants) - _estimate_stored_size(counted.samples[at])
             counted.samples[at] = constants
 
 
@@ -176,7 +176,7 @@ def _cast_intervals(shape: str, constants: tuple[str, ...]) -> str:
     return PLACEHOLDER.join(pieces)
 
 
-def _estimate_size(constants: tuple[str, ...]) -> int:
+def _estimate_stored_size(constants: tuple[str, ...]) -> int:
     return sum(map(len, constants)) + 60 * len(constants)
 
 
@@ -196,7 +196,7 @@ def normalize_sql(sql: str) -> list[tuple[str, tuple[str, ...]]]:
         before, kind, piece, at = sql[at : token.start()], token.lastgroup, token[0], token.end()
         pieces.append(before)
         if kind == "number" and piece[0] == "-" and not before.rstrip().endswith((*"(,=<>+*/[",)):
-            pieces.append("-")  # a subtraction, not a sign
+            pieces.append("-")  # This minus is a subtraction, not the number's sign.
             piece = piece[1:]
         elif kind == "squashed":
             piece = token["parameter"] + SQUASHED_LIST_SUFFIX
@@ -213,7 +213,7 @@ def normalize_sql(sql: str) -> list[tuple[str, tuple[str, ...]]]:
             statements.append(("".join(pieces), tuple(constants)))
             pieces, constants = [], []
         elif kind == "block":
-            at = _end_of_comment(sql, token.start())
+            at = _find_end_of_comment(sql, token.start())
             pieces.append(_VARIABLE.sub(": ", sql[token.start() : at]) if sql.startswith("+", token.end()) else " ")
         elif kind == "name":
             is_safe = not _VARIABLE.search(piece)
@@ -227,7 +227,7 @@ def normalize_sql(sql: str) -> list[tuple[str, tuple[str, ...]]]:
     return [(shape.strip(), constants) for shape, constants in statements if shape.strip()]
 
 
-def _end_of_comment(sql: str, begin: int) -> int:
+def _find_end_of_comment(sql: str, begin: int) -> int:
     depth = 0
     for match in _COMMENT_DELIMITER.finditer(sql, begin):
         depth += 1 if match[0] == "/*" else -1

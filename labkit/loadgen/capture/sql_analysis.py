@@ -51,10 +51,10 @@ class ParameterUse:
 def rewrite_typed_literals(shape: str, positions: Collection[int]) -> str:
     """Rewrite `date '…'` as `'…'::date` at these placeholders, because only a literal may follow a type name."""
 
-    def cast(match: re.Match[str]) -> str:
+    def rewrite_as_cast(match: re.Match[str]) -> str:
         return f"{PLACEHOLDER}::{match[1]}" if shape.count(PLACEHOLDER, 0, match.start()) in positions else match[0]
 
-    return _TYPED_LITERAL.sub(cast, shape)
+    return _TYPED_LITERAL.sub(rewrite_as_cast, shape)
 
 
 @functools.lru_cache(maxsize=256)
@@ -71,7 +71,7 @@ def parse_sql(sql: str) -> _Node | None:
     return None if isinstance(tree, exp.Command) else tree
 
 
-def _identifier(node: _Node | None) -> str:
+def _normalize_identifier(node: _Node | None) -> str:
     """Return an identifier as PostgreSQL reads it: folded to lower case unless it is quoted."""
     if isinstance(node, exp.TableAlias | exp.Column):
         node = node.this
@@ -88,7 +88,9 @@ def _find_cte(table: exp.Table) -> exp.CTE | None:
         for query in clause.expressions if clause else ():
             if table.find_ancestor(exp.CTE) is query and not (clause and clause.args.get("recursive")):
                 break
-            if isinstance(query, exp.CTE) and _identifier(query.args["alias"]) == _identifier(table.this):
+            if isinstance(query, exp.CTE) and _normalize_identifier(query.args["alias"]) == _normalize_identifier(
+                table.this
+            ):
                 return query
         node = node.parent
     return None
@@ -97,11 +99,15 @@ def _find_cte(table: exp.Table) -> exp.CTE | None:
 def referenced_tables(tree: _Node) -> list[tuple[str, str]]:
     """Return (schema, name) for each referenced table or view. The schema is empty if the name is unqualified."""
     named = (
-        table for table in tree.find_all(exp.Table) if _identifier(table.this) and not table.find_ancestor(exp.Lock)
+        table
+        for table in tree.find_all(exp.Table)
+        if _normalize_identifier(table.this) and not table.find_ancestor(exp.Lock)
     )
     return [
         *dict.fromkeys(
-            (_identifier(table.args.get("db")), _identifier(table.this)) for table in named if not _find_cte(table)
+            (_normalize_identifier(table.args.get("db")), _normalize_identifier(table.this))
+            for table in named
+            if not _find_cte(table)
         )
     ]
 
@@ -122,17 +128,17 @@ class ColumnResolver:
     def parameter_uses(self, tree: _Node) -> dict[int, ParameterUse]:
         """Return the role of each parameter by its number, omitting parameters whose role is unclear."""
         numbered = (parameter for parameter in tree.find_all(exp.Parameter) if parameter.name.isdecimal())
-        return {int(parameter.name): use for parameter in numbered if (use := self._classify(parameter))}
+        return {int(parameter.name): use for parameter in numbered if (use := self._classify_parameter(parameter))}
 
-    def _classify(self, parameter: _Node) -> ParameterUse | None:
-        if _must_be_repeated(parameter):
+    def _classify_parameter(self, parameter: _Node) -> ParameterUse | None:
+        if _must_match_select_list(parameter):
             return None
         node, is_cast = parameter, False
         while isinstance(node.parent, _TRANSPARENT_NODES):
             node, is_cast = node.parent, is_cast or isinstance(node.parent, exp.Cast)
-        role = self._use_from_parent(node)
+        role = self._classify_by_parent_node(node)
         guessed: tuple[UseKind, ColumnInfo | None] | None = ("span", None) if self._is_interval(node) else None
-        guessed = guessed or self._use_in_pattern(node)
+        guessed = guessed or self._classify_in_like_pattern(node)
         if guessed and not modifies_existing_rows(parameter.root()):
             role = guessed
         return role and ParameterUse(*role, is_cast)
@@ -150,11 +156,11 @@ class ColumnResolver:
         is_from_now = isinstance(total.this, exp.CurrentTimestamp | exp.CurrentDate | exp.Localtimestamp)
         while isinstance(total.parent, exp.Paren):
             total = total.parent
-        _, column = self._use_from_parent(total) or ("", None)
+        _, column = self._classify_by_parent_node(total) or ("", None)
         return is_from_now and column is not None and column.category == "D"
 
-    def _use_in_pattern(self, node: _Node) -> tuple[UseKind, ColumnInfo | None] | None:
-        """Classify part of a LIKE pattern: the text is the middle of `$1 || $2 || $3`, or the first of `$1 || $2`."""
+    def _classify_in_like_pattern(self, node: _Node) -> tuple[UseKind, ColumnInfo | None] | None:
+        """Classify an operand of a LIKE pattern. The search text is $2 in `$1 || $2 || $3`, and $1 in `$1 || $2`."""
         pattern = node
         while isinstance(pattern.parent, (exp.DPipe, *_TRANSPARENT_NODES)):
             pattern = pattern.parent
@@ -162,9 +168,9 @@ class ColumnResolver:
             return None
         parts = [*pattern.find_all(exp.Parameter, bfs=False)]
         is_text = any(child is parts[(len(parts) - 1) // 2] for child in node.walk())
-        return self._use_with_column("pattern" if is_text else "wild", pattern.parent.this)
+        return self._resolve_compared_column("pattern" if is_text else "wild", pattern.parent.this)
 
-    def _use_from_parent(self, node: _Node) -> tuple[UseKind, ColumnInfo | None] | None:
+    def _classify_by_parent_node(self, node: _Node) -> tuple[UseKind, ColumnInfo | None] | None:
         parent = node.parent
         if isinstance(parent, exp.Limit | exp.Fetch):
             return "limit", None
@@ -173,74 +179,84 @@ class ColumnResolver:
         if isinstance(parent, exp.Select | exp.Alias | exp.Count) and node.arg_key in ("expressions", "this"):
             query = node.find_ancestor(exp.Select)
             if query and isinstance(query.parent, exp.Insert) and not isinstance(parent, exp.Count):
-                return "stored", self._insert_column(query.parent, (node if parent is query else parent).index or 0)
+                return "stored", self._resolve_insert_target_column(
+                    query.parent, (node if parent is query else parent).index or 0
+                )
             is_inner = query and query.parent and not isinstance(query.parent, exp.Exists)
             return None if is_inner and not isinstance(parent, exp.Count) else ("shown", None)
         if isinstance(parent, exp.In) and node.arg_key == "expressions":
-            return self._use_with_column("element", parent.this)
+            return self._resolve_compared_column("element", parent.this)
         if isinstance(parent, exp.Between) and node.arg_key != "this":
-            return self._use_with_column("from" if node.arg_key == "low" else "to", parent.this)
+            return self._resolve_compared_column("from" if node.arg_key == "low" else "to", parent.this)
         if isinstance(parent, exp.Any | exp.All):
-            return self._use_with_column("array", parent.parent and parent.parent.this)
+            return self._resolve_compared_column("array", parent.parent and parent.parent.this)
         if isinstance(parent, exp.Array) and (compared := parent.find_ancestor(exp.Any)):
-            return self._use_with_column("element", compared.parent and compared.parent.this)
+            return self._resolve_compared_column("element", compared.parent and compared.parent.this)
         if isinstance(parent, exp.Coalesce):
-            return self._use_with_column("equal", parent.this) or ("shown", None) if parent.this is not node else None
+            return (
+                self._resolve_compared_column("equal", parent.this) or ("shown", None)
+                if parent.this is not node
+                else None
+            )
         if isinstance(parent, exp.Tuple):
-            return self._use_in_row(parent, node.index or 0)
+            return self._classify_in_row_constructor(parent, node.index or 0)
         if not isinstance(parent, exp.Binary):
             return None
         other = parent.left if node is parent.right else parent.right
         if isinstance(parent, exp.EQ) and isinstance(parent.parent, exp.Update | exp.OnConflict):
-            return self._use_with_column("stored", other)
+            return self._resolve_compared_column("stored", other)
         if isinstance(parent, exp.EQ | exp.NEQ | exp.NullSafeEQ | exp.NullSafeNEQ):
-            return self._use_with_column("equal", other)
+            return self._resolve_compared_column("equal", other)
         if isinstance(parent, exp.GT | exp.GTE | exp.LT | exp.LTE):
             is_lower = isinstance(parent, exp.GT | exp.GTE) == (node is parent.right)
-            return self._use_with_column("from" if is_lower else "to", other)
-        return self._use_with_column("step", other) if isinstance(parent, exp.Add | exp.Sub) else None
+            return self._resolve_compared_column("from" if is_lower else "to", other)
+        return self._resolve_compared_column("step", other) if isinstance(parent, exp.Add | exp.Sub) else None
 
-    def _use_in_row(self, row: exp.Tuple, at: int) -> tuple[UseKind, ColumnInfo | None] | None:
+    def _classify_in_row_constructor(self, row: exp.Tuple, at: int) -> tuple[UseKind, ColumnInfo | None] | None:
         parent = row.parent
         if isinstance(parent, exp.Values) and isinstance(parent.parent, exp.Insert):
-            return "stored", self._insert_column(parent.parent, at)
+            return "stored", self._resolve_insert_target_column(parent.parent, at)
         if isinstance(parent, exp.EQ | exp.In | exp.GT | exp.GTE | exp.LT | exp.LTE):
             names = parent.this.expressions if isinstance(parent.this, exp.Tuple) else []
             use: UseKind = "equal" if isinstance(parent, exp.EQ | exp.In) else "from"
             use = "stored" if isinstance(parent.parent, exp.Update) else use
-            return self._use_with_column(use, names[at]) if at < len(names) else None
+            return self._resolve_compared_column(use, names[at]) if at < len(names) else None
         return None
 
-    def _use_with_column(self, use: UseKind, other: _Node | None) -> tuple[UseKind, ColumnInfo | None] | None:
+    def _resolve_compared_column(self, use: UseKind, other: _Node | None) -> tuple[UseKind, ColumnInfo | None] | None:
         while isinstance(other, exp.Paren):
             other = other.this
         if isinstance(other, exp.Lower | exp.Upper):
             other = other.this
         if isinstance(other, exp.Cast) and other.is_type("text") and isinstance(other.this, exp.Column):
-            column = self._resolve_column(other.this, 0)  # Django's UPPER(name::text)
+            column = self._resolve_column(other.this, 0)  # Django generates UPPER(name::text).
             return (use, column) if column and column.category == "S" else None
         return (use, self._resolve_column(other, 0)) if isinstance(other, exp.Column) else None
 
-    def _insert_column(self, insert: exp.Insert, at: int) -> ColumnInfo | None:
+    def _resolve_insert_target_column(self, insert: exp.Insert, at: int) -> ColumnInfo | None:
         target = insert.this
         table = target.this if isinstance(target, exp.Schema) else target
         if not isinstance(table, exp.Table) or not (relation := self._find_relation(table)):
             return None
         alias = table.args.get("alias")
         listed = target.expressions if isinstance(target, exp.Schema) else alias.columns if alias else []
-        names = [*map(_identifier, listed)] or [*relation.columns]
+        names = [*map(_normalize_identifier, listed)] or [*relation.columns]
         return self._resolve_in_source(table, names[at], 0) if at < len(names) else None
 
     def _find_relation(self, table: exp.Table) -> RelationInfo | None:
-        name = _identifier(table.this)
-        return self._catalogue.relation(_identifier(table.args.get("db")), name) if self._catalogue and name else None
+        name = _normalize_identifier(table.this)
+        return (
+            self._catalogue.relation(_normalize_identifier(table.args.get("db")), name)
+            if self._catalogue and name
+            else None
+        )
 
     def _resolve_column(self, column: exp.Column, depth: int) -> ColumnInfo | None:
-        qualifier, scope = _identifier(column.args.get("table")), column.find_ancestor(*_SCOPES)
+        qualifier, scope = _normalize_identifier(column.args.get("table")), column.find_ancestor(*_SCOPES)
         while scope is not None:
-            for alias, source in _row_sources(scope):
+            for alias, source in _iter_row_sources(scope):
                 if qualifier in ("", alias) and (
-                    resolved := self._resolve_in_source(source, _identifier(column), depth)
+                    resolved := self._resolve_in_source(source, _normalize_identifier(column), depth)
                 ):
                     return resolved
             scope = scope.find_ancestor(*_SCOPES)
@@ -265,11 +281,11 @@ class ColumnResolver:
             return None
         for output in query.expressions:
             if output.is_star:
-                for alias, source in _row_sources(query):
-                    is_selected = _identifier(output.args.get("table")) in ("", alias)
+                for alias, source in _iter_row_sources(query):
+                    is_selected = _normalize_identifier(output.args.get("table")) in ("", alias)
                     if is_selected and (resolved := self._resolve_in_source(source, name, depth)):
                         return resolved
-            elif _identifier(output.args.get("alias") or output) == name and isinstance(
+            elif _normalize_identifier(output.args.get("alias") or output) == name and isinstance(
                 column := output.unalias(), exp.Column
             ):
                 return self._resolve_column(column, depth)
@@ -284,7 +300,7 @@ def modifies_existing_rows(tree: _Node) -> bool:
     return tree.find(exp.Update, exp.Delete, exp.Merge) is not None
 
 
-def _must_be_repeated(parameter: _Node) -> bool:
+def _must_match_select_list(parameter: _Node) -> bool:
     """Return whether a parameter is in an expression that must be identical in two clauses.
 
     An expression in GROUP BY, or in ORDER BY after DISTINCT, must match the select list. Two variables never match, and
@@ -304,12 +320,12 @@ def _must_be_repeated(parameter: _Node) -> bool:
     )
 
 
-def _row_sources(scope: _Node) -> Iterator[tuple[str, _Node]]:
+def _iter_row_sources(scope: _Node) -> Iterator[tuple[str, _Node]]:
     """Yield the alias and node of each table or subquery that a statement reads rows from."""
     for node in scope.walk(
         prune=lambda child: child is not scope and isinstance(child, (*_SCOPES, exp.With, exp.Where))
     ):
         if isinstance(node, exp.Table):
-            yield _identifier(node.args.get("alias")) or _identifier(node.this), node
+            yield _normalize_identifier(node.args.get("alias")) or _normalize_identifier(node.this), node
         elif isinstance(node, exp.Subquery | exp.Lateral) and node.alias:
-            yield _identifier(node.args["alias"]), node
+            yield _normalize_identifier(node.args["alias"]), node

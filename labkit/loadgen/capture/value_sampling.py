@@ -55,7 +55,7 @@ _GUESS_BY_KEYWORD: Final = {
     r"at\s+time\s+zone": ("'UTC'", "The time zone"),
     r"escape": ("''", "Its ESCAPE"),
 }
-"""Guesses for a hidden constant: the pattern that precedes it -> (the guess, its description)."""
+"""Maps the SQL before a constant that pg_stat_statements hides to a guessed value and its description."""
 _NO_VALUE: Final = "pg_stat_statements hides a constant, and no column suggests a value; capture from a log"
 _NO_STATISTICS: Final = (
     "pg_stats shows no values of a column: it needs ANALYZE, two rows, and GRANT SELECT on the table"
@@ -77,14 +77,14 @@ def is_secret(column: str) -> bool:
 def make_dummy_literal(value: str, number: int = 0) -> str:
     """Return a literal with `number` in the format of `value`: text, uuid, JSON, or an array of the same length."""
 
-    def pad(text: str) -> str:
+    def format_dummy_value(text: str) -> str:
         return str(number).zfill(32 if len(text) >= 32 else 1)
 
     if re.match(r'\{\s*"[^"]*"\s*:', value):
         return "'{}'"
     if value.startswith("{"):
-        return "'{" + ",".join(map(pad, _ARRAY_ELEMENT.findall(value))) + "}'"
-    return f"'{pad(value)}'"
+        return "'{" + ",".join(map(format_dummy_value, _ARRAY_ELEMENT.findall(value))) + "}'"
+    return f"'{format_dummy_value(value)}'"
 
 
 def redact_secrets(counted: CountedStatement, catalogue: ServerCatalogue | None) -> CountedStatement:
@@ -171,7 +171,7 @@ class ScriptBodyBuilder:
     def __init__(self, counted: CountedStatement, catalogue: ServerCatalogue | None, max_values: int) -> None:
         self._catalogue, self._max_values = catalogue, max_values
         self._body, self._names = ScriptBody(), Counter(AUTOMATIC_VARIABLES)
-        self._counted = counted if counted.samples else self._guess_from_keywords(counted)
+        self._counted = counted if counted.samples else self._guess_hidden_constants(counted)
         sql, self._positions = parameterize(self._counted)
         self._tree = sql_analysis.parse_sql(sql)
         uses = ColumnResolver(catalogue).parameter_uses(self._tree) if self._tree else {}
@@ -217,7 +217,7 @@ class ScriptBodyBuilder:
         at = returning.start() if returning else len(shape)
         return f"{shape[:at]} ON CONFLICT DO NOTHING{shape[at:]}"
 
-    def _new_key(self, use: ParameterUse | None) -> str | None:
+    def _generate_unique_key_sql(self, use: ParameterUse | None) -> str | None:
         """Return SQL for a random value that is unlikely to exist yet if `use` stores a unique key, else None."""
         column = use.column if use and use.use == "stored" else None
         if not column or not column.is_unique or column.refers or not self._catalogue:
@@ -241,12 +241,12 @@ class ScriptBodyBuilder:
     def _build_from_log(self, samples: Sequence[tuple[str, ...]]) -> None:
         """Use logged values, keeping those of one call together. Calls with the same inlined values share a branch."""
         fits = len(self._positions) <= _MAX_VARIABLES
-        new = {at: key for at in self._positions if fits and (key := self._new_key(self._uses.get(at)))}
+        new = {at: key for at in self._positions if fits and (key := self._generate_unique_key_sql(self._uses.get(at)))}
         positions = [at for at in self._positions if at not in new]
         types = {
             at: type_
             for at in positions
-            if fits and (type_ := self._array_type(at, [call_values[at] for call_values in samples]))
+            if fits and (type_ := self._choose_array_element_type(at, [call_values[at] for call_values in samples]))
         }
         groups: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
         for sample in Random(0).sample(samples, len(samples)):
@@ -264,7 +264,7 @@ class ScriptBodyBuilder:
                 if any(call_values[at] != group[0][at] for call_values in group)
             }
             lookups = {
-                at: _array_lookup(
+                at: _build_array_lookup(
                     [unquote_literal(call_values[at]) for call_values in group], type_, call, self._uses[at], first
                 )
                 for at, type_ in varying.items()
@@ -284,7 +284,7 @@ class ScriptBodyBuilder:
             self._body.lines += [f"\\{'elif' if number else 'if'} {condition}", statement]
         self._body.lines.append("\\endif")
 
-    def _array_type(self, at: int, constants: Sequence[str]) -> str | None:
+    def _choose_array_element_type(self, at: int, constants: Sequence[str]) -> str | None:
         """Return the element type for an array of these constants, or None if they must be inlined."""
         use, literals = self._uses.get(at), [constant for constant in constants if constant != "NULL"]
         values = [value for constant in literals if (value := unquote_literal(constant)) is not None]
@@ -306,7 +306,7 @@ class ScriptBodyBuilder:
 
     # -- values from pg_stats ---------------------------------------------------------------------------------
 
-    def _guess_from_keywords(self, counted: CountedStatement) -> CountedStatement:
+    def _guess_hidden_constants(self, counted: CountedStatement) -> CountedStatement:
         """Guess hidden constants from the keyword before them, such as date_trunc or AT TIME ZONE.
 
         Prefer a visible constant: GROUP BY may still show one that is hidden in the select list, and both must match.
@@ -337,12 +337,14 @@ class ScriptBodyBuilder:
             raise UnusableStatement(
                 "the statement changes all rows beyond a hidden bound, which is unsafe to guess; capture from a log"
             )
-        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. The occurrence with a column decides.
+        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. Use the occurrence that has a column.
         values: dict[str, str] = {}
         for at in sorted(self._uses, key=lambda at: (self._uses[at].column is None, at)):
             if constants[at] not in values:
-                times = self._list_length if constants[at].endswith(SQUASHED_LIST_SUFFIX) else 1
-                values[constants[at]] = ", ".join(self._value_for(self._uses[at]) for _ in range(times))
+                times = self._guessed_list_length if constants[at].endswith(SQUASHED_LIST_SUFFIX) else 1
+                values[constants[at]] = ", ".join(
+                    self._choose_value_for_parameter(self._uses[at]) for _ in range(times)
+                )
         if any(constants[at] not in values for at in self._positions):
             raise UnusableStatement(_NO_VALUE)
         self._shape = sql_analysis.rewrite_typed_literals(self._shape, self._positions)
@@ -357,7 +359,7 @@ class ScriptBodyBuilder:
 
         self._add_branches([(f"{choice} = {number + 1}", render_branch(number)) for number in range(branch_count)])
 
-    def _add_choices(self, values: Sequence[str], column: ColumnInfo) -> str:
+    def _add_per_branch_values(self, values: Sequence[str], column: ColumnInfo) -> str:
         """Return a marker that each \\if branch later replaces with one of `values` as a literal."""
         is_plain = column.category == "N" and all(re.fullmatch(NUMBER, value) for value in values)
         self._choices.append([value if is_plain else escape_for_pgbench(quote_literal(value)) for value in values])
@@ -368,7 +370,7 @@ class ScriptBodyBuilder:
         return math.ceil((self._counted.rows or 0) / self._counted.calls)
 
     @property
-    def _list_length(self) -> int:
+    def _guessed_list_length(self) -> int:
         length = min(max(self._rows_per_call, 2), _MAX_LIST_LENGTH)
         self._body.guesses.append(f"The length of the list is not known; it has {length} values here.")
         return length
@@ -377,7 +379,7 @@ class ScriptBodyBuilder:
         self._body.guesses.append(f"{description} is not known; it is {value} here.")
         return value
 
-    def _value_for(self, use: ParameterUse) -> str:
+    def _choose_value_for_parameter(self, use: ParameterUse) -> str:
         column = use.column
         if use.use == "limit":
             return self._record_guess(
@@ -396,13 +398,17 @@ class ScriptBodyBuilder:
         if use.use == "step":
             return self._record_guess("1", f"The amount added to or subtracted from {column}")
         if use.use == "array":
-            elements = (self._value_for(ParameterUse("element", column)) for _ in range(self._list_length))
+            elements = (
+                self._choose_value_for_parameter(ParameterUse("element", column))
+                for _ in range(self._guessed_list_length)
+            )
             return f"ARRAY[{', '.join(elements)}]"
-        if use.use == "element":  # uncast, a parameter in ARRAY is text, and a lone subquery in IN a join
-            return f"{self._value_from_pg_stats(use, column)}::{column.type}"
-        return self._new_key(use) or self._value_from_pg_stats(use, column)
+        # Without a cast, PostgreSQL types a parameter in ARRAY as text, and plans a single subquery in IN as a join.
+        if use.use == "element":
+            return f"{self._choose_value_from_pg_stats(use, column)}::{column.type}"
+        return self._generate_unique_key_sql(use) or self._choose_value_from_pg_stats(use, column)
 
-    def _value_from_pg_stats(self, use: ParameterUse, column: ColumnInfo) -> str:
+    def _choose_value_from_pg_stats(self, use: ParameterUse, column: ColumnInfo) -> str:
         assert self._catalogue is not None
         values, distinct = self._catalogue.values(column)
         if not values:
@@ -418,29 +424,31 @@ class ScriptBodyBuilder:
         if use.use == "pattern":
             guess = f"The pattern is not known; a value of {column} plus % is used. A leading % may cost far more."
             self._body.guesses.append(guess)
-            return self._add_choices(
-                [f"{value}%" for value in _evenly_spaced(values, min(self._max_values, MAX_BRANCHES))], column
+            return self._add_per_branch_values(
+                [f"{value}%" for value in _pick_evenly_spaced(values, min(self._max_values, MAX_BRANCHES))], column
             )
         if use.use in ("from", "to"):
             # Use adjacent values as the bounds, so that the range is neither empty nor half of the table.
             self._body.guesses.append(f"The range of {column} is not known; the bounds are values of pg_stats.")
-            values = _evenly_spaced(values, _HISTOGRAM_BOUNDS)
+            values = _pick_evenly_spaced(values, _HISTOGRAM_BOUNDS)
             ends = (values[:-1] if use.use == "from" else values[1:]) or values
-            return self._add_choices(_evenly_spaced(ends, min(self._max_values, MAX_BRANCHES)), column)
+            return self._add_per_branch_values(_pick_evenly_spaced(ends, min(self._max_values, MAX_BRANCHES)), column)
         if column.type in _MAX_BY_INTEGER_TYPE and len(values) > 1:
             span = int(values[-1]) - int(values[0]) + 1
             may_miss = len(values) >= 100 and not (use.use == "stored" and column.refers)
             if len(values) == span or (may_miss and distinct >= _DENSE_SHARE * span):
                 return self._add_variable(column.name, f"random({values[0]}, {values[-1]})")
-        values = _evenly_spaced(values, self._max_values)
+        values = _pick_evenly_spaced(values, self._max_values)
         self._body.remarks.append(f"{column}: {count(len(values), 'value')} from pg_stats.")
         if use.use in ("equal", "element") and len(values) <= MAX_BRANCHES:
             self._body.guesses.append(f"The script uses common values of {column}; yours may match far fewer rows.")
         if len(values) == 1 or not _allows_array_lookup(use, len(values)):
             # Rotate the values for each list element, or a branch would repeat the same value.
             rotation = len(self._choices) % len(values) if use.use == "element" else 0
-            return self._add_choices(values[rotation:] + values[:rotation], column)
-        return _array_lookup(values, column.type, self._add_variable(f"nth_{column.name}", f"random(1, {len(values)})"))
+            return self._add_per_branch_values(values[rotation:] + values[:rotation], column)
+        return _build_array_lookup(
+            values, column.type, self._add_variable(f"nth_{column.name}", f"random(1, {len(values)})")
+        )
 
 
 def _allows_array_lookup(use: ParameterUse, distinct: int) -> bool:
@@ -448,14 +456,14 @@ def _allows_array_lookup(use: ParameterUse, distinct: int) -> bool:
     return use.use in ("stored", "step", "shown") or (use.use in ("equal", "element") and distinct > MAX_BRANCHES)
 
 
-def _evenly_spaced(values: list[str], limit: int) -> list[str]:
+def _pick_evenly_spaced(values: list[str], limit: int) -> list[str]:
     """Return at most `limit` evenly spaced values, from the first to the last."""
     if len(values) <= limit:
         return values
     return [values[round(at * (len(values) - 1) / max(limit - 1, 1))] for at in range(limit)]
 
 
-def _array_lookup(
+def _build_array_lookup(
     values: Sequence[str | None], type_: str, variable: str, use: ParameterUse | None = None, first: int = 1
 ) -> str:
     """Return a subquery that indexes an array literal of `values` with `variable`. Indexes start at `first`."""

@@ -100,13 +100,13 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
         schema in ("pg_catalog", "information_schema") or (not schema and name.startswith("pg_"))
         for schema, name in relations or [("", name) for name in re.findall(r"\b(?:from|join)\s+(pg_\w+)", bare)]
     )
-    if is_system or "pg_stat_statements" in bare or any(map(_ADMIN_FUNCTIONS.fullmatch, _called_names(sql))):
+    if is_system or "pg_stat_statements" in bare or any(map(_ADMIN_FUNCTIONS.fullmatch, _find_called_names(sql))):
         raise UnusableStatement(_SYSTEM_QUERY_REASON)
     if word in _QUERY_VERBS and re.search(r"\binto\b", re.sub(r"\b(?:insert|merge)\s+into\b", "", bare)):
         raise UnusableStatement("SELECT INTO creates a table, which it can do only once")
     if re.search(r"\bwhere\s+current\s+of\b", bare):
         raise UnusableStatement("the statement needs a cursor")
-    views = dict(_view_definitions(relations, catalogue, set())) if catalogue else {}
+    views = dict(_iter_view_definitions(relations, catalogue, set())) if catalogue else {}
     if word in _WRITE_VERBS:
         return "it calls a procedure" if word == "call" else "it changes rows"
     if word == "with" and _DATA_MODIFICATION.search(_ROW_LOCK.sub("", bare)):
@@ -114,9 +114,11 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
     for subject, text in [("it", sql), *((f"its view {name}", text) for name, text in views.items())]:
         if _ROW_LOCK.search(_strip_to_keywords(text)):
             return f"{subject} locks rows"
-        if "txid_current" in _called_names(text):  # pg_proc marks it as stable, not volatile
+        if "txid_current" in _find_called_names(text):  # pg_proc marks it as stable, not volatile
             return f"{subject} calls txid_current(), which a replica refuses"
-        if catalogue and (volatile := [name for name in _called_names(text) if name in catalogue.volatile_functions]):
+        if catalogue and (
+            volatile := [name for name in _find_called_names(text) if name in catalogue.volatile_functions]
+        ):
             return f"{subject} calls {volatile[0]}(), which is volatile"
     if not tree:
         return "labkit cannot parse it, so it may write"
@@ -126,7 +128,7 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
             return f"{relation[1]} is unlogged, so a replica cannot read it"
     unknown = [
         name
-        for name in sql_analysis.filter_function_names(tree, _called_names(sql))
+        for name in sql_analysis.filter_function_names(tree, _find_called_names(sql))
         if not _READ_ONLY_FUNCTIONS.fullmatch(name)
     ]
     if not catalogue and unknown:
@@ -134,7 +136,7 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
     return ""
 
 
-def _view_definitions(
+def _iter_view_definitions(
     relations: list[tuple[str, str]], catalogue: ServerCatalogue, seen: set[tuple[str, str]]
 ) -> Iterator[tuple[str, str]]:
     """Yield the name and definition of each view among `relations`, and recursively of the views that they read."""
@@ -143,7 +145,7 @@ def _view_definitions(
             seen.add(relation)
             yield relation[1], normalize_sql(definition)[0][0]
             tree = sql_analysis.parse_sql(definition)
-            yield from _view_definitions(sql_analysis.referenced_tables(tree) if tree else [], catalogue, seen)
+            yield from _iter_view_definitions(sql_analysis.referenced_tables(tree) if tree else [], catalogue, seen)
 
 
 def _strip_to_keywords(sql: str) -> str:
@@ -154,7 +156,7 @@ def _strip_to_keywords(sql: str) -> str:
     ).lower()
 
 
-def _called_names(sql: str) -> list[str]:
+def _find_called_names(sql: str) -> list[str]:
     """Return every name that precedes an opening parenthesis, except the target table of an INSERT."""
     shape = re.sub(r'(?i)\binto\s+[\w$."]+', "", normalize_sql(sql)[0][0])
     return [exact or folded.lower() for exact, folded in _FUNCTION_CALL.findall(shape)]
@@ -237,7 +239,7 @@ class CaptureRequest:
             problems.append("--seconds is for pg_stat_statements; a log is always read in full")
         if not self.logs and (self.database or self.encoding):
             problems.append(f"--database and --encoding are for logs; {ATTACH_VARIABLE} names the database of a server")
-        if self.encoding and not _python_codec(self.encoding):
+        if self.encoding and not _find_python_codec(self.encoding):
             problems.append(f"--encoding: {self.encoding!r} is not known; examples are latin1, win1251 and euc_jp")
         servers: dict[str, str] = {}
         if not self.logs and not os.environ.get(ATTACH_VARIABLE, "").strip():
@@ -263,7 +265,7 @@ def _is_readable(log: Path) -> bool:
     return os.access(log, os.R_OK) and not log.is_dir()
 
 
-def _python_codec(encoding: str) -> str:
+def _find_python_codec(encoding: str) -> str:
     """Return the Python codec for a Python or PostgreSQL encoding name, or "" if there is none."""
     name = re.sub(r"^win(?=\d)", "cp", encoding.lower()).replace("koi8", "koi8_")
     try:
@@ -283,7 +285,9 @@ def capture_workload(request: CaptureRequest, servers: Mapping[str, str]) -> Cap
             source = (
                 join_and(log.name for log in request.logs) if len(request.logs) < 4 else f"{len(request.logs)} logs"
             )
-            reader = LogReader(counts, _python_codec(request.encoding or (catalogue.encoding if catalogue else "")))
+            reader = LogReader(
+                counts, _find_python_codec(request.encoding or (catalogue.encoding if catalogue else ""))
+            )
             database, notes = _read_logs(request, reader, catalogue)
             entries = dict(+reader.tally)
         else:
@@ -336,7 +340,8 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
     for server, (earlier, dropped) in zip(catalogues, before, strict=True):
         for key, row in server.fetch_statements().items():
             calls, time_ms, rows = row.calls, row.time_ms, row.rows
-            if (previous := earlier.get(key)) and previous.calls <= calls:  # otherwise the counters were reset
+            # A lower call count means that the counters were reset.
+            if (previous := earlier.get(key)) and previous.calls <= calls:
                 calls, time_ms, rows = calls - previous.calls, time_ms - previous.time_ms, rows - previous.rows
             if calls and row.refused:
                 counts.add_unusable(row.refused, calls, time_ms)
@@ -376,14 +381,14 @@ def _build_workload(
                 raise UnusableStatement(f"rarer than the {count(request.most, 'statement')} that --most allows")
             scripts.append(_build_script(len(scripts) + 1, counted, catalogue, request.values, notes))
         except UnusableStatement as why:
-            by_reason.setdefault(_printable_line(str(why)), []).append(counted)
+            by_reason.setdefault(_to_printable_line(str(why)), []).append(counted)
         except RecursionError:
             by_reason.setdefault("nested too deeply to analyse; write its script by hand", []).append(counted)
     left_out = [
         LeftOutCalls(
             why,
-            *_total_calls_and_time(group),
-            tuple((statement.calls, _printable_line(statement.text)) for statement in group if statement.shape),
+            *_sum_calls_and_time(group),
+            tuple((statement.calls, _to_printable_line(statement.text)) for statement in group if statement.shape),
         )
         for why, group in by_reason.items()
     ]
@@ -391,17 +396,17 @@ def _build_workload(
     if not scripts:
         reasons = "".join(f"\n  {count(entry.calls, 'call')}: {entry.why}" for entry in left_out)
         raise BadInput(f"no statement of {source} can become a script{':' if reasons else ': it has none'}{reasons}")
-    unique_notes = tuple(dict.fromkeys(map(_printable_line, notes)))
+    unique_notes = tuple(dict.fromkeys(map(_to_printable_line, notes)))
     return CapturedWorkload(
-        _printable_line(source), *_total_calls_and_time(statements), tuple(scripts), tuple(left_out), unique_notes
+        _to_printable_line(source), *_sum_calls_and_time(statements), tuple(scripts), tuple(left_out), unique_notes
     )
 
 
-def _total_calls_and_time(statements: Sequence[CountedStatement]) -> tuple[int, float]:
+def _sum_calls_and_time(statements: Sequence[CountedStatement]) -> tuple[int, float]:
     return sum(counted.calls for counted in statements), sum(counted.time_ms for counted in statements)
 
 
-def _printable_line(text: str) -> str:
+def _to_printable_line(text: str) -> str:
     """Return `text` as one printable line, so that a user's names cannot end a comment or control a terminal."""
     return escape_controls(" ".join(text.split()), keep="")
 
@@ -430,16 +435,22 @@ def _build_script(
         *(f"Guessed: {guess}" for guess in body.guesses),
         *([f"Not a plain read: {writes}. The next line keeps the script on the primary.", "writes"] if writes else []),
     ]
-    text = "\n".join([*(f"-- {_printable_line(comment)}" for comment in comments), *body.lines, ""])
+    text = "\n".join([*(f"-- {_to_printable_line(comment)}" for comment in comments), *body.lines, ""])
     try:
         if len(text.encode()) > MAX_SCRIPT_MIB * MIB:
             raise UnusableStatement(f"its script would have more than {MAX_SCRIPT_MIB} MiB; lower --values")
         parse_script(text, name)
     except (BadInput, UnicodeError):
         raise UnusableStatement("the statement cannot be expressed as a pgbench script") from None
-    guesses = tuple(map(_printable_line, body.guesses))
+    guesses = tuple(map(_to_printable_line, body.guesses))
     return CapturedScript(
-        name, _printable_line(counted.text), counted.calls, counted.time_ms, _printable_line(writes), guesses, text
+        name,
+        _to_printable_line(counted.text),
+        counted.calls,
+        counted.time_ms,
+        _to_printable_line(writes),
+        guesses,
+        text,
     )
 
 
@@ -448,13 +459,13 @@ def write_workload(workload: CapturedWorkload, folder: Path) -> None:
     scale = min(1.0, _MAX_WEIGHT / max(script.calls for script in workload.scripts))
     weights = [f"-f {script.name}@{max(1, round(script.calls * scale))}\n" for script in workload.scripts]
     texts = {script.name: script.text for script in workload.scripts}
-    texts |= {WEIGHTS_FILE: "".join(weights), LEFT_OUT_FILE: "\n".join(_left_out_report(workload))}
+    texts |= {WEIGHTS_FILE: "".join(weights), LEFT_OUT_FILE: "\n".join(_format_left_out_report(workload))}
     with files.create_atomically(folder, "a workload") as fresh:
         for name, text in texts.items():
             files.write_atomically(fresh / name, text, mode=0o600, durable=False)
 
 
-def _left_out_report(workload: CapturedWorkload) -> Iterable[str]:
+def _format_left_out_report(workload: CapturedWorkload) -> Iterable[str]:
     yield f"From {workload.source}: {count(workload.calls, 'call')}."
     yield from [summarize_entry_counts(workload.log_entries)] if workload.log_entries else ()
     yield from workload.notes

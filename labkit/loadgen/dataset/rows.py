@@ -108,7 +108,7 @@ class UserNames:
 
 
 @dataclass(frozen=True)
-class _Pools:
+class _WordPools:
     """The word lists that rows are sampled from. Each name list has the male names first, then the female ones."""
 
     first: list[str]
@@ -127,28 +127,28 @@ def generate_ids(spec: DatasetSpec) -> bytes:
 @functools.lru_cache(maxsize=1)
 def generate_names(spec: DatasetSpec) -> UserNames:
     """Return the names of all users, without generating the other columns."""
-    pools = _build_pools(spec.locale, spec.seed)
-    samples = [_sample_name_indexes(_block_rng(spec, block)) for block in range(_count_blocks(spec))]
+    pools = _build_word_pools(spec.locale, spec.seed)
+    samples = [_sample_name_indexes(_make_block_rng(spec, block)) for block in range(_count_blocks(spec))]
     return UserNames(
         first_pool=pools.first,
         second_pool=pools.second,
         first=np.concatenate([first for first, _ in samples])[: spec.users],
         second=np.concatenate([second for _, second in samples])[: spec.users],
-        absent_first=_absent_prefixes(pools.first),
-        absent_second=_absent_prefixes(pools.second),
+        absent_first=_find_absent_prefixes(pools.first),
+        absent_second=_find_absent_prefixes(pools.second),
     )
 
 
 def generate_copy_text(spec: DatasetSpec) -> Iterator[bytes]:
     """Yield all rows in the text format of COPY, BLOCK_ROWS at a time."""
-    pools = _build_pools(spec.locale, spec.seed)
+    pools = _build_word_pools(spec.locale, spec.seed)
     first, second, city, sentence = (
         [word.translate(_COPY_ESCAPES) for word in pool]
         for pool in (pools.first, pools.second, pools.city, pools.sentence)
     )
     md5 = hashlib.md5
     for block in range(_count_blocks(spec)):
-        rng = _block_rng(spec, block)
+        rng = _make_block_rng(spec, block)
         firsts, seconds = (indexes.tolist() for indexes in _sample_name_indexes(rng))
         cities, openings, closings = (rng.integers(0, _POOL_SIZE, BLOCK_ROWS).tolist() for _ in range(3))
         two_sentences = rng.integers(0, 2, BLOCK_ROWS).tolist()
@@ -157,7 +157,7 @@ def generate_copy_text(spec: DatasetSpec) -> Iterator[bytes]:
         hashes = characters.tobytes().decode("ascii")
         start = block * BLOCK_ROWS
         rows = []
-        # Indexing columns by row number is as fast as zipping seven of them, and says which is which.
+        # Indexing the seven columns by row number is as fast as zip(), and easier to read.
         for i in range(min(BLOCK_ROWS, spec.users - start)):
             number = b"%d:%d" % (spec.seed, start + i)
             biography = sentence[openings[i]]
@@ -175,7 +175,7 @@ def _count_blocks(spec: DatasetSpec) -> int:
     return -(-spec.users // BLOCK_ROWS)
 
 
-def _block_rng(spec: DatasetSpec, block: int) -> np.random.Generator:
+def _make_block_rng(spec: DatasetSpec, block: int) -> np.random.Generator:
     return np.random.default_rng([spec.seed, block])
 
 
@@ -187,12 +187,12 @@ def _sample_name_indexes(rng: np.random.Generator) -> tuple[npt.NDArray[np.int32
 
 
 @functools.lru_cache(maxsize=1)
-def _build_pools(locale: str, seed: int) -> _Pools:
+def _build_word_pools(locale: str, seed: int) -> _WordPools:
     from faker import Faker  # imported lazily: a load generator that only reads by id never needs names
 
     fake = Faker(locale)
     fake.seed_instance(seed)
-    if locale == "it_IT":  # its cities come from a set, whose order differs from process to process
+    if locale == "it_IT":  # Faker builds this locale's cities from a set, whose order differs between processes.
         address = fake.provider("faker.providers.address")
         address.cities = sorted(address.cities)
 
@@ -201,7 +201,7 @@ def _build_pools(locale: str, seed: int) -> _Pools:
     def sample_pool(generate: Callable[[], str]) -> list[str]:
         return [generate() for _ in range(_POOL_SIZE)]
 
-    return _Pools(
+    return _WordPools(
         first=sample_pool(fake.first_name_male) + sample_pool(fake.first_name_female),
         second=sample_pool(fake.last_name_male) + sample_pool(fake.last_name_female),
         city=sample_pool(fake.city),
@@ -225,7 +225,7 @@ def _cache_faker_weights(fake: Faker) -> None:
     person.random_element = random_element
 
 
-def _absent_prefixes(pool: list[str]) -> list[str]:
+def _find_absent_prefixes(pool: list[str]) -> list[str]:
     """Return prefixes that match no name in `pool`: the first letters of a real name, plus one other letter."""
     taken = {name[: _PREFIX_LETTERS + 1] for name in pool}
     letters = {letter for name in pool for letter in name[1:] if letter.isalpha()}

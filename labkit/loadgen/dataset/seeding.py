@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 CATCHUP_DEADLINE_S = 600.0
 _LOCK_TIMEOUT = "30s"
-# Table and index bytes per user in the widest locale (ru_RU: 430). WAL needs as much again until recycled.
+# Table and index bytes per user in the widest locale (ru_RU: 430). The WAL temporarily needs as much.
 _BYTES_PER_USER = 450
 _RETAINED_WAL_BYTES = 4 * GIB
 
@@ -79,15 +79,15 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, st
 
 
 def find(node: Node) -> Seeding | None:
-    """Describe the fully seeded users table on `node`; return None if there is none, or other versions generated it."""
+    """Describe the fully seeded users table on `node`; return None if there is none, or its fingerprint is outdated."""
     with node.session() as connection:
         if match := re.match(
-            r"users (\d+), locale (\w+), seed (\d+),", fingerprint := _recorded_fingerprint(connection) or ""
+            r"users (\d+), locale (\w+), seed (\d+),", fingerprint := _read_recorded_fingerprint(connection) or ""
         ):
             spec = DatasetSpec(int(match[1]), match[2], int(match[3]))
             if spec.fingerprint == fingerprint:
                 return Seeding(
-                    spec=schema.RecordedDataset(**asdict(spec)), already_there=True, **_relation_sizes(connection)
+                    spec=schema.RecordedDataset(**asdict(spec)), already_there=True, **_read_relation_sizes(connection)
                 )
     return None
 
@@ -104,10 +104,10 @@ def _seed_primary(
     connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
     connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
     check_replaceable(connection, "users")
-    if _recorded_fingerprint(connection) == spec.fingerprint:
-        if not _replicas_caught_up(cluster, connection):
+    if _read_recorded_fingerprint(connection) == spec.fingerprint:
+        if not _have_replicas_caught_up(cluster, connection):
             cluster.wait_for_catchup(CATCHUP_DEADLINE_S)
-        return Seeding(spec=recorded_spec, already_there=True, **_relation_sizes(connection))
+        return Seeding(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
     check_disk_space(cluster, spec)
     stopwatch = _Stopwatch()
     table_ownership.check_not_reserved(connection, "users", spec.fingerprint)
@@ -147,7 +147,7 @@ def _seed_primary(
     return Seeding(
         spec=recorded_spec,
         already_there=False,
-        **_relation_sizes(connection),
+        **_read_relation_sizes(connection),
         copy_s=copy_s,
         index_s=index_s,
         analyze_s=analyze_s,
@@ -221,7 +221,7 @@ def _copy_rows(
             bar.update(min(number * BLOCK_ROWS, spec.users))
 
 
-def _recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | None:
+def _read_recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | None:
     """Return the fingerprint of the fully seeded dataset, or None if there is none."""
     if not all(is_marked(connection, table) for table in _TABLES):
         return None
@@ -229,13 +229,13 @@ def _recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | None:
     return row[0] if row else None
 
 
-def _replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:
+def _have_replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:
     """Return whether the primary reports zero replay lag for all replicas. This is cheaper than polling each node."""
     lags = [row["replay_lag_bytes"] for row in sql.stat_replication(connection)]
     return lags == [0] * (len(cluster.nodes) - 1)
 
 
-def _relation_sizes(connection: psycopg.Connection[Any]) -> dict[str, int]:
+def _read_relation_sizes(connection: psycopg.Connection[Any]) -> dict[str, int]:
     row = connection.execute("SELECT pg_table_size('users'), pg_indexes_size('users')").fetchone()
     assert row is not None
     return {"table_bytes": row[0], "index_bytes": row[1]}

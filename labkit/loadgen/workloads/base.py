@@ -109,11 +109,11 @@ class HttpWorkload(Protocol):
         ...
 
     def http_checker(self) -> HttpCheck:
-        """Return a quick check of a response's raw body. It runs on every response, so it must not parse JSON."""
+        """Return a function that checks a response's raw body. It runs on every response, so it must not parse JSON."""
         ...
 
     def json_checker(self) -> JsonCheck:
-        """Return a thorough check that compares a response's parsed JSON with all known values."""
+        """Return a function that validates a response's parsed JSON against every known value."""
         ...
 
 

@@ -20,7 +20,8 @@ class GetUser(base.ReadWorkload):
     statement = f"SELECT {base.USER_COLUMNS} FROM users WHERE id = $1"
     types = (base.UUID_OID,)
     endpoint = base.Endpoint("One user.", ("/user/get/{id}", "/v1/user/{id}"), {"id": UUID}, one=True)
-    k6_script = "get_user.js"  # requests all users; a fixed list of paths would stay cached on the servers
+    # This script samples from all users, because a fixed list of paths would stay cached on the servers.
+    k6_script = "get_user.js"
 
     def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
         while True:

@@ -27,20 +27,20 @@ class SearchUsers(base.ReadWorkload):
         "Users whose first and last names begin with these prefixes.",
         ("/user/search", "/v1/user/search"),
         {"first_name": str, "last_name": str},
-        arguments=lambda first, last: (_like_pattern(first), _like_pattern(last)),
+        arguments=lambda first, last: (_build_like_pattern(first), _build_like_pattern(last)),
     )
 
     def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
-        return self._prefix_pairs(rng, _encode_like_pattern)
+        return self._generate_prefix_pairs(rng, _encode_like_pattern)
 
-    def _prefix_pairs(self, rng: base.Rng, encode: Callable[[str], bytes]) -> Iterator[list[bytes]]:
+    def _generate_prefix_pairs(self, rng: base.Rng, encode: Callable[[str], bytes]) -> Iterator[list[bytes]]:
         """Yield pairs of name prefixes forever, each converted with `encode`."""
         names = self.data.names
         firsts, seconds = sorted(set(names.first_pool)), sorted(set(names.second_pool))
         letters = sorted({letter for name in seconds for letter in name[1:].lower() if letter.isalpha()})
         existing = {name[:_PREFIX_LENGTH] for name in (*firsts, *seconds)}
 
-        def missing_prefixes(pool: list[str]) -> list[bytes]:
+        def sample_missing_prefixes(pool: list[str]) -> list[bytes]:
             prefixes: list[bytes] = []
             while len(prefixes) < base.BATCH_SIZE:
                 start = pool[rng.integers(len(pool))][:1]
@@ -49,7 +49,7 @@ class SearchUsers(base.ReadWorkload):
                     prefixes.append(encode(prefix))
             return prefixes
 
-        missing_firsts, missing_seconds = missing_prefixes(firsts), missing_prefixes(seconds)
+        missing_firsts, missing_seconds = sample_missing_prefixes(firsts), sample_missing_prefixes(seconds)
         while True:
             hits = (rng.random(base.BATCH_SIZE) < self.hit_ratio).tolist()
             users = rng.integers(0, self.data.users, base.BATCH_SIZE).tolist()
@@ -70,7 +70,7 @@ class SearchUsers(base.ReadWorkload):
             second = existing.get(parameters[1])
             if second is None:
                 return result.ntuples == 0
-            first = _prefix_from_pattern(parameters[0])
+            first = _extract_prefix_from_pattern(parameters[0])
             return result.ntuples > 0 and all(
                 (result.get_value(row, first_column) or b"").startswith(first)
                 and (result.get_value(row, second_column) or b"").startswith(second)
@@ -81,7 +81,7 @@ class SearchUsers(base.ReadWorkload):
 
     def http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
         """Yield (path, first prefix, second prefix) forever; the prefixes are URL-encoded."""
-        for first, second in self._prefix_pairs(rng, _url_encode):
+        for first, second in self._generate_prefix_pairs(rng, _url_encode):
             yield b"/user/search?first_name=%b&last_name=%b" % (first, second), first, second
 
     def http_checker(self) -> base.HttpCheck:
@@ -108,20 +108,20 @@ class SearchUsers(base.ReadWorkload):
         return is_correct
 
 
-def _like_pattern(prefix: str) -> str:
+def _build_like_pattern(prefix: str) -> str:
     """Return the LIKE pattern for names that begin with `prefix`, with any wildcards in the prefix escaped."""
     return prefix.replace("\\", r"\\").replace("%", r"\%").replace("_", r"\_") + "%"
 
 
 def _encode_like_pattern(prefix: str) -> bytes:
-    return _like_pattern(prefix).encode()
+    return _build_like_pattern(prefix).encode()
 
 
 def _url_encode(prefix: str) -> bytes:
     return quote(prefix, safe="").encode()
 
 
-def _prefix_from_pattern(pattern: bytes) -> bytes:
+def _extract_prefix_from_pattern(pattern: bytes) -> bytes:
     return re.sub(rb"\\(.)", rb"\1", pattern[:-1], flags=re.DOTALL)
 
 

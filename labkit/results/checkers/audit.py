@@ -84,7 +84,7 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
     unknown = keys_of(writes[~ok & (writes["outcome"] != "fail")])
     attempted, entries = np.unique(_expand_keys(writes), return_counts=True)
     classes: dict[str, Any] = classify_keys(
-        acknowledged, failed, unknown, present if present is not None else _no_keys()
+        acknowledged, failed, unknown, present if present is not None else _make_empty_keys()
     )
     late = int((writes.loc[ok, "done_ns"] > read_ns).sum()) if read_ns is not None else 0
     if present is None:
@@ -116,24 +116,27 @@ def classify_keys(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys
     classes["recovered"], classes["gone"] = _split_by_membership(unknown, distinct)
     classes["contradicted"], classes["refused"] = _split_by_membership(failed, distinct)
     classes["duplicated"] = distinct[copies > 1]
-    classes["unexpected"] = _split_by_membership(distinct, _unique(np.concatenate([acknowledged, failed, unknown])))[1]
+    classes["unexpected"] = _split_by_membership(
+        distinct, _sort_unique_keys(np.concatenate([acknowledged, failed, unknown]))
+    )[1]
     return classes
 
 
 def _split_by_membership(keys: Keys, distinct: Keys) -> tuple[Keys, Keys]:
     """Split keys into those in `distinct` and the rest, both sorted and without duplicates."""
-    keys = _unique(keys)
+    keys = _sort_unique_keys(keys)
     among = np.isin(keys, distinct, assume_unique=True)
     return keys[among], keys[~among]
 
 
-def _unique(keys: Keys) -> Keys:
-    return np.unique(keys, return_counts=True)[0]  # without counts numpy hashes, which is slower than sorting
+def _sort_unique_keys(keys: Keys) -> Keys:
+    # With return_counts numpy sorts, which is faster than its default hashing.
+    return np.unique(keys, return_counts=True)[0]
 
 
 def unknown_audit(reason: str) -> Audit:
     """Return an `unknown` audit for rows that were not read back."""
-    nothing: dict[str, Any] = dict.fromkeys(CLASSES, _no_keys())
+    nothing: dict[str, Any] = dict.fromkeys(CLASSES, _make_empty_keys())
     return Audit("unknown", reason, **nothing, was_read=False)
 
 
@@ -142,14 +145,14 @@ def audit_run(run: Run, block: int | None = None) -> Audit:
 
     Raises RunUnreadable if the run has no ledger, and RunDamaged if the ledger or the saved rows were modified.
     """
-    trials, writes = _trials(run, block), ledger.read_writes(run, block)
+    trials, writes = _select_trials(run, block), ledger.read_writes(run, block)
     present = present_keys(run, "promoted", block)
     if present is None and any("promoted" in trial.views for trial in trials):
         return unknown_audit("the rows that were read back are not kept")
     return audit_writes(writes, present, min((trial.read_ns for trial in trials), default=None))
 
 
-def _trials(run: Run, block: int | None) -> list[TrialBlock | ManagedBlock]:
+def _select_trials(run: Run, block: int | None) -> list[TrialBlock | ManagedBlock]:
     return [b for b in run.blocks if isinstance(b, TrialBlock | ManagedBlock) and block in (None, b.block)]
 
 
@@ -160,13 +163,13 @@ def count_in_flight(run: Run) -> int:
 
 
 def present_keys(run: Run, view: View, block: int | None = None) -> Keys | None:
-    """Return the keys that were read back in a view; None if they were not read."""
+    """Return the keys that were read back from the node that `view` names; None if they were not read."""
     if not run.has("survivors", block, view):
         return None
     survivors = run.table("survivors", ["view", "key"], block, view)
     in_view = survivors[survivors["view"] == view]
-    # No rows could also mean an empty table: run.json tells whether the view was read.
-    was_read = any(view in trial.views for trial in _trials(run, block))
+    # An empty result may also mean an empty table, so check in run.json whether the node's rows were read.
+    was_read = any(view in trial.views for trial in _select_trials(run, block))
     return in_view["key"].to_numpy(dtype=np.int64) if was_read or len(in_view) else None
 
 
@@ -219,11 +222,11 @@ def _expand_keys(writes: pd.DataFrame) -> Keys:
     """Expand each transaction's first key and row count into all of its keys."""
     first, rows = writes["key"].to_numpy(dtype=np.int64), writes["rows"].to_numpy(dtype=np.int64)
     if not len(first):
-        return _no_keys()
+        return _make_empty_keys()
     offsets = np.arange(int(rows.sum())) - np.repeat(np.cumsum(rows) - rows, rows)
     spread: Keys = np.repeat(first, rows) + offsets
     return spread
 
 
-def _no_keys() -> Keys:
+def _make_empty_keys() -> Keys:
     return np.empty(0, dtype=np.int64)

@@ -19,24 +19,24 @@ from labkit.results.schema import Block, Comparison, LoadBlock, QuorumCommitBloc
 Setting = str | float | None | tuple[str | float | None, ...]
 Settings = Mapping[str, Setting]
 SettingsByArm = Mapping[str, Mapping[Hashable, Settings]]
-"""Arm -> position in the plan -> that block's settings. Blocks at the same position are compared."""
+"""Each block's settings, by arm and position in the plan. Blocks at the same position are compared."""
 
 NODES, CONNECTIONS = "nodes that serve reads", "connections"
 CLOSED, OPEN = "closed loop", "open, constant rate"  # arms of measuring-honestly
 SELF_COMPARISON = ("A", "A again")  # the A/A test: the server compared with itself
 WAY, POLICY, ROUTE = "way to them", "policy", "route"
-ROUND_ROBIN: Policy = "round-robin"  # also how a load generator spreads requests over several nodes
+ROUND_ROBIN: Policy = "round-robin"  # Load generators also use this policy for several nodes.
 _RELATIVE_TOLERANCE = 0.01  # users and rates are means over the measured part, so stages make them vary slightly
 
 
 def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
     """Return a run's comparisons in the order of its arms; none if the experiment compares no arms."""
     if costs := [block for block in blocks if isinstance(block, QuorumCommitBlock)]:
-        return _commit_comparisons(costs)
-    sides = _settings_by_arm([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
+        return _list_commit_level_comparisons(costs)
+    sides = _group_settings_by_arm([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
     pairs = {
         "measuring-honestly": ((OPEN, CLOSED), SELF_COMPARISON),
-        "service": _service_pairs(sides),
+        "service": _list_service_arm_pairs(sides),
         "routing": [(ROUND_ROBIN, arm) for arm in sides if arm != ROUND_ROBIN],
     }.get(experiment)
     if pairs is None:
@@ -44,7 +44,7 @@ def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Compariso
     return [_compare_arms(sides, arm, against) for against, arm in pairs if {arm, against} <= sides.keys()]
 
 
-def _service_pairs(sides: SettingsByArm) -> list[tuple[str, str]]:
+def _list_service_arm_pairs(sides: SettingsByArm) -> list[tuple[str, str]]:
     """Return the pairs that isolate the effects of replicas, the service, its process count and its policy."""
     alone, spread = (PRIMARY_ONLY, direct_arm(PRIMARY_ONLY)), (REPLICAS, direct_arm(REPLICAS))
     policies = [name for name in get_args(Policy) if name in sides and name != ROUND_ROBIN]
@@ -74,19 +74,21 @@ def compare_read_arms(sides: SettingsByArm) -> list[Comparison]:
     return [by_arm[arm] for arm in sides if arm in by_arm]
 
 
-def _settings_by_arm(blocks: Sequence[LoadBlock]) -> SettingsByArm:
+def _group_settings_by_arm(blocks: Sequence[LoadBlock]) -> SettingsByArm:
     sides: dict[str, dict[Hashable, Settings]] = {}
     for block in blocks:
         by_position = sides.setdefault(block.arm, {})
         # In a sweep, a round has several blocks per arm, in the same order for all arms.
         positions = ((block.workload, block.round, n) for n in itertools.count())
-        by_position[next(position for position in positions if position not in by_position)] = _block_settings(block)
+        by_position[next(position for position in positions if position not in by_position)] = _get_block_settings(
+            block
+        )
     return sides
 
 
-def _block_settings(block: LoadBlock) -> Settings:
+def _get_block_settings(block: LoadBlock) -> Settings:
     total = sum((block.pools or block.connections).values())
-    return _routing_settings(block) | {
+    return _get_routing_settings(block) | {
         CONNECTIONS: f"{block.node_connections} to each node" if block.node_connections else total,
         "load": (block.vus, block.think_s, block.offered_per_s, block.arrival),
         "load generators": max(1, len(block.shards)),
@@ -95,7 +97,7 @@ def _block_settings(block: LoadBlock) -> Settings:
     }
 
 
-def _routing_settings(block: LoadBlock) -> dict[str, Setting]:
+def _get_routing_settings(block: LoadBlock) -> dict[str, Setting]:
     if isinstance(block, RouteBlock):
         return {ROUTE: block.arm}  # all routes lead to the same replicas
     way = "through the service" if block.pools else "direct"
@@ -112,7 +114,9 @@ def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[Settin
     """Return the settings that differ between baseline and candidate in any pair."""
     differences = []
     for name in pairs[0][0] if pairs else ():
-        unlike = [(before[name], after[name]) for before, after in pairs if not _is_same(before[name], after[name])]
+        unlike = [
+            (before[name], after[name]) for before, after in pairs if not _is_same_setting(before[name], after[name])
+        ]
         if unlike:
             before, after = (
                 " or ".join(dict.fromkeys(map(_format_setting, side))) for side in zip(*unlike, strict=True)
@@ -121,9 +125,9 @@ def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[Settin
     return differences
 
 
-def _is_same(one: Setting, other: Setting) -> bool:
+def _is_same_setting(one: Setting, other: Setting) -> bool:
     if isinstance(one, tuple) and isinstance(other, tuple):
-        return all(map(_is_same, one, other))
+        return all(map(_is_same_setting, one, other))
     if isinstance(one, int | float) and isinstance(other, int | float):
         return math.isclose(one, other, rel_tol=_RELATIVE_TOLERANCE)
     return one == other
@@ -140,8 +144,8 @@ def _format_setting(fact: Setting) -> str:
     return "no limit" if fact is None else fact
 
 
-def _commit_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]:
-    """Compare successive durability levels: off with local, local with each mode's lowest, then level by level."""
+def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]:
+    """Compare each synchronous_commit level with the next lower one, and each mode's lowest level with local."""
     ladders: dict[str, list[str]] = {}
     for block in sorted(blocks, key=lambda block: LEVELS.index(block.level)):
         levels = ladders.setdefault(block.mode, [])
@@ -152,14 +156,16 @@ def _commit_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]
     for mode in dict.fromkeys(block.mode for block in blocks if block.mode != ASYNC):
         steps += itertools.pairwise([*alone[-1:], *((mode, level) for level in ladders[mode])])
     candidates = [
-        Comparison(arm="/".join(after), against="/".join(before), differs=_commit_differences(before, after))
+        Comparison(
+            arm="/".join(after), against="/".join(before), differs=_find_commit_setting_differences(before, after)
+        )
         for before, after in steps
     ]
-    # With no level `local` measured, a mode's first level is two steps away from async/off.
+    # If level `local` was not measured, a mode's first level differs from async/off in two settings. Drop such pairs.
     return [candidate for candidate in candidates if len(candidate.differs) == 1]
 
 
-def _commit_differences(before: tuple[str, str], after: tuple[str, str]) -> list[SettingDifference]:
+def _find_commit_setting_differences(before: tuple[str, str], after: tuple[str, str]) -> list[SettingDifference]:
     (mode, level), (other_mode, other_level) = before, after
     if mode == ASYNC and level == "local" and other_level in REMOTE_LEVELS:
         level = other_level  # without synchronous replicas, the remote levels behave like local

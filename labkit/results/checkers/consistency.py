@@ -71,7 +71,7 @@ def find_conflicts(versions: Versions, node: Numbers) -> SnapshotConflicts:
         columns = np.ascontiguousarray(versions[chain].T)
         has_all, has_none = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
         for column, seen in zip(columns, versions.T, strict=True):
-            # Before has_all, the chain is no newer than the snapshot; from has_none on, it is no older.
+            # Chain entries before index has_all are no newer than the snapshot. Entries from has_none on are no older.
             has_all = np.minimum(has_all, np.searchsorted(column, seen, side="right"))
             has_none = np.maximum(has_none, np.searchsorted(column, seen, side="left"))
         found = np.flatnonzero((has_none > has_all) & (by < 0))
@@ -150,19 +150,22 @@ def check_rows(
         _summarize_anomaly("older-than-before", session_guarantees.non_monotonic_reads(ops), ops, node),
         _summarize_anomaly("reply-before-original", session_guarantees.find_causality_violations(ops), ops, node),
         # The histograms cover all stale reads, including those within the bound.
-        _summarize_anomaly("unseen-write", late, ops, node).changed(**_staleness_fields(ever_missed)),
+        _summarize_anomaly("unseen-write", late, ops, node).changed(**_compute_staleness_fields(ever_missed)),
         _summarize_long_forks(snapshots, ops, node),
     ]
     return ConsistencyResult(
         snapshots=0 if snapshots is None else len(snapshots),
         found=anomalies,
-        first_reads=_first_reads(ops, own, levels),
-        served=[*_serving_spans(ops, node, ops.reads, "reads"), *_serving_spans(ops, node, ops.writes, "commits")],
-        **_cost_fields(ops, node, measured_ns, primary_since),
+        first_reads=_summarize_reads_after_write(ops, own, levels),
+        served=[
+            *_find_uninterrupted_spans(ops, node, ops.reads, "reads"),
+            *_find_uninterrupted_spans(ops, node, ops.writes, "commits"),
+        ],
+        **_compute_performance_fields(ops, node, measured_ns, primary_since),
     )
 
 
-def _first_reads(ops: Operations, own: StaleReads, levels: Sequence[Level]) -> list[ReadsAfterWrite]:
+def _summarize_reads_after_write(ops: Operations, own: StaleReads, levels: Sequence[Level]) -> list[ReadsAfterWrite]:
     """Summarize, per commit level, the reads that directly follow the session's write of the same register."""
     order = np.lexsort((ops.start_ns, ops.session))
     writes, reads = order[:-1], order[1:]
@@ -192,7 +195,7 @@ def _first_reads(ops: Operations, own: StaleReads, levels: Sequence[Level]) -> l
     return summaries
 
 
-def _cost_fields(
+def _compute_performance_fields(
     ops: Operations, node: pd.Series[Any], measured_ns: tuple[int, int], primary_since: dict[str, int]
 ) -> dict[str, Any]:
     """Return the throughput, latency and primary-share fields of `ConsistencyResult`."""
@@ -211,7 +214,7 @@ def _cost_fields(
     return cost | {"on_primary": float(on_primary.mean()) if len(reads) else None}
 
 
-def _serving_spans(
+def _find_uninterrupted_spans(
     ops: Operations, node: pd.Series[Any], rows: Numbers, what: Literal["reads", "commits"]
 ) -> Sequence[ServingSpan]:
     """Return the spans in which each node served operations without a long pause."""
@@ -230,7 +233,7 @@ def _summarize_anomaly(
 ) -> AnomalySummary:
     """Summarize one anomaly, with the stalest read as its example."""
     summary = AnomalySummary(
-        anomaly=anomaly, chances=missed.chances, count=len(missed.reads), **_staleness_fields(missed)
+        anomaly=anomaly, chances=missed.chances, count=len(missed.reads), **_compute_staleness_fields(missed)
     )
     if not summary.count:
         return summary
@@ -240,29 +243,29 @@ def _summarize_anomaly(
     if anomaly == "reply-before-original":
         reply = ops.find_write(ops.key[first], ops.version[first])
         rows |= {*reply, *(row for each in reply for row in ops.find_write(ops.key[read], ops.reply_to[each]))}
-    return summary.changed(witness=[moment.as_json() for moment in _witness_operations(rows, ops, node)])
+    return summary.changed(witness=[moment.as_json() for moment in _build_example_operations(rows, ops, node)])
 
 
-def _staleness_fields(missed: StaleReads) -> dict[str, Any]:
+def _compute_staleness_fields(missed: StaleReads) -> dict[str, Any]:
     """Return the staleness fields of `AnomalySummary`: histograms by versions and by time, and the maximum."""
     if not len(missed.reads):
         return {"versions": {}, "ms": {}, "worst_ms": None}
     ms = missed.for_ns / 1e6
     version_bounds = np.unique(np.ceil([size for size in _BUCKET_BOUNDS_MS if size >= 1])).astype(np.int64)
     return {
-        "versions": {int(size): reads for size, reads in _histogram(missed.versions, version_bounds)},
-        "ms": dict(_histogram(ms, np.asarray(_BUCKET_BOUNDS_MS))),
+        "versions": {int(size): reads for size, reads in _build_histogram(missed.versions, version_bounds)},
+        "ms": dict(_build_histogram(ms, np.asarray(_BUCKET_BOUNDS_MS))),
         "worst_ms": float(ms.max()),
     }
 
 
-def _histogram(values: np.ndarray[Any, Any], bounds: np.ndarray[Any, Any]) -> list[tuple[float, int]]:
+def _build_histogram(values: np.ndarray[Any, Any], bounds: np.ndarray[Any, Any]) -> list[tuple[float, int]]:
     """Count the values in each bucket, by inclusive upper bound. Larger values go into the last bucket."""
     buckets, counts = np.unique(np.minimum(np.searchsorted(bounds, values), len(bounds) - 1), return_counts=True)
     return [(float(bounds[bucket]), int(count)) for bucket, count in zip(buckets, counts, strict=True)]
 
 
-def _witness_operations(rows: set[int], ops: Operations, node: pd.Series[Any]) -> list[ExampleOperation]:
+def _build_example_operations(rows: set[int], ops: Operations, node: pd.Series[Any]) -> list[ExampleOperation]:
     """Convert rows of `sessions` to the operations of an example, in chronological order."""
     return [
         ExampleOperation(
@@ -308,5 +311,5 @@ def _summarize_long_forks(snapshots: pd.DataFrame | None, ops: Operations, node:
         )
         for snapshot in pair
     ]
-    witness = [*_witness_operations(commits, ops, node), *reads]
+    witness = [*_build_example_operations(commits, ops, node), *reads]
     return summary.changed(witness=[moment.as_json() for moment in witness])

@@ -51,17 +51,17 @@ def measure_impact(
         hanging=int(hanging.sum()),
         bad_s=len(bad_bins) * BIN_NS / 1e9,
         longest_s=float(affected.latency_ns.max()) / 1e9 if len(affected.ok) else 0.0,
-        misled=None if wrong_ns is None else _misrouted_share(affected, *wrong_ns),
-        even_s=None if back_ns is None else _rebalance_time_s(affected, back_ns, to_ns, replicas),
+        misled=None if wrong_ns is None else _compute_misrouted_share(affected, *wrong_ns),
+        even_s=None if back_ns is None else _measure_rebalance_time_s(affected, back_ns, to_ns, replicas),
     )
 
 
-def _misrouted_share(reads: RouteRequests, from_ns: int, to_ns: int) -> float | None:
+def _compute_misrouted_share(reads: RouteRequests, from_ns: int, to_ns: int) -> float | None:
     answers = reads.select(reads.ok & (reads.asked_ns >= from_ns) & (reads.asked_ns < to_ns))
     return float(answers.by_node.mean()) if len(answers.ok) else None
 
 
-def _rebalance_time_s(reads: RouteRequests, back_ns: int, to_ns: int, replicas: int) -> float | None:
+def _measure_rebalance_time_s(reads: RouteRequests, back_ns: int, to_ns: int, replicas: int) -> float | None:
     """Return the seconds until the returned node first serves at least half of its even share for half a second."""
     for begin_ns in range(back_ns, to_ns - _WINDOW_NS + 1, BIN_NS):
         window = reads.select(reads.ok & (reads.asked_ns >= begin_ns) & (reads.asked_ns < begin_ns + _WINDOW_NS))

@@ -25,7 +25,7 @@ SPEED_UNITS, SPEED_CPU = "speed_pieces_total", "speed_pieces_cpu_seconds_total"
 """Counters of a CPU speed probe: the fixed units of work completed, and the CPU time that they took."""
 COUNTERS = (BUSY, IDLE, STOLEN, PROCESSES, SPEED_UNITS, SPEED_CPU)
 _MIN_DURATION_S = 1.0
-"""A shorter block is pooled with the other blocks of its cell before it is checked for disturbance."""
+"""A block shorter than this is pooled with its repetitions before it is checked for CPU use by other programs."""
 
 Series = tuple[Sequence[int] | npt.NDArray[np.int64], Sequence[float] | npt.NDArray[np.float64]]
 """Times in ns, ascending, and the values of one counter."""
@@ -62,14 +62,16 @@ class CpuCounters:
         span = max(from_ns, int(times[0])), min(to_ns, int(times[-1]))
         if 2 * (span[1] - span[0]) < to_ns - from_ns:
             return None
-        busy, idle, stolen = (self._increase(HOST, metric, *span) for metric in (BUSY, IDLE, STOLEN))
-        parts = {node: self._increase(node, PROCESSES, *span) or 0.0 for node in self._nodes()}
+        busy, idle, stolen = (self._compute_counter_increase(HOST, metric, *span) for metric in (BUSY, IDLE, STOLEN))
+        parts = {
+            node: self._compute_counter_increase(node, PROCESSES, *span) or 0.0 for node in self._list_measured_nodes()
+        }
         total = (busy or 0.0) + (idle or 0.0) + (stolen or 0.0)
         if total <= 0:
             return None
         scale = self._cores / total
         blind = self._has_unmeasured_servers or any(
-            2 * self._covered_ns(node, PROCESSES, *span) < span[1] - span[0] for node in self._delayed_nodes
+            2 * self._measure_covered_ns(node, PROCESSES, *span) < span[1] - span[0] for node in self._delayed_nodes
         )
         others = max((busy or 0.0) - sum(parts.values()), 0.0)
         generator = parts.pop(GENERATOR, 0.0)
@@ -84,31 +86,33 @@ class CpuCounters:
             stolen=None if stolen is None else stolen * scale,
             kernel=None if kernel is None else kernel * scale,
             service=None if service is None else service * scale,
-            speed=self._speed(*span),
+            speed=self._compute_cpu_speed(*span),
         )
 
-    def _speed(self, from_ns: int, to_ns: int) -> float | None:
-        pieces, cpu_s = (self._increase(HOST, metric, from_ns, to_ns) for metric in (SPEED_UNITS, SPEED_CPU))
+    def _compute_cpu_speed(self, from_ns: int, to_ns: int) -> float | None:
+        pieces, cpu_s = (
+            self._compute_counter_increase(HOST, metric, from_ns, to_ns) for metric in (SPEED_UNITS, SPEED_CPU)
+        )
         return pieces / cpu_s if pieces and cpu_s else None
 
-    def _nodes(self) -> list[str]:
+    def _list_measured_nodes(self) -> list[str]:
         return [node for node, metric in self._monotonic if metric == PROCESSES]
 
-    def _covered_ns(self, node: str, metric: str, from_ns: int, to_ns: int) -> int:
+    def _measure_covered_ns(self, node: str, metric: str, from_ns: int, to_ns: int) -> int:
         """Return how many ns of a span a counter covers; 0 if there is no such counter."""
         if (node, metric) not in self._monotonic:
             return 0
         times, _ = self._monotonic[node, metric]
         return min(to_ns, int(times[-1])) - max(from_ns, int(times[0]))
 
-    def _increase(self, node: str, metric: str, from_ns: int, to_ns: int) -> float | None:
+    def _compute_counter_increase(self, node: str, metric: str, from_ns: int, to_ns: int) -> float | None:
         """Return a counter's increase over a span; None if there is no such counter."""
         if (node, metric) not in self._monotonic:
             return None
         times, values = self._monotonic[node, metric]
         before, after = np.interp([from_ns, to_ns], times, values)
         # Docker updates its counters once a second, so extrapolate over the rest of the span.
-        counted_ns = self._covered_ns(node, metric, from_ns, to_ns)
+        counted_ns = self._measure_covered_ns(node, metric, from_ns, to_ns)
         missing = 2 * counted_ns < to_ns - from_ns
         return float(after - before) * (1.0 if missing else (to_ns - from_ns) / counted_ns)
 
@@ -129,7 +133,7 @@ def average_usage(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
     """Return the weighted mean of several CPU usages of one machine. A field is None if it is None in any of them."""
     total_weight = sum(weight for _, weight in accounts)
 
-    def mean(values: Sequence[float | None]) -> float | None:
+    def compute_weighted_mean(values: Sequence[float | None]) -> float | None:
         known = [value for value in values if value is not None]
         if len(known) < len(values):
             return None
@@ -138,16 +142,20 @@ def average_usage(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
     by_node = [usage.servers for usage, _ in accounts if usage.servers is not None]
     names = dict.fromkeys(name for usage in by_node for name in usage)
     is_known = len(by_node) == len(accounts)
-    servers = {name: mean([usage.get(name, 0.0) for usage in by_node]) or 0.0 for name in names} if is_known else None
+    servers = (
+        {name: compute_weighted_mean([usage.get(name, 0.0) for usage in by_node]) or 0.0 for name in names}
+        if is_known
+        else None
+    )
     parts: dict[str, Any] = {
-        name: mean([getattr(usage, name) for usage, _ in accounts])
+        name: compute_weighted_mean([getattr(usage, name) for usage, _ in accounts])
         for name in HostCpu.model_fields.keys() - {"cores", "servers"}
     }
     return HostCpu(cores=accounts[0][0].cores, servers=servers, **parts)
 
 
 def find_disturbed_blocks(known: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
-    """Return block number -> whether other programs disturbed the block; None if unknown.
+    """Return, by block number, whether other programs disturbed the block; None if unknown.
 
     Short blocks are pooled, because tick rounding would dominate them: intervention rounds by workload and arm, and
     other blocks of less than a second by cell.

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from labkit.results.checkers.host_cpu import average_usage
 from labkit.results.schema import DROPPED, LoadBlock
 
-ERROR_LIMIT = 0.01  # share of requests
-_MIN_SERVED_SHARE = 0.99  # fraction of the offered rate; below it, requests queue up
-_MIN_THINK_SHARE = 0.9  # fraction of the users' time
+ERROR_LIMIT = 0.01  # This is the highest tolerated share of failed requests.
+_MIN_SERVED_SHARE = 0.99  # Below this fraction of the offered rate, requests queue up.
+_MIN_THINK_SHARE = 0.9  # Users must think for this fraction of their time for the load to be the limit.
 
 
 def kept_up_with_rate(answered: float, offered_per_s: float, seconds: float) -> bool:
     """Return whether the number of responses kept up with the offered rate."""
-    # Allow five standard deviations; that of a Poisson count is its square root.
+    # Allow five standard deviations. For a Poisson count, the standard deviation is the square root of the mean.
     expected = offered_per_s * seconds
     return answered >= _MIN_SERVED_SHARE * expected - 5 * math.sqrt(expected)
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 PAUSE_NS = 1_000_000_000
-"""A longer gap in a node's acknowledgements starts a new span: it may have been demoted and promoted again."""
+"""A longer gap in a node's acknowledgements starts a new span, because the node may have been demoted meanwhile."""
 Span = tuple[int, int]
 
 
@@ -142,7 +142,7 @@ def split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int = PAUS
     if not shared:
         return None
     ok = writes[writes["outcome"] == "ok"]
-    # Acknowledged within one of these spans, or in flight when it ended.
+    # Select the transactions that were acknowledged within one of these spans, or were in flight when it ended.
     within = np.logical_or.reduce([(ok["intent_ns"] <= end) & (ok["done_ns"] >= begin) for begin, end in shared])
     rows = {str(node): keys_of(node_writes) for node, node_writes in ok[within].groupby("node", observed=True)}
     return SplitBrain(

@@ -35,11 +35,11 @@ class TimedVersions:
 
 @dataclass(frozen=True)
 class StaleReads:
-    """The reads that missed a version that was due."""
+    """The reads that returned an older version than one that was already acknowledged or read (a *due* version)."""
 
     chances: int  # the number of reads for which a version was due
     reads: Numbers  # the rows of the reads that missed it
-    first: Numbers  # per entry, the row of the earliest missed operation
+    first: Numbers  # for each stale read, the row of the earliest operation that it missed
     versions: Numbers  # how many versions the read was behind the newest due one
     for_ns: Numbers  # how long the earliest missed version had been due when the read began
 
@@ -92,7 +92,7 @@ def find_causality_violations(ops: Operations) -> StaleReads:
     A write with `reply_to` replies to that version of the preceding register. Reading the reply proves that it was
     committed, whatever outcome its writer saw.
     """
-    writes = np.flatnonzero(ops.is_write & (ops.version > 0))  # 0: its version is not known
+    writes = np.flatnonzero(ops.is_write & (ops.version > 0))  # Version 0 means that the write's version is unknown.
     answers = pd.Series(ops.reply_to[writes]).groupby([ops.key[writes], ops.version[writes]]).min()
     seen = pd.MultiIndex.from_arrays([ops.key[ops.reads], ops.version[ops.reads]])
     original = answers.reindex(seen, fill_value=0).to_numpy(np.int64)
@@ -117,7 +117,7 @@ def find_stale_reads(due: TimedVersions, shown: TimedVersions) -> StaleReads:
     """Find the reads in `shown` that are older than the version due at their start, in O(n log n)."""
     register = _dense_ranks(np.concatenate([due.register, shown.register]))
     versions, rank = np.unique(np.concatenate([due.version, shown.version]), return_inverse=True)
-    rank, ranks = rank + 1, len(versions) + 1  # rank 0: nothing was due
+    rank, ranks = rank + 1, len(versions) + 1  # Rank 0 means that no version was due.
     is_read = np.arange(len(register)) >= len(due.register)
     order = np.lexsort((is_read, np.concatenate([due.at_ns, shown.at_ns]), register))
     # Running maximum of the due version. The register is the high part of the number, so each register starts afresh.

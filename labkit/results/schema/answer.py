@@ -18,13 +18,14 @@ class KeyFigure(Record):
     measure: str  # the metric and its unit: `requests/s`, `p99, ms`
     value: int | float | None
     before: int | float | None = None  # the baseline's value
-    change: float | None = None  # value ÷ before − 1; like both of them, for a typical round
+    change: float | None = None  # value ÷ before − 1; all three describe a typical round
     low: float | None = None  # 95 % CI of the change if there is a `before`, else of the value
     high: float | None = None
     better: Better | None = None
     rounds: tuple[float, ...] = ()  # the change in each round
-    interleaved: bool = False  # `change` and `rounds` come from batches of interleaved turns; the values do not
-    remark: str = ""  # a few words: `0 of 5 trials`
+    # If true, `change` and `rounds` come from an interleaved measurement, separate from `value` and `before`.
+    interleaved: bool = False
+    remark: str = ""  # a short note, such as `0 of 5 trials`
 
     @property
     def shows(self) -> Literal["better", "worse", "nothing"]:
@@ -49,7 +50,7 @@ class FollowUp(Record):
     question: str
     answer: str
     section: str = ""  # the heading in the report and notebook that has the details
-    command: str = ""  # or the command that measures it
+    command: str = ""  # the command that measures the answer, if no section has it
 
 
 class Answer(Record):

@@ -15,7 +15,7 @@ from labkit.results.layout import View
 from labkit.results.schema.base import Record, ReplicationMode, Verdict
 
 SIGNIFICANT_CPU_SHARE = 0.1
-"""A share of all cores. Other programs that use more disturb a measurement; a host with less idle is saturated."""
+"""A host is disturbed if other programs use more than this share of its cores, and saturated if less is idle."""
 
 
 class HostCpu(Record):
@@ -56,7 +56,7 @@ class HostCpu(Record):
 class Block(Record):
     """One unit of measurement in a run, such as a load or a trial. Its rows in the run's tables carry its number."""
 
-    block: int  # counts from 0
+    block: int  # the block's number, starting at 0
     host_cpu: HostCpu | None = None  # CPU usage during the measured part; None: not measured
     disturbed: bool | None = None  # whether other programs took CPU, see HostCpu; None: not known
 
@@ -101,7 +101,7 @@ class PlanPosition(Record):
 
     workload: str
     arm: str  # the configuration under test, such as the nodes that serve reads
-    round: int  # counts from 0; blocks of one round are compared with each other
+    round: int  # numbered from 0; blocks of one round are compared with each other
     budget: str = ""  # cpu-budget only: shared or limited
     node_cpus: float | None = None  # cpu-budget only: CPUs that each node may use; None: no limit
     node_connections: int | None = None  # connections per node under a quota; None: all arms have the same total
@@ -135,10 +135,10 @@ class GeneratorSummary(Record):
 class LoadStats(Record):
     """The statistics of one load generator, or of several combined. The measured part is [warm_until_ns, to_ns)."""
 
-    from_ns: int  # since the run's epoch: the load began
+    from_ns: int  # the start of the load, in ns since the run's epoch
     warm_until_ns: int
-    to_ns: int  # the load ended
-    requests: int  # all of them, warm-up and tail included
+    to_ns: int  # the end of the load
+    requests: int  # all requests, including those before and after the measured part
     measured: int = 0  # requests completed in the measured part
     dropped: int = 0  # open loop only: requests that were never sent
     generator_cpu_percent: float  # % of one core while measuring; with several generators, the busiest
@@ -177,11 +177,12 @@ class LoadBlock(Block, PlanPosition, OfferedLoad, LoadStats):
 
     nodes: list[str]  # the nodes that served the load, directly or behind the service
     connections: dict[str, int]  # connections opened to each node, or to the service
-    shards: list[LoadStats] = []  # per process, if the load ran in several
+    shards: list[LoadStats] = []  # the statistics of each process, if the load ran in several
     replaced: bool = False  # disturbed, or paired with a disturbed block; excluded from all results
-    widened_by: float = Field(default=1.0, ge=1, le=20)  # CI factor for pieces of one recording, or for early stopping
+    # This factor widens the confidence interval if the rounds are time windows of one recording, or stopped early.
+    widened_by: float = Field(default=1.0, ge=1, le=20)
     holds: bool = True  # max-throughput only: whether the rate was sustained
-    reasons: list[str] = []  # max-throughput only: why it was not
+    reasons: list[str] = []  # max-throughput only: why the rate was not sustained
 
     @property
     def measured_ns(self) -> tuple[int, int]:
@@ -279,7 +280,7 @@ class WriteStats(Record):
     """The writers' statistics on the initial primary: after the warm-up in quorum-commit, else before the fault."""
 
     transactions: dict[str, int]  # outcome -> count, over the whole load
-    rate_per_s: float  # acknowledged rows
+    rate_per_s: float  # acknowledged rows per second
     commit_p50_ms: float | None  # from sending a transaction to its acknowledgement; None if there was none
     commit_p99_ms: float | None
 
@@ -289,7 +290,7 @@ class Outage(WriteStats):
 
     last_before_ns: int | None  # the last acknowledgement by the initial primary
     first_after_ns: int | None  # the first acknowledgement by any other node
-    rto_ms: float | None  # the time between the two; None if one is missing
+    rto_ms: float | None  # the time between those two acknowledgements; None if one is missing
 
 
 class ReplicationFields(Record):
@@ -333,9 +334,9 @@ class Survivor(Record):
     priority: int
     role: str = "replica"  # the default is for older runs, which did not record it
     on_disk: int | None = None  # the end of the WAL in its pg_wal, if the server reported no LSN
-    delayed: bool = False  # it applies commits later than it receives them
+    delayed: bool = False  # whether the replica delays replay (recovery_min_apply_delay)
     lacks: dict[str, int] = {}  # settings that are lower than on its primary -> the required value
-    stray: bool = False  # its WAL has diverged from the primary's history
+    stray: bool = False  # whether the node's WAL has diverged from the primary's history
 
 
 class CandidateRow(Record):
@@ -346,7 +347,7 @@ class CandidateRow(Record):
     received: int | None
     replayed: int | None
     behind_best_bytes: int | None
-    behind_primary_bytes: int | None  # behind the last LSN that the failed primary reported
+    behind_primary_bytes: int | None  # the lag behind the failed primary's last reported LSN
     timeline: int | None
     replay_paused: bool
     priority: int
@@ -380,8 +381,8 @@ class AuditedBlock(Block, ReplicationFields, Outage):
     new: str | None  # primary at the end; None: there was none
     fault_ns: int
     signalled_ms: float | None = None  # from the first signal sent to the server to the last; None: none, or unknown
-    from_ns: int  # the writers began
-    to_ns: int  # the writers ended
+    from_ns: int  # when the writers started
+    to_ns: int  # when the writers stopped
     cut_off: int = 0  # transactions without an outcome, because their generator was killed
     sqlstates: dict[str, int] = {}
     problems: dict[str, str] = {}
@@ -410,7 +411,7 @@ class TrialBlock(AuditedBlock):
     times: dict[str, int]  # <step>_ns -> when it ended
     promoted_ns: int
     lost_late: int | None = None  # lost rows that were acknowledged after the fault's first signal
-    other_lost: int | None = None  # rows lost had the other replica been promoted
+    other_lost: int | None = None  # the rows that promoting the other replica would have lost
     ghosts: int | None = None  # unreplicated rows on the old primary, if it was inspected
     rejoined: str | None = None  # how the old primary came back: pg_rewind, pg_basebackup or a copy
 
@@ -438,7 +439,7 @@ class PromotionAttemptBlock(Block, PromotionAttempt):
 
     cause: TamperingCause
     tried: bool
-    reason: str | None = None  # why it was not tried
+    reason: str | None = None  # why the promotion was not tried
     repaired: str | None = None  # the role after the repair, if it was not promoted at once
 
     @model_validator(mode="after")

@@ -28,8 +28,8 @@ class AnomalySummary(Record):
     """
 
     anomaly: names.Anomaly
-    chances: int  # operations that could have shown it
-    count: int  # operations that did show it
+    chances: int  # the number of operations that could have shown the anomaly
+    count: int  # the number of operations that showed the anomaly
     versions: dict[int, int] = {}  # versions behind -> number of operations
     ms: dict[float, int] = {}  # age of the missed version in ms -> number of operations
     worst_ms: float | None = None  # the greatest age of a missed version; None: nothing was missed
@@ -74,8 +74,9 @@ class ConsistencyResult(Record):
     commit_p99_ms: float | None
     on_primary: float | None  # share of the reads that the primary served; None: there were no reads
     found: list[AnomalySummary]
-    first_reads: list[ReadsAfterWrite] = []  # covers the whole block; empty if none occurred or none were counted
-    served: list[ServingSpan]  # covers the whole block
+    # These summaries cover the whole block. The list is empty if no such reads occurred or were counted.
+    first_reads: list[ReadsAfterWrite] = []
+    served: list[ServingSpan]  # These spans cover the whole block, including the warm-up.
 
 
 class Disturbance(Record):
@@ -102,14 +103,14 @@ class ConsistencyBlock(Block, ConsistencyResult):
     levels: list[Level]  # synchronous_commit levels, assigned to the writers round-robin
     nodes: list[str]  # all nodes involved, the primary first
     promoted: str | None = None  # the new primary after a failover
-    promoted_ns: int | None = None  # when it had been promoted
+    promoted_ns: int | None = None  # when the promotion was complete
     sessions: int
     observers: int
     registers: int  # shared registers, with keys 0, 1, …; the sessions' private ones follow
     bound_ms: float  # missing an acknowledged write that is older than this is an anomaly
-    from_ns: int  # the load began
+    from_ns: int  # the start of the load
     warm_until_ns: int
-    to_ns: int  # the load ended
+    to_ns: int  # the end of the load
     disturbances: list[Disturbance] = []
     gone: list[str] = []  # servers that became unresponsive or restarted, though the scenario left them alone
     sqlstates: dict[str, int] = {}  # operations that did not succeed, by SQLSTATE

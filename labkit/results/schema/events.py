@@ -15,7 +15,7 @@ from labkit.results.schema.base import Record
 CONTROL_ROWS = 20_000
 """The control statement counts this many rows and reads no table, so its time shows the speed of the CPU."""
 MIN_TURNS = 6
-"""The minimum number of turns for a confidence interval."""
+"""The minimum number of EXPLAIN executions on each server for a confidence interval."""
 
 
 class StatementTimings(Record):
@@ -28,7 +28,7 @@ class StatementTimings(Record):
     hit: int  # pages found in shared_buffers
     read: int  # pages read from outside shared_buffers
     temporary: int  # pages of temporary files
-    first_read: int  # `read` of one execution before the turns
+    first_read: int  # pages that the warm-up execution read from outside shared_buffers
     all_visible_rows: int  # rows that sequential scans read from all-visible pages, according to pg_class
     cancelled: int = 0  # executions cancelled by a recovery conflict; they have no time
     round_trip_ms: float | None = None  # the shortest round trip of a no-op statement
@@ -40,7 +40,7 @@ class ServerLoadStats(Record):
     node: str
     hit: int  # pages found in shared_buffers during the measured rounds, by any client of the database
     read: int  # pages read from outside shared_buffers
-    crowd_ms: tuple[float, ...] = ()  # per turn: the control's mean time when several sessions run it at once
+    crowd_ms: tuple[float, ...] = ()  # the CPU-only query's mean time in concurrent sessions, per repetition
 
 
 class Event(Record):
@@ -172,7 +172,7 @@ class PickCost(Event):
     policy: Policy
     nodes: int  # the number of nodes to pick from
     threads: int  # the number of threads that pick concurrently
-    pick_ns: list[float]  # one pick, the mean of each batch
+    pick_ns: list[float]  # the mean time to pick a node, in each batch
 
 
 # --- streaming-replication ----------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ class CommitLatencies(Event):
 
     kind: str = "commits"
     level: Level
-    synchronous: str  # the replica that they may wait for
+    synchronous: str  # the synchronous replica that the commits may wait for
     latency_ms: list[float]
     seconds: float  # the total duration, including pauses between commits
 

@@ -22,14 +22,14 @@ class ImportedBlock(LoadBlock):
     nodes: list[str] = []
     connections: dict[str, int] = {}
     files: list[str] = []  # the names of the source files
-    cut: bool = False  # it is a piece of a longer recording
+    cut: bool = False  # whether the block is a time window of a longer recording
     one_in: float = Field(1.0, ge=1)  # sampling ratio of the log: one in this many requests was recorded
     paced: bool = False  # the log shows that requests were sent at a rate
-    waits_recorded: bool = False  # if not, wait_ns is -1
-    errors_recorded: bool = True  # if not, the source does not say which requests failed
+    waits_recorded: bool = False  # If false, the log has no wait times, and wait_ns is -1.
+    errors_recorded: bool = True  # If false, the log does not record which requests failed.
     undecided: dict[str, str] = {}  # errors, latency or requests/s -> why the log cannot prove a threshold on it
     doubts: list[str] = []  # warnings about the reliability of the log's figures
-    remarks: list[str] = []  # how it was read, and what was left out
+    remarks: list[str] = []  # notes on how the log was parsed and what was left out
 
     @property
     def sample_weight(self) -> float:
@@ -50,5 +50,5 @@ class ImportedBlock(LoadBlock):
         return self.completed_mask(start_ns, latency_ns) * self.one_in
 
     def due_mask(self, start_ns: Any, latency_ns: Any) -> Any:
-        """Select all requests: one that began in one piece and ended in the next belongs to the next."""
+        """Select all requests: each belongs to the time window in which it ended."""
         return np.ones_like(start_ns + latency_ns, dtype=bool)

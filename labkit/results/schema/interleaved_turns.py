@@ -44,8 +44,8 @@ class InterleavedResult(Record):
     workload: str
     node_cpus: _Positive | None = None  # the CPU quota of each node; None: the nodes shared the machine's cores
     turn_s: float = Field(default=0.0, ge=0)  # the length of a turn
-    arms: dict[str, ArmTurns] = {}  # empty if it was skipped
-    skipped: str = ""  # why the arms could not take turns
+    arms: dict[str, ArmTurns] = {}  # empty if the measurement was skipped
+    skipped: str = ""  # why the arms could not be interleaved
 
     @model_validator(mode="after")
     def _has_paired_batches(self) -> Self:

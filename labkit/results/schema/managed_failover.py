@@ -27,7 +27,7 @@ class ManagerPreset(Record):
     manager: names.Manager
     preset: str
     title: str  # the display name
-    store: str  # where it keeps the cluster state (its DCS)
+    store: str  # the DCS in which the manager keeps the cluster state
     version: str | None = None  # None: not known
     timings: dict[str, int] = {}  # under the manager's own setting names
     promises: dict[str, tuple[float, float]] = {}
@@ -39,7 +39,7 @@ class FaultKind(Record):
     """The description of a fault planned for a run."""
 
     fault: str
-    does: str  # a sentence without its full stop
+    does: str  # the fault's description, as a sentence without a full stop
     serves: bool  # the old primary can keep serving clients, so a failover would be a false one
 
 
@@ -66,7 +66,7 @@ class AcknowledgementSpan(Record):
     from_ns: int
     to_ns: int
     rows: int
-    survived: int | None  # how many of them the last primary has; None: not read back
+    survived: int | None  # how many of these rows the final primary has; None if not read back
 
 
 class SplitBrain(Record):
@@ -74,7 +74,7 @@ class SplitBrain(Record):
 
     from_ns: int
     to_ns: int
-    acknowledged: dict[str, int]  # node -> rows, in that time
+    acknowledged: dict[str, int]  # the rows that each node acknowledged during the split brain
     survived: dict[str, int] | None  # node -> how many of them the last primary has; None: not read back
 
 
@@ -88,7 +88,7 @@ class ManagedBlock(AuditedBlock):
     manager: names.Manager
     preset: str
     timings: dict[str, int]  # under the manager's own setting names
-    postgresql: str  # version
+    postgresql: str  # the PostgreSQL version
     healed_ns: int | None = None  # when the fault was removed: a paused agent resumed, or a link restored
     phases: list[PhaseReached] = []
     claims: list[PrimaryClaim] = []

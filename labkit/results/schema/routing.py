@@ -13,8 +13,8 @@ WRITES = "-writes"
 class FaultImpact(Record):
     """The impact of a fault on one route's requests; see labkit.results.checkers.fault_impact. Times are seconds."""
 
-    requests: int  # due between the fault and the end
-    errors: int  # those that failed
+    requests: int  # the requests that were due between the fault and the end of the trial
+    errors: int  # the number of those requests that failed
     hanging: int  # requests that took longer than a second, whether or not they succeeded
     bad_s: float  # total length of the 0.1 s bins in which a failed or hanging request was due
     longest_s: float

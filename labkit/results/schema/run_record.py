@@ -49,7 +49,7 @@ class Git(Record):
     """The Git checkout that a run was executed from."""
 
     commit: str
-    dirty: bool  # it had uncommitted changes
+    dirty: bool  # whether the checkout had uncommitted changes
 
 
 class Host(Record):
@@ -162,7 +162,7 @@ class StoppedReplicaCommit(Record):
     mode: ReplicationMode
     stopped: list[str]
     states: dict[str, str]  # replica -> sync_state on the primary at that time
-    commit_ms: float | None  # None: it waited beyond the deadline
+    commit_ms: float | None  # None if the commit was still waiting at the deadline
     key: int
     later_on_replicas: list[str] = []  # the replicas that have the row once all are running again
     cancelled: str | None = None  # the server's message, if the wait was cancelled
@@ -220,9 +220,9 @@ class RunRecord(Record, Generic[B]):
     schema_version: int = Field(alias="schema")
     experiment: str
     status: Status
-    problem: str | None = None  # why it failed
+    problem: str | None = None  # why the run failed
     epoch: Epoch
-    parameters: dict[str, Scalar]  # all of them, defaults included
+    parameters: dict[str, Scalar]  # all parameters, including defaults
     label: str = ""  # the user's name for the run; repeats of one measurement share it
     note: str = ""  # the user's free-text note
     blocks: list[B] = []
@@ -242,7 +242,7 @@ class RunRecord(Record, Generic[B]):
     dataset: Seeding | None = None
     comparisons: list[Comparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
     interleaved: list[InterleavedResult] = []  # interleaved comparisons, from which throughput changes are computed
-    replication: list[ReplicationStatRow] = []  # before the load
+    replication: list[ReplicationStatRow] = []  # pg_stat_replication before the load
     replication_after: list[ReplicationStatRow] = []
     not_measured: dict[str, dict[str, str]] = {}  # node -> metric -> why there are no samples of it
     sampler: SamplerOverhead | None = None

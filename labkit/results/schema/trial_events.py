@@ -18,7 +18,7 @@ class StepEvent(TrialEvent):
 
     caption: ClassVar[str] = ""
     mark: ClassVar[str] = ""  # its label in the outage chart, if it is marked there
-    fact: ClassVar[str] = ""  # for an event that is never recorded: the trial's field that holds its time
+    fact: ClassVar[str] = ""  # If the event is never recorded, this names the trial's field with its time.
 
     def label(self) -> str:
         """Return the event's label in the failover's timeline; "" if it is not shown there."""
@@ -78,7 +78,7 @@ class FailureDetected(StepEvent):
 
     kind: str = "detected"
     node: str
-    reason: str  # how the open connection ended; and why a new one failed
+    reason: str  # how the open connection ended and why a new one failed, separated by "; "
     caption = "detected: the primary accepts no connections"
     mark = "noticed"
 
@@ -161,7 +161,7 @@ class Fence(StepCompleted):
     kind: str = "fence"
     unfenced: list[str] = []  # why a node could not be fenced, if that was overridden
     replica: str = ""  # the old primary, if it already runs as a replica
-    loss: str = ""  # recomputed, because the old primary was running until now
+    loss: str = ""  # the data loss, recomputed because the old primary ran until it was fenced
     caption = "old primary fenced"
 
     def describe(self) -> str:

@@ -54,13 +54,13 @@ class ExpressionCompiler:
         if not isinstance(expression, Call):
             return expression
         call = Call(expression.function, tuple(map(self._fold_constants, expression.arguments)))
-        if (expression.function in _DETERMINISTIC or expression.function in _NON_STRICT) and _constant_values(
+        if (expression.function in _DETERMINISTIC or expression.function in _NON_STRICT) and _get_constant_values(
             call.arguments
         ) is not None:
             try:
                 return Constant(self._compile_node(call)({}))
             except ScriptError:
-                return call  # it may be in a branch that is never taken
+                return call  # Defer the error: the call may be in a branch that is never taken.
         return call
 
     def _compile_node(self, expression: Expression) -> CompiledExpression:
@@ -73,7 +73,7 @@ class ExpressionCompiler:
             return _NON_STRICT[expression.function]([self._compile_node(argument) for argument in expression.arguments])
         if (
             expression.function == "random"
-            and (limits := _constant_values(expression.arguments))
+            and (limits := _get_constant_values(expression.arguments))
             and None not in limits
         ):
             with contextlib.suppress(ScriptError):  # the error is then raised when the script gets here
@@ -85,28 +85,28 @@ class ExpressionCompiler:
         )
 
 
-def _constant_values(arguments: Sequence[Expression]) -> list[Value] | None:
+def _get_constant_values(arguments: Sequence[Expression]) -> list[Value] | None:
     """Return the arguments' values if all are constants, otherwise None."""
     values = [argument.value for argument in arguments if isinstance(argument, Constant)]
     return values if len(values) == len(arguments) else None
 
 
 def _compile_variable(name: str) -> CompiledExpression:
-    def read(variables: Variables) -> Value:
+    def read_variable(variables: Variables) -> Value:
         try:
             value = variables[name]
         except KeyError:
             raise ScriptError(f"variable :{name} has no value yet") from None
         return parse_value(value) if isinstance(value, str) else value
 
-    return read
+    return read_variable
 
 
 def _compile_strict_call(
     function: Callable[..., Value], arguments: Sequence[Expression], operands: Sequence[CompiledExpression]
 ) -> CompiledExpression:
     """Compile a call to a strict function, which returns NULL if any argument is NULL."""
-    if (known := _constant_values(arguments)) is not None:
+    if (known := _get_constant_values(arguments)) is not None:
         return (lambda _: None) if None in known else (lambda _: function(*known))
 
     def call(variables: Variables) -> Value:
@@ -120,39 +120,39 @@ def _compile_and(operands: Sequence[CompiledExpression]) -> CompiledExpression:
     """Compile AND. The right operand is not evaluated if the left one is false or NULL."""
     first, second = operands
 
-    def both(variables: Variables) -> Value:
+    def evaluate_and(variables: Variables) -> Value:
         left = first(variables)
         if left is None or not to_boolean(left):
             return left
         right = second(variables)
         return None if right is None else to_boolean(right)
 
-    return both
+    return evaluate_and
 
 
 def _compile_or(operands: Sequence[CompiledExpression]) -> CompiledExpression:
     first, second = operands
 
-    def either(variables: Variables) -> Value:
+    def evaluate_or(variables: Variables) -> Value:
         left = first(variables)
         if left is None or to_boolean(left):
             return left
         right = second(variables)
         return None if right is None else to_boolean(right)
 
-    return either
+    return evaluate_or
 
 
 def _compile_case(operands: Sequence[CompiledExpression]) -> CompiledExpression:
     cases, otherwise = list(zip(operands[:-1:2], operands[1::2], strict=True)), operands[-1]
 
-    def choose(variables: Variables) -> Value:
+    def evaluate_case(variables: Variables) -> Value:
         for condition, value in cases:
             if is_true(condition(variables)):
                 return value(variables)
         return otherwise(variables)
 
-    return choose
+    return evaluate_case
 
 
 def _compile_is(operands: Sequence[CompiledExpression]) -> CompiledExpression:

@@ -47,7 +47,7 @@ Expression = Constant | Variable | Call
 
 DEFAULT_SEED = "default_seed"
 MAX_DEPTH: Final = 200
-"""Parsing and evaluation are recursive, and must stay within Python's recursion limit."""
+"""The maximum nesting depth, which keeps parsing and evaluation within Python's recursion limit."""
 _TOO_DEEP: Final = (
     f"the expression is nested more than {MAX_DEPTH} levels deep, counting parentheses, operators, functions and CASE; "
     "split it into several \\set commands"
@@ -97,7 +97,7 @@ class _Token(NamedTuple):
 
 def parse_expression(script: str, begin: int, end: int) -> Expression:
     """Parse `script[begin:end]` as an expression. Raises ParseError."""
-    expression = _Parser(script, begin, end).parse_all()
+    expression = _ExpressionParser(script, begin, end).parse_all()
     level = [expression]
     for _ in range(MAX_DEPTH + 1):  # a chain such as 1 + 1 + … is parsed in a loop, but gives a deep tree
         level = [argument for node in level if isinstance(node, Call) for argument in node.arguments]
@@ -106,7 +106,7 @@ def parse_expression(script: str, begin: int, end: int) -> Expression:
     raise ParseError(begin, _TOO_DEEP)
 
 
-class _Parser:
+class _ExpressionParser:
     def __init__(self, script: str, begin: int, end: int) -> None:
         tokens = (
             _Token(str(match.lastgroup), match[str(match.lastgroup)], match.start())
@@ -124,30 +124,30 @@ class _Parser:
 
     def parse_all(self) -> Expression:
         expression = self._parse_expression(0)
-        if self._token.kind != "end":
-            raise self._unexpected("an operator")
+        if self._current_token.kind != "end":
+            raise self._make_unexpected_token_error("an operator")
         return expression
 
     @property
-    def _token(self) -> _Token:
+    def _current_token(self) -> _Token:
         return self._tokens[self._next]
 
-    def _advance(self) -> _Token:
+    def _consume_token(self) -> _Token:
         self._next += 1
         return self._tokens[self._next - 1]
 
-    def _accept(self, symbol: str) -> bool:
+    def _accept_symbol(self, symbol: str) -> bool:
         """Consume the next token if it is `symbol`, and return whether it was."""
-        matches = self._token.kind == "symbol" and self._token.text == symbol
+        matches = self._current_token.kind == "symbol" and self._current_token.text == symbol
         self._next += matches
         return matches
 
-    def _expect(self, symbol: str) -> None:
-        if not self._accept(symbol):
-            raise self._unexpected(f"`{symbol}`")
+    def _expect_symbol(self, symbol: str) -> None:
+        if not self._accept_symbol(symbol):
+            raise self._make_unexpected_token_error(f"`{symbol}`")
 
-    def _unexpected(self, wanted: str) -> ParseError:
-        token = self._token
+    def _make_unexpected_token_error(self, wanted: str) -> ParseError:
+        token = self._current_token
         if token.kind == "end":
             return ParseError(token.at, f"the expression ends where {wanted} should follow")
         return ParseError(token.at, f"{token.text!r} where {wanted} should be")
@@ -155,25 +155,27 @@ class _Parser:
     def _parse_expression(self, min_precedence: int) -> Expression:
         """Parse an operand and all following operators whose precedence is at least `min_precedence`."""
         if self._depth > MAX_DEPTH:
-            raise ParseError(self._token.at, _TOO_DEEP)
+            raise ParseError(self._current_token.at, _TOO_DEEP)
         self._depth += 1
         left = self._parse_operand()
-        while self._token.kind == "symbol":
-            symbol = self._token.text
+        while self._current_token.kind == "symbol":
+            symbol = self._current_token.text
             if symbol in ("is", "isnull", "notnull") and min_precedence <= _IS:
                 left = self._parse_is_test(left)
                 continue
             precedence = _BINARY_PRECEDENCE.get(symbol)
             if precedence is None or precedence < min_precedence:
                 break
-            self._advance()
+            self._consume_token()
             right = self._parse_expression(precedence + 1)
             if (
                 precedence == _COMPARISON
-                and self._token.kind == "symbol"
-                and _BINARY_PRECEDENCE.get(self._token.text) == precedence
+                and self._current_token.kind == "symbol"
+                and _BINARY_PRECEDENCE.get(self._current_token.text) == precedence
             ):
-                raise ParseError(self._token.at, f"{self._token.text!r} after another comparison: use parentheses")
+                raise ParseError(
+                    self._current_token.at, f"{self._current_token.text!r} after another comparison: use parentheses"
+                )
             if symbol in (">", ">="):
                 left, right, symbol = right, left, symbol.replace(">", "<")
             left = Call(_ALIASES.get(symbol, symbol), (left, right))
@@ -182,23 +184,23 @@ class _Parser:
 
     def _parse_is_test(self, value: Expression) -> Expression:
         """Parse `IS [NOT] NULL | TRUE | FALSE`, `ISNULL` or `NOTNULL` after `value`."""
-        word = self._advance().text
+        word = self._consume_token().text
         negated, against = word == "notnull", Constant(None)
         if word == "is":
-            negated = self._accept("not")
-            if self._token.kind != "word" or self._token.text.lower() not in _LITERALS:
-                raise self._unexpected("null, true or false")
-            against = Constant(_LITERALS[self._advance().text.lower()])
+            negated = self._accept_symbol("not")
+            if self._current_token.kind != "word" or self._current_token.text.lower() not in _LITERALS:
+                raise self._make_unexpected_token_error("null, true or false")
+            against = Constant(_LITERALS[self._consume_token().text.lower()])
         test = Call("is", (value, against))
         return Call("not", (test,)) if negated else test
 
     def _parse_operand(self) -> Expression:
-        token = self._token
+        token = self._current_token
         if token.kind == "symbol":
-            return self._parse_prefixed()
+            return self._parse_prefix_expression()
         if token.kind in ("end", "other"):
-            raise self._unexpected("a value")
-        self._advance()
+            raise self._make_unexpected_token_error("a value")
+        self._consume_token()
         if token.kind == "variable":
             return Variable(token.text, token.at)
         if token.kind == "double":
@@ -215,37 +217,37 @@ class _Parser:
             raise ParseError(token.at, f"{token.text} does not fit into a bigint")
         return number
 
-    def _parse_prefixed(self) -> Expression:
-        if self._accept("("):
+    def _parse_prefix_expression(self) -> Expression:
+        if self._accept_symbol("("):
             inner = self._parse_expression(0)
-            self._expect(")")
+            self._expect_symbol(")")
             return inner
-        if self._accept("+"):
+        if self._accept_symbol("+"):
             return self._parse_expression(_SIGN)
-        if self._accept("-"):
+        if self._accept_symbol("-"):
             value = self._parse_expression(_SIGN)
             if value == Constant(INT64_MAX + 1):
                 return Constant(-INT64_MAX - 1)
             return Call("-", (Constant(0), value))
-        if self._accept("~"):
+        if self._accept_symbol("~"):
             return Call("#", (Constant(-1), self._parse_expression(_BITS + 1)))
-        if self._accept("not"):
+        if self._accept_symbol("not"):
             return Call("not", (self._parse_expression(_NOT),))
-        if self._accept("case"):
+        if self._accept_symbol("case"):
             return self._parse_case()
-        raise self._unexpected("a value")
+        raise self._make_unexpected_token_error("a value")
 
     def _parse_case(self) -> Expression:
         arguments: list[Expression] = []
-        self._expect("when")
+        self._expect_symbol("when")
         while True:
             arguments.append(self._parse_expression(0))
-            self._expect("then")
+            self._expect_symbol("then")
             arguments.append(self._parse_expression(0))
-            if not self._accept("when"):
+            if not self._accept_symbol("when"):
                 break
-        arguments.append(self._parse_expression(0) if self._accept("else") else Constant(None))
-        self._expect("end")
+        arguments.append(self._parse_expression(0) if self._accept_symbol("else") else Constant(None))
+        self._expect_symbol("end")
         return Call("case", tuple(arguments))
 
     def _parse_call(self, name: _Token) -> Expression:
@@ -254,7 +256,7 @@ class _Parser:
             raise ParseError(name.at, "function debug is not supported: it would print a line for every request")
         if function not in _ARITY:
             similar = difflib.get_close_matches(function, _ARITY, n=1)
-            is_variable = self._token.text != "("
+            is_variable = self._current_token.text != "("
             hint = f"did you mean {similar[0]}?" if similar else f"there are: {', '.join(sorted(_ARITY))}"
             raise ParseError(
                 name.at,
@@ -262,11 +264,11 @@ class _Parser:
                 if is_variable and not similar
                 else f"function {name.text!r} does not exist; {hint}",
             )
-        self._expect("(")
+        self._expect_symbol("(")
         arguments: list[Expression] = []
-        while not self._accept(")"):
+        while not self._accept_symbol(")"):
             if arguments:
-                self._expect(",")
+                self._expect_symbol(",")
             arguments.append(self._parse_expression(0))
         minimum, maximum = _ARITY[function]
         if not minimum <= len(arguments) <= maximum:

@@ -77,7 +77,7 @@ def parse_setup(text: str, name: str) -> Script:
 
 
 @dataclasses.dataclass
-class _OpenIf:
+class _OpenIfBlock:
     """An \\if block whose \\endif has not been parsed yet.
 
     `skip_jump` is the index of the step that jumps over the current branch, and `end_jumps` are the steps that jump
@@ -93,12 +93,12 @@ class _ScriptParser(SqlParser):
     def __init__(self, text: str, known: Collection[str]) -> None:
         super().__init__(text, known)
         self._prefixes: list[str] = []  # prefixes of the variable names that \gset and \aset create
-        self._branches: list[_OpenIf] = []
+        self._branches: list[_OpenIfBlock] = []
         self._pipeline: int | None = None
         self.used: set[str] = set()
         self.is_marked = False
 
-    def _unclosed_blocks(self) -> list[tuple[int, str]]:
+    def _find_unclosed_blocks(self) -> list[tuple[int, str]]:
         pipeline = [] if self._pipeline is None else [(self._pipeline, "\\startpipeline without \\endpipeline")]
         return [(branch.at, "\\if without \\endif") for branch in self._branches] + pipeline
 
@@ -118,7 +118,7 @@ class _ScriptParser(SqlParser):
         values = _VALUES.fullmatch(text) if word == "values" else None
         names = tuple(name.strip() for name in values["names"].split(",")) if values else ()
         if values and not _QUERY.match(values["query"]) and not any(f":{name}" in self._text for name in names):
-            return  # ordinary prose, such as `values come from the catalogue`
+            return  # This is an ordinary comment, such as `values come from the catalogue`.
         if within:
             if expects or values:
                 raise ParseError(at, f"-- {word} is inside a statement; end the statement with a semicolon first")
@@ -133,11 +133,11 @@ class _ScriptParser(SqlParser):
                 expectation = ExpectedNotNull(match["column"].strip('"') if '"' in rest else match["column"].lower())
             else:
                 expectation = ExpectedRows(cast(Comparison, match["comparison"]), int(match["number"]))
-            last = self._last_statement(at, "-- expect")
+            last = self._require_last_statement(at, "-- expect")
             self._steps[-1] = dataclasses.replace(last, expects=(*last.expects, expectation))
         elif values:
             self._steps.append(
-                ValuesFromQuery(names, values["query"], *self._line_and_column(at + values.start("query")))
+                ValuesFromQuery(names, values["query"], *self._get_line_and_column(at + values.start("query")))
             )
             self._known.update(names)
         elif body == "writes":
@@ -148,7 +148,7 @@ class _ScriptParser(SqlParser):
     def _parse_command(self, at: int) -> int:
         match = _COMMAND.match(self._text, at)
         name, begin = (match[1].lower(), match.end()) if match else ("", at + 1)
-        end = self._end_of_line(at)
+        end = self._find_end_of_line(at)
         if name in _UNSUPPORTED_COMMANDS:
             raise ParseError(at, f"\\{name} is not supported: {_UNSUPPORTED_COMMANDS[name]}")
         if name == "setrandom":
@@ -186,15 +186,17 @@ class _ScriptParser(SqlParser):
         try:
             value = self._parse_expression(name.end(), end)
         finally:
-            self._known.add(name[0])  # even after an error, so that later uses are not reported too
-        self._steps.append(SetVariable(name[0], value, self._line_number(at)))
+            # Define the variable even after an error, so that its later uses are not reported too.
+            self._known.add(name[0])
+        self._steps.append(SetVariable(name[0], value, self._get_line_number(at)))
 
     def _parse_sleep(self, at: int, begin: int, end: int) -> None:
         words = self._split_arguments(begin, end, 2)
         if not words:
             raise ParseError(at, "\\sleep needs a duration")
         first, number = words[0], re.match(r"\d+(?=[a-z]+$)", words[0][0], re.IGNORECASE)
-        until = first.start() + number.end() if number and len(words) == 1 else first.end()  # 10ms is 10 ms
+        # The unit may follow the number without a space, as in 10ms.
+        until = first.start() + number.end() if number and len(words) == 1 else first.end()
         unit_at = words[1].start() if len(words) > 1 else until
         unit = self._text[unit_at : words[-1].end()].lower() or "s"
         if unit not in _UNITS:
@@ -202,16 +204,16 @@ class _ScriptParser(SqlParser):
         if not re.fullmatch(rf"\d+|:{NAME}", written := self._text[first.start() : until]):
             raise ParseError(first.start(), f"{written!r} is neither a whole number nor a variable")
         time = self._parse_expression(first.start(), until)
-        self._steps.append(Sleep(time, _UNITS[unit], self._line_number(at)))
+        self._steps.append(Sleep(time, _UNITS[unit], self._get_line_number(at)))
 
     def _parse_if(self, at: int, begin: int, end: int) -> None:
-        self._branches.append(_OpenIf(at, None))
+        self._branches.append(_OpenIfBlock(at, None))
         self._add_conditional_jump(at, begin, end)
 
     def _add_conditional_jump(self, at: int, begin: int, end: int) -> None:
         self._branches[-1].skip_jump = len(self._steps)
-        self._steps.append(Jump(Constant(True), 0, self._line_number(at)))
-        self._steps[-1] = Jump(self._parse_expression(begin, end), 0, self._line_number(at))
+        self._steps.append(Jump(Constant(True), 0, self._get_line_number(at)))
+        self._steps[-1] = Jump(self._parse_expression(begin, end), 0, self._get_line_number(at))
 
     def _parse_elif(self, at: int, begin: int, end: int) -> None:
         self._close_branch(at, "\\elif")
@@ -236,7 +238,7 @@ class _ScriptParser(SqlParser):
         if branch.skip_jump is None:
             raise ParseError(at, f"{command} after \\else")
         branch.end_jumps.append(len(self._steps))
-        self._steps.append(Jump(None, 0, self._line_number(at)))
+        self._steps.append(Jump(None, 0, self._get_line_number(at)))
         self._patch_jump_target(branch.skip_jump)
         branch.skip_jump = None
 
@@ -246,15 +248,15 @@ class _ScriptParser(SqlParser):
         self._steps[jump] = dataclasses.replace(step, to=len(self._steps))
 
     def _parse_gset(self, at: int, begin: int, end: int) -> None:
-        self._store_result(at, begin, end, one_row=True)
+        self._bind_result_to_variables(at, begin, end, one_row=True)
 
     def _parse_aset(self, at: int, begin: int, end: int) -> None:
-        self._store_result(at, begin, end, one_row=False)
+        self._bind_result_to_variables(at, begin, end, one_row=False)
 
-    def _store_result(self, at: int, begin: int, end: int, *, one_row: bool) -> None:
+    def _bind_result_to_variables(self, at: int, begin: int, end: int, *, one_row: bool) -> None:
         command = "\\gset" if one_row else "\\aset"
         words = self._split_arguments(begin, end, 1)
-        last = self._last_statement(at, command)
+        last = self._require_last_statement(at, command)
         if self._pipeline is not None:
             raise ParseError(at, f"{command} cannot be used in a pipeline, where results arrive later")
         if last.into is not None:
@@ -263,7 +265,7 @@ class _ScriptParser(SqlParser):
         self._prefixes.append(prefix)
         self._steps[-1] = dataclasses.replace(last, into=prefix, one_row=one_row)
 
-    def _last_statement(self, at: int, command: str) -> Statement:
+    def _require_last_statement(self, at: int, command: str) -> Statement:
         last = self._steps[-1] if self._steps else None
         if not isinstance(last, Statement):
             raise ParseError(at, f"{command} must follow an SQL statement")
@@ -276,30 +278,30 @@ class _ScriptParser(SqlParser):
             where = "within a pipeline" if self._pipeline is not None else "outside of a pipeline"
             raise ParseError(at, f"\\{name} {where}")
         self._pipeline = None if name == "endpipeline" else self._pipeline if name == "syncpipeline" else at
-        self._steps.append(Pipeline(_PIPELINE_COMMANDS[name], self._line_number(at)))
+        self._steps.append(Pipeline(_PIPELINE_COMMANDS[name], self._get_line_number(at)))
 
     # -- variables --------------------------------------------------------------------------------------------
 
     def _parse_expression(self, begin: int, end: int) -> Expression:
         expression = parse_expression(self._text, begin, end)
-        self._use_variables_in(expression)
+        self._record_variable_uses(expression)
         return expression
 
-    def _use_variables_in(self, expression: Expression) -> None:
+    def _record_variable_uses(self, expression: Expression) -> None:
         if isinstance(expression, Variable):
-            self._use_variable(expression.name, expression.at)
+            self._record_variable_use(expression.name, expression.at)
         elif isinstance(expression, Call):
             for argument in expression.arguments:
-                self._use_variables_in(argument)
+                self._record_variable_uses(argument)
 
-    def _may_be_set(self, name: str) -> bool:
+    def _is_variable_possibly_set(self, name: str) -> bool:
         """Accept any name with a \\gset or \\aset prefix, because only the server knows the column names."""
         return name in self._known or name.startswith(tuple(self._prefixes))
 
-    def _use_variable(self, name: str, at: int) -> None:
+    def _record_variable_use(self, name: str, at: int) -> None:
         """Record the use of a variable, and report a problem if no earlier step can have set it."""
         self.used.add(name)
-        if self._may_be_set(name):
+        if self._is_variable_possibly_set(name):
             return
         similar = difflib.get_close_matches(name, self._known, n=1)
         hint = f"; did you mean :{similar[0]}?" if similar else ""
@@ -325,11 +327,11 @@ _COMMANDS: Final[dict[str, Callable[[_ScriptParser, int, int, int], None]]] = {
 
 
 class _SetupParser(SqlParser):
-    def _use_variable(self, name: str, at: int) -> None:
+    def _record_variable_use(self, name: str, at: int) -> None:
         self._problems.append((at, f":{name} is a variable, and only scripts have variables; write its value"))
 
     def _parse_command(self, at: int) -> int:
-        end = self._end_of_line(at)
+        end = self._find_end_of_line(at)
         if not _IGNORED_PSQL_COMMANDS.match(self._text, at):
             command = self._text[at:end].split()[0]
             why = f"{command} is not SQL; remove it, or run the file with psql and leave `setup` out"
@@ -338,9 +340,9 @@ class _SetupParser(SqlParser):
 
     def _finish_statement(self, draft: StatementBuilder, at: int) -> int:
         """Finish a statement. For COPY FROM stdin, also consume the data lines up to `\\.`."""
-        step = draft.build(self._line_and_column)
+        step = draft.build(self._get_line_and_column)
         if step and step.is_copy and _FROM_STDIN.search(step.sql):
-            begin = self._end_of_line(at) + 1
+            begin = self._find_end_of_line(at) + 1
             end = _END_OF_ROWS.search(self._text, begin)
             assert end is not None
             step, at = dataclasses.replace(step, rows=self._text[begin : end.start()]), end.end()

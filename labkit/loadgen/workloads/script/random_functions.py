@@ -24,14 +24,14 @@ def make_random_functions(rng: Random) -> dict[str, Callable[..., Value]]:
         return make_uniform_sampler(rng, low, high)(None)
 
     def random_exponential(low: Value, high: Value, parameter: Value) -> Value:
-        first, size = _start_and_size(low, high)
+        first, size = _get_range_start_and_size(low, high)
         if (rate := to_double(parameter)) <= 0:
             raise ScriptError(f"the parameter of random_exponential must be greater than zero, not {rate:g}")
         cut = math.exp(-rate)
         return first + int(size * -math.log(cut + (1 - cut) * (1 - uniform())) / rate)
 
     def random_gaussian(low: Value, high: Value, parameter: Value) -> Value:
-        first, size = _start_and_size(low, high)
+        first, size = _get_range_start_and_size(low, high)
         if (cutoff := to_double(parameter)) < 2:
             raise ScriptError(f"the parameter of random_gaussian must be at least 2, not {cutoff:g}")
         deviation = rng.gauss(0, 1)
@@ -40,7 +40,7 @@ def make_random_functions(rng: Random) -> dict[str, Callable[..., Value]]:
         return first + int(size * (deviation + cutoff) / (2 * cutoff))
 
     def random_zipfian(low: Value, high: Value, parameter: Value) -> Value:
-        first, size = _start_and_size(low, high)
+        first, size = _get_range_start_and_size(low, high)
         if not 1.001 <= (skew := to_double(parameter)) <= 1000:
             raise ScriptError(f"the parameter of random_zipfian must be between 1.001 and 1000, not {skew:g}")
         return first + _sample_zipfian(uniform, size, skew) - 1
@@ -55,13 +55,13 @@ def make_random_functions(rng: Random) -> dict[str, Callable[..., Value]]:
 
 def make_uniform_sampler(rng: Random, low: Value, high: Value) -> Callable[[object], int]:
     """Return a fast sampler for `random(low, high)` with fixed bounds, which nearly every script run calls."""
-    uniform, (first, size) = rng.random, _start_and_size(low, high)
+    uniform, (first, size) = rng.random, _get_range_start_and_size(low, high)
     if size < _MAX_FLOAT_RANGE:
         return lambda _: first + int(uniform() * size)
     return lambda _: first + rng.randrange(size)
 
 
-def _start_and_size(low: Value, high: Value) -> tuple[int, int]:
+def _get_range_start_and_size(low: Value, high: Value) -> tuple[int, int]:
     """Return the first integer and the size of the inclusive range. Raises ScriptError if it is empty or too large."""
     first, last = (low, high) if type(low) is int and type(high) is int else (to_integer(low), to_integer(high))
     if first > last:
@@ -92,11 +92,11 @@ def permute(value: Value, size: Value, seed: Value) -> Value:
         raise ScriptError(f"the size given to permute must be greater than zero, not {length}")
     if length == 1:
         return 0
-    position, words = (position & _UINT64_MASK) % length, _xoroshiro(start)
+    position, words = (position & _UINT64_MASK) % length, _generate_xoroshiro_words(start)
     width = length.bit_length() - 1
     mask = (1 << width) - 1
 
-    def scatter(number: int) -> int:
+    def apply_random_bijection(number: int) -> int:
         """Apply a random bijection of 0 to `mask`. Always consume two random words, even for a larger number."""
         factor, other = next(words) & mask | 1, next(words) & mask
         if number > mask:
@@ -105,13 +105,13 @@ def permute(value: Value, size: Value, seed: Value) -> Value:
         return number << 1 & mask | number >> width - 1
 
     for _ in range(_PERMUTE_ROUNDS):
-        position = scatter(position)
-        position = length - 1 - scatter(length - 1 - position)
-        position = (position + _random_below(words, length)) % length
+        position = apply_random_bijection(position)
+        position = length - 1 - apply_random_bijection(length - 1 - position)
+        position = (position + _sample_integer_below(words, length)) % length
     return position
 
 
-def _random_below(words: Iterator[int], size: int) -> int:
+def _sample_integer_below(words: Iterator[int], size: int) -> int:
     """Return a random integer from 0 to size - 1, by rejection sampling."""
     unused = 64 - (size - 1).bit_length()
     while (candidate := next(words) >> unused) >= size:
@@ -119,7 +119,7 @@ def _random_below(words: Iterator[int], size: int) -> int:
     return candidate
 
 
-def _xoroshiro(seed: int) -> Iterator[int]:
+def _generate_xoroshiro_words(seed: int) -> Iterator[int]:
     """Yield the output of xoroshiro128** (David Blackman, Sebastiano Vigna), seeded by splitmix64 as in PostgreSQL."""
 
     def rotate_left(word: int, bits: int) -> int:

@@ -52,7 +52,7 @@ def read_script_mix(named: str, defined: Collection[str] = (), known: Collection
     folder = _find_workload_folder(named, known)
     for part in _read_weights_file(folder) if folder else filter(None, (part.strip() for part in named.split(","))):
         if _UNPRINTABLE.search(part):
-            problems.append(_unprintable_message(part))
+            problems.append(_describe_unprintable_name(part))
             continue
         source, _, weight = part.rpartition("@")
         if not weight.isdecimal() or not source:
@@ -91,7 +91,7 @@ def _find_workload_folder(named: str, known: Collection[str]) -> Path | None:
 def _read_weights_file(folder: Path) -> list[str]:
     """Return the `path@weight` entries of a folder's weights.txt. Raises BadInput."""
     if _is_pipe(folder / WEIGHTS_FILE):
-        raise BadInput(_pipe_message(folder / WEIGHTS_FILE))
+        raise BadInput(_describe_unreadable_pipe(folder / WEIGHTS_FILE))
     lines = (line.strip() for line in read_text(folder / WEIGHTS_FILE).splitlines())
     entries = [str(folder / line.removeprefix("-f").strip()) for line in lines if line and not line.startswith("#")]
     if not entries:
@@ -102,12 +102,12 @@ def _read_weights_file(folder: Path) -> list[str]:
 def read_setup(setup: str) -> Script:
     """Load and parse a setup file, the SQL that creates a workload's tables. Raises BadInput."""
     if _UNPRINTABLE.search(setup):
-        raise BadInput(_unprintable_message(setup))
+        raise BadInput(_describe_unprintable_name(setup))
     if setup in EXAMPLE_SETUPS:
         return parse_setup(EXAMPLE_SETUPS[setup], setup)
     path = paths.resolve_in_project(Path(setup).expanduser())
     if _is_pipe(path):  # the file is read twice: to check the parameters, and again once the servers are up
-        raise BadInput(_pipe_message(path))
+        raise BadInput(_describe_unreadable_pipe(path))
     return parse_setup(read_text(path, _MAX_SETUP_MIB), path.name)
 
 
@@ -123,8 +123,9 @@ def _load_script(source: str, known: Collection[str]) -> tuple[str, str]:
             "`labkit.background_load`"
         )
     path = paths.resolve_in_project(Path(source).expanduser())
-    if _is_pipe(Path(os.path.realpath(path))):  # a named pipe blocks until it is written; <(…) has a writer
-        raise BadInput(_pipe_message(path))
+    # Reject a named pipe, which blocks without a writer. The shell's <(…) has a writer, and is accepted.
+    if _is_pipe(Path(os.path.realpath(path))):
+        raise BadInput(_describe_unreadable_pipe(path))
     if path.suffix or os.access(path, os.F_OK):
         return path.name, read_text(path, MAX_SCRIPT_MIB)
     choices = [*known, *BUILTINS]
@@ -133,7 +134,7 @@ def _load_script(source: str, known: Collection[str]) -> tuple[str, str]:
     raise BadInput(f"{source!r} is not a workload; {hint}")
 
 
-def _unprintable_message(name: str) -> str:
+def _describe_unprintable_name(name: str) -> str:
     return f"{name!r} holds a control character, or a byte that is not UTF-8; rename the file"
 
 
@@ -141,7 +142,7 @@ def _is_pipe(path: Path) -> bool:
     return os.access(path, os.F_OK) and path.is_fifo()  # is_fifo() alone raises in an inaccessible directory
 
 
-def _pipe_message(pipe: Path) -> str:
+def _describe_unreadable_pipe(pipe: Path) -> str:
     return f"{pipe} cannot be read: it is a pipe; save its text in a file"
 
 

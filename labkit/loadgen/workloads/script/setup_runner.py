@@ -142,7 +142,8 @@ def _execute_statements(
     """Execute the statements one by one in a separate session, because a dump changes session settings."""
     with primary.session(client_encoding="UTF8") as connection:
         manual_objects = _find_manual_objects(connection).keys() if replaces else set()
-        if replaces:  # dry run: being declined halfway would leave the first tables empty
+        # Try the drops in a rolled-back transaction first: a refusal halfway would leave the first tables empty.
+        if replaces:
             predictable = itertools.takewhile(lambda step: not _UNPREDICTABLE.search(step.sql), script.statements)
             with contextlib.suppress(psycopg.Error), connection.transaction(force_rollback=True):
                 _drop_replaced_objects(predictable, connection, manual_objects)

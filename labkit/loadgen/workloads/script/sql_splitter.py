@@ -60,7 +60,8 @@ class StatementBuilder:
 
     def follows_value(self, at: int) -> bool:
         """Return whether a colon at `at` follows a value or name, as in SQL's `a[1:n]` or `json_object('a':b)`."""
-        if self._kind == "word" or self._last == ")":  # must be adjacent: it may be a keyword, or DISTINCT ON (…)
+        # The colon must be adjacent, because the previous token may be a keyword or the end of DISTINCT ON (…).
+        if self._kind == "word" or self._last == ")":
             return self._last_end == at
         return self._kind in ("quoted", "tag", "variable") or self._last == "]" or self._last[:1].isdigit()
 
@@ -135,13 +136,13 @@ class SqlParser(ABC):
                 at = self._parse_statement(at)
             except ParseError as error:
                 self._problems.append((error.at, error.why))
-                at = self._end_of_line(error.at) + 1
-        problems = self._problems + self._unclosed_blocks()
+                at = self._find_end_of_line(error.at) + 1
+        problems = self._problems + self._find_unclosed_blocks()
         if not problems and not any(isinstance(step, Statement) for step in self._steps):
             problems.append((0, "there is no SQL statement, so nothing would be sent to a server"))
         if problems:
             raise BadInput(
-                ["{}:{}:{}: {}".format(name, *self._line_and_column(at), why) for at, why in sorted(problems)]
+                ["{}:{}:{}: {}".format(name, *self._get_line_and_column(at), why) for at, why in sorted(problems)]
             )
         return tuple(self._steps)
 
@@ -150,28 +151,28 @@ class SqlParser(ABC):
         """Parse the backslash command at `at`, and return the offset at which to continue."""
 
     @abstractmethod
-    def _use_variable(self, name: str, at: int) -> None:
+    def _record_variable_use(self, name: str, at: int) -> None:
         """Record the use of a variable."""
 
     def _inspect_token(self, token: re.Match[str], draft: StatementBuilder) -> None:  # noqa: B027
         """Inspect a comment or a `$1` token before it is added to the statement."""
 
-    def _unclosed_blocks(self) -> list[tuple[int, str]]:
+    def _find_unclosed_blocks(self) -> list[tuple[int, str]]:
         """Return an error for each block that is still open at the end of the file."""
         return []
 
-    def _may_be_set(self, name: str) -> bool:
+    def _is_variable_possibly_set(self, name: str) -> bool:
         return name in self._known
 
-    def _line_and_column(self, at: int) -> tuple[int, int]:
+    def _get_line_and_column(self, at: int) -> tuple[int, int]:
         """Return the 1-based line and column of an offset."""
-        line = self._line_number(at)
+        line = self._get_line_number(at)
         return line, at - self._line_starts[line - 1] + 1
 
-    def _line_number(self, at: int) -> int:
+    def _get_line_number(self, at: int) -> int:
         return bisect.bisect_right(self._line_starts, at)
 
-    def _end_of_line(self, at: int) -> int:
+    def _find_end_of_line(self, at: int) -> int:
         match = _LINE.match(self._text, at)
         return match.end() if match else at
 
@@ -187,7 +188,7 @@ class SqlParser(ABC):
             if kind in ("comment", "parameter"):
                 self._inspect_token(match, draft)
             elif kind == "block":
-                at = self._end_of_block_comment(begin)
+                at = self._find_end_of_block_comment(begin)
                 piece = self._text[begin:at]
             elif kind == "command":
                 self._finish_statement(draft, begin)
@@ -209,13 +210,15 @@ class SqlParser(ABC):
         """Parse `:name` as a variable, unless no such variable exists and the colon is valid SQL here."""
         name, at = token["variable"], token.start()
         follows = draft.follows_value(at)
-        is_bound = draft.in_brackets and (self._text.startswith("(", token.end()) or not self._may_be_set(name))
+        is_bound = draft.in_brackets and (
+            self._text.startswith("(", token.end()) or not self._is_variable_possibly_set(name)
+        )
         if name not in self._known and (follows or is_bound):
             draft.add(at, ":", "other")
             draft.add(at + 1, name, "word")
             return
         if not follows:
-            self._use_variable(name, at)
+            self._record_variable_use(name, at)
         elif draft.last_word and not draft.in_brackets:
             why = f"{draft.last_word}:{name}: a variable cannot be part of an identifier; use \\if to choose one"
             self._problems.append((at, why))
@@ -226,11 +229,11 @@ class SqlParser(ABC):
 
     def _finish_statement(self, draft: StatementBuilder, at: int) -> int:
         """Finish the statement that ends at `at`, and return the offset at which to continue."""
-        if statement := draft.build(self._line_and_column):
+        if statement := draft.build(self._get_line_and_column):
             self._steps.append(statement)
         return at
 
-    def _end_of_block_comment(self, begin: int) -> int:
+    def _find_end_of_block_comment(self, begin: int) -> int:
         """Return the offset after the block comment that starts at `begin`. Block comments can be nested."""
         depth = 0
         for match in re.compile(r"/\*|\*/").finditer(self._text, begin):

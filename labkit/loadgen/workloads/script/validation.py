@@ -53,7 +53,7 @@ _TYPE_SAMPLES: Final = 100
 _INVALID_COLUMN_REFERENCE: Final = b"42P10"
 _TEXT_ONLY_TYPES: Final = b"SELECT oid FROM pg_type WHERE typsend = 0"
 _SET_CONNECTION_CHECK: Final = "SET client_connection_check_interval = 500"
-"""Makes the server check for its client every 500 ms, so statements end soon after the load. Not on every platform."""
+"""Makes the server check its client every 500 ms, so statements end soon after the load. Some platforms lack it."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -101,7 +101,7 @@ def validate_scripts(
     trials: _Trials = {}
     for i, node in enumerate(nodes):
         with node.session(user="app") as connection:
-            validator = _Validator(connection, variables, timeout_s, trials, node.name if i else "")
+            validator = _ScriptValidator(connection, variables, timeout_s, trials, node.name if i else "")
             validated = []
             for script, reasons in zip(current, write_reasons, strict=True):
                 if reasons:
@@ -111,16 +111,18 @@ def validate_scripts(
                     reasons[f"{script.name}: a comment marks the script as writing"] = None
                 reasons |= dict.fromkeys(validator.writes)
                 validator.writes.clear()
-        problems = validator.problems if i else _reparse_problems(scripts, validator.names) + validator.problems
+        problems = (
+            validator.problems if i else _find_problems_by_reparsing(scripts, validator.names) + validator.problems
+        )
         if problems:
-            lag = _lag_hint(node, nodes[0]) if i else []
+            lag = _build_replica_lag_hint(node, nodes[0]) if i else []
             raise BadInput([*dict.fromkeys(problems), *lag])
         current = current if i else validated  # keep the values and types from the primary
     parameters = {key: values for key, (values, state) in trials.items() if not state}
     return ValidatedScripts(tuple(current), tuple(map(tuple, write_reasons)), parameters)
 
 
-def _reparse_problems(scripts: Sequence[Script], names: set[str]) -> list[str]:
+def _find_problems_by_reparsing(scripts: Sequence[Script], names: set[str]) -> list[str]:
     """Parse the scripts again with all variables known, including \\gset's and earlier runs'; return any errors."""
     problems = []
     for script in scripts:
@@ -131,7 +133,7 @@ def _reparse_problems(scripts: Sequence[Script], names: set[str]) -> list[str]:
     return problems
 
 
-def _lag_hint(replica: Node, primary: Node) -> list[str]:
+def _build_replica_lag_hint(replica: Node, primary: Node) -> list[str]:
     """Return a hint if the replica lags behind the primary, because a new table may not have reached it yet."""
     behind = (primary.lsn().flushed or 0) - (replica.lsn().replayed or 0)
     message = f"{replica.name} is {count(behind, 'byte')} of WAL behind {primary.name}"
@@ -142,7 +144,7 @@ _Trials = dict[tuple[str, int], tuple[Sequence[bytes | None], bytes]]
 """The parameters and the resulting SQLSTATE of each statement's trial run, by (script name, step index)."""
 
 
-class _Validator:
+class _ScriptValidator:
     """Validates scripts over one connection, without writing anything."""
 
     def __init__(
@@ -153,7 +155,7 @@ class _Validator:
         self._trials, self._replica = trials, replica
         self._prefix = f"{replica}, a replica, rejects the statement: " if replica else ""
         self._samples: list[Variables] = [{**variables, "client_id": 0} for _ in range(_TYPE_SAMPLES)]
-        self._variables = self._samples[0]  # the sample that trial runs use
+        self._variables = self._samples[0]  # Trial runs use the first sample.
         self.names = {*self._variables}
         self._column_types: dict[str, int] = {}  # types of `-- values` variables that their values do not imply
         self._string_variables = {*variables}  # string variables, which pgbench would inline as SQL
@@ -201,7 +203,8 @@ class _Validator:
                     try:
                         variables[step.name] = value(variables)
                     except ScriptError:
-                        variables.pop(step.name, None)  # an untaken branch, or an error that the load will report
+                        # Either this branch is never taken, or the load will report the error.
+                        variables.pop(step.name, None)
         return dataclasses.replace(script, steps=tuple(steps))
 
     def _record_assignment(self, names: Sequence[str]) -> None:
@@ -255,12 +258,12 @@ class _Validator:
         self.problems += [f"{place}: variable :{name} is not set before this" for name in unknown]
         if result.status != pq.ExecStatus.COMMAND_OK:
             self.problems.append(
-                f"{_error_location(step, key[0], result)}: {self._prefix}{_format_error(result, step)}"
+                f"{_format_error_location(step, key[0], result)}: {self._prefix}{_format_error(result, step)}"
             )
             self._names_incomplete = self._names_incomplete or step.into is not None
             return step
         if not self._replica:
-            self.problems += [f"{place}: {why}" for why in self._pgbench_differences(step)]
+            self.problems += [f"{place}: {why}" for why in self._find_pgbench_differences(step)]
         pgconn.send_describe_prepared(prepared)
         described = self._wait_for_result()
         columns = {decode_text(described.fname(i) or b""): described.ftype(i) for i in range(described.nfields)}
@@ -276,9 +279,9 @@ class _Validator:
             for variables in self._samples:
                 variables[name] = None if variables is self._variables else _SUBSTITUTE_VALUES.get(kind, "")
         if step.begins_transaction:
-            self._try_begin(step, place)
+            self._try_begin_statement(step, place)
         elif not step.changes_transaction and not unknown:
-            self._trial_run(step, prepared, key, parameters)
+            self._try_statement_read_only(step, prepared, key, parameters)
         return dataclasses.replace(
             step, binary=step.into is None and self._text_only_types.isdisjoint(columns.values())
         )
@@ -308,11 +311,11 @@ class _Validator:
             types = candidate if self._can_prepare(step.sql, candidate) else types
         return types
 
-    def _pgbench_differences(self, step: Statement) -> list[str]:
+    def _find_pgbench_differences(self, step: Statement) -> list[str]:
         """Report variables that mean something else when pgbench inlines them than as parameters. Runs nothing."""
         problems = []
         zeros = {at: "0" for at, kind in enumerate(step.types) if kind in parameter_types.INTEGER_TYPES}
-        if zeros and _sqlstate(self._prepare(step.inline_values(zeros), step.types)) == _INVALID_COLUMN_REFERENCE:
+        if zeros and _get_sqlstate(self._prepare(step.inline_values(zeros), step.types)) == _INVALID_COLUMN_REFERENCE:
             why = (
                 "a variable alone in ORDER BY, GROUP BY or DISTINCT ON is a column number in pgbench, but not in labkit"
             )
@@ -333,7 +336,7 @@ class _Validator:
                 problems.append(f"pgbench reads the value of :{name} as SQL, and labkit sends it as a string; {hint}")
         return problems
 
-    def _try_begin(self, step: Statement, place: str) -> None:
+    def _try_begin_statement(self, step: Statement, place: str) -> None:
         """Try the script's BEGIN: a replica rejects serializable and read-write transactions."""
         result = self._execute(step.sql.encode())
         result = result if result.status != pq.ExecStatus.COMMAND_OK else self._execute(_WRITES_ALLOWED)
@@ -343,7 +346,7 @@ class _Validator:
         elif result.get_value(0, 0) == b"t":
             self.writes.append(f"{place}: the statement begins a transaction that may write")
 
-    def _trial_run(
+    def _try_statement_read_only(
         self, step: Statement, prepared: bytes, key: tuple[str, int], values: Sequence[bytes | None]
     ) -> None:
         """Run the statement in a read-only transaction, and record whether it writes or fails."""
@@ -355,17 +358,17 @@ class _Validator:
         result = self._wait_for_result()
         after = self._execute(_WRITES_ALLOWED)
         self._execute(b"ROLLBACK")
-        place = _error_location(step, key[0], result)
+        place = _format_error_location(step, key[0], result)
         may_write = after.status == pq.ExecStatus.TUPLES_OK and after.get_value(0, 0) == b"t"
         if may_write or step.may_allow_writes:
             self.writes.append(f"{place}: the statement allows later statements to write")
-        state = _sqlstate(result)
+        state = _get_sqlstate(result)
         if state in _WRITE_SQLSTATES:
             self.writes.append(f"{place}: {_format_error(result)}")
             # The error came before the privilege check. EXPLAIN checks privileges without running the statement.
             nulls = b", ".join([b"NULL"] * len(parameters))
             result = self._execute(b"EXPLAIN EXECUTE %b%b" % (prepared, b"(%b)" % nulls if nulls else b""))
-            state = _sqlstate(result)
+            state = _get_sqlstate(result)
         if not self._replica:
             self._trials[key] = parameters, state
         if state == _QUERY_CANCELED:
@@ -392,11 +395,11 @@ class _Validator:
                         variables[step.into + decode_text(result.fname(column) or b"")] = decode_text(value)
 
 
-def _sqlstate(result: pq.abc.PGresult) -> bytes:
+def _get_sqlstate(result: pq.abc.PGresult) -> bytes:
     return result.error_field(pq.DiagnosticField.SQLSTATE) or b""
 
 
-def _error_location(step: Statement, name: str, result: pq.abc.PGresult) -> str:
+def _format_error_location(step: Statement, name: str, result: pq.abc.PGresult) -> str:
     """Return "file:line" for a statement, with the column if the server reports an error position."""
     return f"{name}:{step.format_position(result.error_field(pq.DiagnosticField.STATEMENT_POSITION))}"
 
@@ -411,13 +414,13 @@ def _format_error(result: pq.abc.PGresult, step: Statement | None = None) -> str
     parameter = re.search(r"\$\d+", parts[0])
     if parameter and (name := names.get(parameter[0])):
         parts[0] = parts[0].replace(parameter[0], name)
-        if _sqlstate(result) != b"42601":
+        if _get_sqlstate(result) != b"42601":
             parts[1] = f"give it a type, as in {name}::text"
         elif step.changes_setting:
             parts[1] = f"SET takes no variable: write SELECT set_config('setting', {name}::text, false)"
         else:
             parts[1] = "a variable can replace a value, not an identifier"
-    elif _sqlstate(result) == b"42803":
+    elif _get_sqlstate(result) == b"42803":
         parts[1] = "if a GROUP BY expression has a variable, refer to it by column number, as in GROUP BY 1"
     return "; ".join(filter(None, parts))
 

@@ -106,18 +106,18 @@ def is_true(value: Value) -> bool:
 # -- operators --------------------------------------------------------------------------------------------------------
 
 
-def _arithmetic_operator(symbol: str, operation: Callable[[Any, Any], Any]) -> Callable[[Value, Value], Value]:
-    def calculate(a: Value, b: Value) -> Value:
+def _make_arithmetic_operator(symbol: str, operation: Callable[[Any, Any], Any]) -> Callable[[Value, Value], Value]:
+    def apply_operator(a: Value, b: Value) -> Value:
         if type(a) is int and type(b) is int:
             return check_int64(operation(a, b), f"{a} {symbol} {b}")
         if isinstance(a, float) or isinstance(b, float):
             return float(operation(to_double(a), to_double(b)))
         return check_int64(operation(to_integer(a), to_integer(b)), f"{a} {symbol} {b}")
 
-    return calculate
+    return apply_operator
 
 
-def _comparison_operator(operation: Callable[[Any, Any], bool]) -> Callable[[Value, Value], Value]:
+def _make_comparison_operator(operation: Callable[[Any, Any], bool]) -> Callable[[Value, Value], Value]:
     def compare(a: Value, b: Value) -> Value:
         if isinstance(a, float) or isinstance(b, float):
             return operation(to_double(a), to_double(b))
@@ -129,26 +129,26 @@ def _comparison_operator(operation: Callable[[Any, Any], bool]) -> Callable[[Val
 def _divide(a: Value, b: Value) -> Value:
     if isinstance(a, float) or isinstance(b, float):
         return _call_with_c_semantics(operator.truediv, np.divide, to_double(a), to_double(b))
-    dividend, divisor = to_integer(a), _nonzero_divisor(b)
+    dividend, divisor = to_integer(a), _require_nonzero_divisor(b)
     # Truncate towards zero as C does; Python's // rounds down.
     quotient = abs(dividend) // abs(divisor)
     return check_int64(quotient if (dividend < 0) == (divisor < 0) else -quotient, f"{a} / {b}")
 
 
-def _remainder(a: Value, b: Value) -> Value:
+def _compute_remainder(a: Value, b: Value) -> Value:
     """Return `a % b` with the sign of the dividend, as in C."""
-    dividend, divisor = to_integer(a), _nonzero_divisor(b)
+    dividend, divisor = to_integer(a), _require_nonzero_divisor(b)
     rest = abs(dividend) % abs(divisor)
     return -rest if dividend < 0 else rest
 
 
-def _nonzero_divisor(value: Value) -> int:
+def _require_nonzero_divisor(value: Value) -> int:
     if (divisor := to_integer(value)) == 0:
         raise ScriptError("division by zero")
     return divisor
 
 
-def _bitwise_operator(operation: Callable[[int, int], int]) -> Callable[[Value, Value], Value]:
+def _make_bitwise_operator(operation: Callable[[int, int], int]) -> Callable[[Value, Value], Value]:
     return lambda a, b: operation(to_integer(a), to_integer(b))
 
 
@@ -169,21 +169,21 @@ def _call_with_c_semantics(function: Callable[..., float], fallback: Callable[..
             return float(fallback(*values))
 
 
-def _double_function(function: Callable[..., float], fallback: Callable[..., Any]) -> Callable[..., Value]:
+def _make_double_function(function: Callable[..., float], fallback: Callable[..., Any]) -> Callable[..., Value]:
     return lambda *values: _call_with_c_semantics(function, fallback, *map(to_double, values))
 
 
-def _absolute(value: Value) -> Value:
+def _compute_absolute_value(value: Value) -> Value:
     return abs(value) if isinstance(value, float) else check_int64(abs(to_integer(value)), f"abs({value})")
 
 
-def _extremum_function(select: Callable[..., Any]) -> Callable[..., Value]:
-    def extreme(*values: Value) -> Value:
+def _make_extremum_function(select: Callable[..., Any]) -> Callable[..., Value]:
+    def select_extremum(*values: Value) -> Value:
         convert = to_double if any(isinstance(value, float) for value in values) else to_integer
         result: Value = select(map(convert, values))
         return result
 
-    return extreme
+    return select_extremum
 
 
 def hash_murmur2(value: Value, seed: Value) -> Value:
@@ -205,37 +205,37 @@ def hash_fnv1a(value: Value, seed: Value) -> Value:
 
 
 OPERATORS: Final[dict[str, Callable[..., Value]]] = {
-    "+": _arithmetic_operator("+", operator.add),
-    "-": _arithmetic_operator("-", operator.sub),
-    "*": _arithmetic_operator("*", operator.mul),
+    "+": _make_arithmetic_operator("+", operator.add),
+    "-": _make_arithmetic_operator("-", operator.sub),
+    "*": _make_arithmetic_operator("*", operator.mul),
     "/": _divide,
-    "%": _remainder,
-    "<": _comparison_operator(operator.lt),
-    "<=": _comparison_operator(operator.le),
-    "=": _comparison_operator(operator.eq),
-    "<>": _comparison_operator(operator.ne),
-    "&": _bitwise_operator(operator.and_),
-    "|": _bitwise_operator(operator.or_),
-    "#": _bitwise_operator(operator.xor),
-    "<<": _bitwise_operator(lambda a, b: _wrap_to_int64(a << (b & 63))),
-    ">>": _bitwise_operator(lambda a, b: a >> (b & 63)),
+    "%": _compute_remainder,
+    "<": _make_comparison_operator(operator.lt),
+    "<=": _make_comparison_operator(operator.le),
+    "=": _make_comparison_operator(operator.eq),
+    "<>": _make_comparison_operator(operator.ne),
+    "&": _make_bitwise_operator(operator.and_),
+    "|": _make_bitwise_operator(operator.or_),
+    "#": _make_bitwise_operator(operator.xor),
+    "<<": _make_bitwise_operator(lambda a, b: _wrap_to_int64(a << (b & 63))),
+    ">>": _make_bitwise_operator(lambda a, b: a >> (b & 63)),
     "not": lambda a: not to_boolean(a),
 }
 """The operators by symbol. All are strict: the evaluator returns NULL if an operand is NULL."""
 
 FUNCTIONS: Final[dict[str, Callable[..., Value]]] = {
-    "abs": _absolute,
+    "abs": _compute_absolute_value,
     "double": to_double,
-    "exp": _double_function(math.exp, np.exp),
-    "greatest": _extremum_function(max),
+    "exp": _make_double_function(math.exp, np.exp),
+    "greatest": _make_extremum_function(max),
     "hash_fnv1a": hash_fnv1a,
     "hash_murmur2": hash_murmur2,
     "int": to_integer,
-    "least": _extremum_function(min),
-    "ln": _double_function(math.log, np.log),
-    "mod": _remainder,
+    "least": _make_extremum_function(min),
+    "ln": _make_double_function(math.log, np.log),
+    "mod": _compute_remainder,
     "pi": lambda: math.pi,
-    "power": _double_function(math.pow, np.power),
-    "sqrt": _double_function(math.sqrt, np.sqrt),
+    "power": _make_double_function(math.pow, np.power),
+    "sqrt": _make_double_function(math.sqrt, np.sqrt),
 }
 """The deterministic functions by name, all strict; `permute` is in random_functions.py."""
