@@ -41,13 +41,13 @@ def notebooks() -> list[Path]:
 
 
 def labs() -> list[Path]:
-    """Return the paths of the original lab notebooks, which use only the kit, pandas and matplotlib."""
+    """Return the paths of the original lab notebooks, which use only labkit's API, pandas and matplotlib."""
     return [paths.notebooks() / paths.LABS / lab for lab in LABS]
 
 
 def lesson_question(notebook: str) -> str:
     """Return the question that a lesson investigates, which is the first heading of its notebook."""
-    return _markdown_cells(notebook)[0].splitlines()[0].removeprefix("# ")
+    return _read_markdown_cells(notebook)[0].splitlines()[0].removeprefix("# ")
 
 
 def lesson_name(notebook: str) -> str:
@@ -58,7 +58,7 @@ def lesson_name(notebook: str) -> str:
 def extra_sections_template(notebook: str) -> Path:
     """Return the template of the tables and figures that a lesson opens on request.
 
-    It is the report of the lesson's experiment, unless the lesson has a shorter one of its own in `lessons/`.
+    The template is the experiment's report, unless the lesson has its own shorter template in `lessons/`.
     """
     # Imported here because they load pandas, which listing the lessons does not need.
     from labkit.analysis.report.template import COMPARISON
@@ -70,7 +70,7 @@ def extra_sections_template(notebook: str) -> Path:
 
 
 def parameter_defaults(notebook: Path) -> dict[str, Any]:
-    """Return the parameters that a notebook lists for papermill, with the values that a batch gets by default."""
+    """Return the parameters that a notebook lists for papermill, with their defaults for a batch run."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
     source = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
     # A parameter set to None has its values in the comment: `vus = None  # [short: 200, full: 1000] …`.
@@ -78,7 +78,7 @@ def parameter_defaults(notebook: Path) -> dict[str, Any]:
     return {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
 
 
-def _markdown_cells(notebook: str) -> list[str]:
+def _read_markdown_cells(notebook: str) -> list[str]:
     """Return the source of each Markdown cell. Parse the file as JSON, since nbformat takes a second to import."""
     document: dict[str, Any] = json.loads((paths.notebooks() / notebook).read_text(encoding="utf-8"))
     return ["".join(cell["source"]) for cell in document["cells"] if cell["cell_type"] == "markdown"]

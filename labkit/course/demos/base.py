@@ -1,4 +1,4 @@
-"""The base class of all demos, and the thread that runs one. Needs no widgets, so tests can run a demo too."""
+"""The base class of all demos, and the thread that runs one. Both work without widgets, as in tests."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _SHUTDOWN_TIMEOUT_S = 30.0
 
 @dataclass(frozen=True)
 class Button:
-    """An action that the student can take now. `words` is its label, and `doing` is shown while `does` runs."""
+    """A demo button: its label (`words`), its callback (`does`) and the status text shown meanwhile (`doing`)."""
 
     words: str
     does: Callable[[], object]
@@ -106,11 +106,11 @@ class DemoRunner:
         _register_exit_hooks()
         background_tasks.stop_all("Stopped, because something else was started.")
         background_tasks.register(self._stop_and_wait)
-        self._thread = threading.Thread(target=self._run, name="labkit-scene")
+        self._thread = threading.Thread(target=self._run_demo, name="labkit-scene")
         self._thread.start()
 
     def press(self, label: str) -> None:
-        """Queue a button press. It is ignored if the button is no longer available when its turn comes."""
+        """Queue a button press. The press is ignored if the button has disappeared by the time it is handled."""
         self._pressed.put(label)
 
     def stop(self, reason: str = "Stopped.") -> None:
@@ -126,7 +126,7 @@ class DemoRunner:
         self.stop(reason)
         self.wait()
 
-    def _run(self) -> None:
+    def _run_demo(self) -> None:
         message = "The demo ended with an error."
         try:
             self._listener.on_busy(self._demo.starting)

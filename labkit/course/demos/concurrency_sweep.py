@@ -33,10 +33,10 @@ class PoolSaturationDemo(PoolDemo):
         if step is None:
             return DemoView(f"{setup}: counting responses …", "", self.chart(), buttons)
         status = f"{setup}: {step.per_s:,.0f} responses a second, latency {formatting.duration(step.latency_ms)}."
-        return DemoView(status, _hint(step), self.chart(), buttons)
+        return DemoView(status, _choose_hint(step), self.chart(), buttons)
 
 
-def _hint(step: PoolStep) -> str:
+def _choose_hint(step: PoolStep) -> str:
     if step.load < step.connections:
         return "Every user has a connection. Double the users: does the throughput double too?"
     if step.load == step.connections:

@@ -1,4 +1,4 @@
-"""The base of the two demos in which the student raises the load on a small connection pool."""
+"""The base class of the two demos in which the student raises the load on a small connection pool."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class PoolDemo(Demo):
         return Button(words, lambda: self._set_load(load or self.load, connections or self.connections))
 
     def measure_step(self) -> PoolStep | None:
-        """Measure the current step and store it in `steps`. Return None until the load has run for a full second."""
+        """Measure the current load and pool size, and store the result in `steps`. Return None in the first second."""
         seconds = list(self._readers.stats_by_second("pool").values())[-_WINDOW_S:]
         if not (responses := sum(second.ok for second in seconds)):
             return None
@@ -88,7 +88,7 @@ class PoolDemo(Demo):
         return step
 
     def chart(self) -> Chart | None:
-        """Return a chart with one latency bar for each recent step."""
+        """Return a chart with one latency bar for each recent combination of load and pool size."""
         bars = [
             Bar(
                 f"{self.format_load(step.load)}, pool of {step.connections}",

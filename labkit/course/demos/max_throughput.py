@@ -31,10 +31,10 @@ class RisingRateDemo(PoolDemo):
         if step is None:
             return DemoView(f"{rate} requests a second: counting responses …", "", self.chart(), buttons)
         status = f"{rate} requests a second: each takes {formatting.duration(step.latency_ms)}."
-        return DemoView(status, _hint(step), self.chart(), buttons)
+        return DemoView(status, _choose_hint(step), self.chart(), buttons)
 
 
-def _hint(step: PoolStep) -> str:
+def _choose_hint(step: PoolStep) -> str:
     utilization = step.load / step.capacity_per_s
     if utilization > 1:
         return (

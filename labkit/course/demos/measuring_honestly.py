@@ -40,7 +40,7 @@ class ServerStallDemo(Demo):
             )
             yield
 
-    def _freeze(self, seconds: float) -> None:
+    def _freeze_server(self, seconds: float) -> None:
         self._server.freeze()
         try:
             time.sleep(seconds)
@@ -58,8 +58,8 @@ class ServerStallDemo(Demo):
 
     def current_view(self) -> DemoView:
         buttons = [
-            Button("Freeze it for 1 s", lambda: self._freeze(1), "the server is frozen"),
-            Button("Freeze it for 3 s", lambda: self._freeze(3), "the server is frozen"),
+            Button("Freeze it for 1 s", lambda: self._freeze_server(1), "the server is frozen"),
+            Button("Freeze it for 3 s", lambda: self._freeze_server(3), "the server is frozen"),
         ]
         tests = self.recent_totals()
         if not all(test.ok for test in tests.values()):

@@ -31,7 +31,7 @@ class TerminalTranscript(Chart):
 
 
 class PromotionCrashDemo(Demo):
-    """A replica with buttons that make its promotion crash and then repair it."""
+    """A demo in which the student makes a replica's promotion crash, and then repairs the replica."""
 
     title = "Crash a promotion"
     invitation = "A primary and a replica of your own."
@@ -47,33 +47,33 @@ class PromotionCrashDemo(Demo):
             yield
 
     def current_view(self) -> DemoView:
-        status, hint, buttons = self._status_hint_and_buttons()
+        status, hint, buttons = self._choose_status_hint_and_buttons()
         return DemoView(status, hint, TerminalTranscript(tuple(self._lines)) if self._lines else None, buttons)
 
-    def _status_hint_and_buttons(self) -> tuple[str, str, list[Button]]:
+    def _choose_status_hint_and_buttons(self) -> tuple[str, str, list[Button]]:
         name = self._replica.name
         if not self._replica.control.running():
             if not self._log_read:
                 read = Button("Read the server's log", self._read_log)
                 return f"{name} has crashed.", "Does the message say why?", [read]
-            repair = Button("Put the file back, and start", self._repair, f"starting {name}")
+            repair = Button("Put the file back, and start", self._restore_standby_signal, f"starting {name}")
             return "The log shows the reason.", "The data is unharmed: only an empty file is missing.", [repair]
         if self._replica.role() == "primary":
             return f"{name} is a primary.", "The promotion has deleted standby.signal itself.", []
-        promote = Button("SELECT pg_promote()", self._promote, f"promoting {name}")
+        promote = Button("SELECT pg_promote()", self._promote_replica, f"promoting {name}")
         if not self._has_file:
             return f"The file is gone, and {name} is still a replica.", "All looks well. Now promote it.", [promote]
         if self._promotion is not None:
             return f"{name} is a replica again.", "Promote the replica again.", [promote]
-        delete = Button("rm standby.signal", self._delete)
+        delete = Button("rm standby.signal", self._delete_standby_signal)
         return f"{name} is a replica.", "Delete standby.signal. Will the server notice?", [delete]
 
-    def _delete(self) -> None:
+    def _delete_standby_signal(self) -> None:
         damage_standby_signal(self._replica, "deleted")
         self._has_file = False
         self._lines.append("$ rm standby.signal")
 
-    def _promote(self) -> None:
+    def _promote_replica(self) -> None:
         self._promotion = attempt_promotion(self._replica)
         self._lines += ["=# SELECT pg_promote();", self._promotion.client]
 
@@ -82,7 +82,7 @@ class PromotionCrashDemo(Demo):
         log = self._promotion.log if self._promotion is not None else self._replica.control.log_tail(5).splitlines()
         self._lines = ["The server's log:", *log]
 
-    def _repair(self) -> None:
+    def _restore_standby_signal(self) -> None:
         start_as_replica(self._replica)
         self._has_file = True
         self._lines = ["$ touch standby.signal", "$ pg_ctl start"]

@@ -25,7 +25,7 @@ _START_TIMEOUT_S, _STOP_TIMEOUT_S = 30.0, 10.0
 
 
 class DemoReaders:
-    """Named loads that all send the same statement. Their files are in `folder`, and are deleted with the cluster."""
+    """A demo's read loads, which all send the same statement. Their files in `folder` are deleted with the cluster."""
 
     def __init__(self, generators: GeneratorPool, folder: Path, statement: str, timeout_s: float) -> None:
         self.folder = folder

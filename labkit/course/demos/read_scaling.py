@@ -25,7 +25,7 @@ _PLAN_STYLE = (
 
 
 @dataclass(frozen=True)
-class _Plans(Chart):
+class _QueryPlansChart(Chart):
     texts: Mapping[str, str]
 
     def html(self) -> Markup:
@@ -48,17 +48,19 @@ class ExplainComparisonDemo(Demo):
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         self.found: Explanation | None = None
-        self._plans: _Plans | None = None
+        self._plans: _QueryPlansChart | None = None
         self._has_index = False
         with cluster(replicas=1, settings={"shared_buffers": "128MB"}) as self._servers:
             user_scripts.create_tables(builtin_scripts.EXAMPLE_TABLE, self._servers)
             yield
 
-    def _explain(self) -> None:
+    def _explain_on_both_servers(self) -> None:
         self.found = self._plans = None
         explanation = explain(self._servers, self.typed or "", seconds=3, timeout_s=_TIMEOUT_S)
         sent, nodes = BoundStatement(self.typed or ""), (self._servers.primary(), self._servers.replicas()[0])
-        self._plans = _Plans({f"{node.name}, {node.role()}": fetch_plan_text(node, sent, _TIMEOUT_S) for node in nodes})
+        self._plans = _QueryPlansChart(
+            {f"{node.name}, {node.role()}": fetch_plan_text(node, sent, _TIMEOUT_S) for node in nodes}
+        )
         self.found = explanation
 
     def _toggle_index(self) -> None:
@@ -66,19 +68,21 @@ class ExplainComparisonDemo(Demo):
             connection.execute("DROP INDEX regions" if self._has_index else "CREATE INDEX regions ON orders (region)")
         self._has_index = not self._has_index
         self._servers.wait_for_catchup()
-        self._explain()
+        self._explain_on_both_servers()
 
     def current_view(self) -> DemoView:
         progress = "running the query up to 60 times on each server, interleaved (3 s)"
         buttons = [
-            Button("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain, progress),
+            Button("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain_on_both_servers, progress),
             Button("Drop the index" if self._has_index else "Add an index on region", self._toggle_index, progress),
         ]
         if self.found is None or self._plans is None:
             return DemoView("Both servers have the same orders.", "Will they choose the same plan?", None, buttons)
-        return DemoView(self.found.says, self._hint(self.found), Stacked([self.found.bars(), self._plans]), buttons)
+        return DemoView(
+            self.found.says, self._choose_hint(self.found), Stacked([self.found.bars(), self._plans]), buttons
+        )
 
-    def _hint(self, explanation: Explanation) -> str:
+    def _choose_hint(self, explanation: Explanation) -> str:
         if explanation.cause == "visibility check":
             test = "" if self._has_index else " If so, an index-only scan should show no difference."
             return f"Compare the plans, and the lines with Buffers. {explanation.because}{test}"

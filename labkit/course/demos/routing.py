@@ -26,8 +26,8 @@ _ROUTE_CAPTIONS = {
     LIBPQ: "chosen per connection",
 }
 _RATE, _CONNECTIONS, _TIMEOUT_S, _SHOWN_S = 50, 8, 1.0, 30
-_State = Literal["up", "killed", "frozen", "back"]
-_HINTS: dict[_State, str] = {
+_ReplicaState = Literal["up", "killed", "frozen", "back"]
+_HINTS: dict[_ReplicaState, str] = {
     "up": "Each route sends 50 reads a second. On which will reads fail when pg3 dies?",
     "killed": "Round-robin does not check whether a replica is up. Start pg3 again: which routes will use it?",
     "frozen": "A frozen server accepts connections but never responds. Reads sent to it time out after a second.",
@@ -36,7 +36,7 @@ _HINTS: dict[_State, str] = {
 
 
 class ReplicaFailureDemo(Demo):
-    """The same read load on each of three routes to the replicas pg2 and pg3."""
+    """A demo that sends the same read load to the replicas pg2 and pg3 through each of three routing methods."""
 
     title = "Stop a replica under its readers"
     invitation = "Readers reach two replicas on three routes. Kill one replica, or freeze it, and watch each route."
@@ -46,7 +46,7 @@ class ReplicaFailureDemo(Demo):
         with cluster(replicas=2) as servers, open_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             replicas, health_file = servers.replicas(), self._readers.folder / "fit"
             self._replica = replicas[-1]
-            self._state: _State = "up"
+            self._state: _ReplicaState = "up"
             self._began_s = self._changed_s = time.monotonic()
             routes: dict[str, TargetProvider] = {
                 ROUND_ROBIN: ServingNodes(replicas, _CONNECTIONS),
@@ -62,9 +62,10 @@ class ReplicaFailureDemo(Demo):
                 finally:
                     if self._replica.is_frozen():
                         self._replica.resume()
-                    self._readers.stop()  # before the health check ends, because the readers use its file
+                    # Stop the readers before the health check ends, because they read its file.
+                    self._readers.stop()
 
-    def _set_replica_state(self, state: _State) -> None:
+    def _set_replica_state(self, state: _ReplicaState) -> None:
         node, changed_s = self._replica, time.monotonic()
         last = list(self._readers.stats_by_second(LIBPQ).values())[-1:]
         self._libpq_unaffected = self._state == "back" and not any(second.nodes[1] for second in last)
@@ -82,7 +83,7 @@ class ReplicaFailureDemo(Demo):
         }
 
     def current_view(self) -> DemoView:
-        state, chart = self._state, SideBySide([self._plot(route) for route in _ROUTE_CAPTIONS])
+        state, chart = self._state, SideBySide([self._plot_route_reads(route) for route in _ROUTE_CAPTIONS])
         if state in ("killed", "frozen"):
             failed = ", ".join(f"{route} {reads:,}" for route, reads in self.failed_reads().items())
             status = f"pg3 is {'dead' if state == 'killed' else 'frozen'}. Failed reads: {failed}."
@@ -100,7 +101,7 @@ class ReplicaFailureDemo(Demo):
         ]
         return DemoView("pg3 is back." if state == "back" else "Both replicas are up.", _HINTS[state], chart, buttons)
 
-    def _plot(self, route: str) -> Plot:
+    def _plot_route_reads(self, route: str) -> Plot:
         end = max(time.monotonic() - self._began_s, _SHOWN_S)
         seconds = {at - self._began_s - 0.5: second for at, second in self._readers.stats_by_second(route).items()}
         shown: dict[float, SecondStats] = {at: second for at, second in seconds.items() if at > end - _SHOWN_S + 0.5}

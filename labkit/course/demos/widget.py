@@ -49,7 +49,7 @@ class DemoWidget:
         self._status.value = _wrap_html(tag("p.refusal", refusal, role="alert") if refusal else "")
         self._picture.value = _wrap_html(view.chart.html() if view.chart else "")
         self._editor.layout.display = "none" if self._demo.typed is None else None
-        self._show_buttons(*(self._action_button(button.words) for button in view.verbs), self._stop)
+        self._show_buttons(*(self._get_or_create_action_button(button.words) for button in view.verbs), self._stop)
 
     def on_stopped(self, why: str) -> None:
         self._text.value = _wrap_html(tag("p.story", self._demo.title) + tag("p.hint", self._demo.invitation))
@@ -63,19 +63,20 @@ class DemoWidget:
         for button in buttons:
             button.disabled = False
 
-    def _action_button(self, label: str) -> ipywidgets.Button:
-        def press() -> None:
+    def _get_or_create_action_button(self, label: str) -> ipywidgets.Button:
+        def forward_button_press() -> None:
             if runner := self._runner:
                 if self._demo.typed is not None:
                     self._demo.typed = self._editor.value
                 runner.press(label)
 
         if label not in self._buttons:
-            self._buttons[label] = _make_button(label, press, "primary")
+            self._buttons[label] = _make_button(label, forward_button_press, "primary")
         return self._buttons[label]
 
     def _start_demo(self) -> None:
-        if self._stop not in self._button_row.children:  # so that a double click starts the demo only once
+        # A double click must start the demo only once.
+        if self._stop not in self._button_row.children:
             self._picture.value = ""
             self._show_buttons(self._stop)
             self._runner = DemoRunner(self._demo, self)

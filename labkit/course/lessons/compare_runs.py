@@ -63,14 +63,15 @@ def _record_runs(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
             for side in order_in_round(number, (0, 1)):
                 runs[side].append(run_by_name.run((a, b)[side]))
                 bar.update(bar.done + 1)
-    if is_interactive_notebook():  # each run has left its progress lines
+    # Clear the progress lines that the runs have printed.
+    if is_interactive_notebook():
         from IPython.display import clear_output
 
         clear_output()
     return runs
 
 
-def _rates(a: Side, b: Side) -> tuple[str, list[float], list[float]]:
+def _read_throughput_per_run(a: Side, b: Side) -> tuple[str, list[float], list[float]]:
     """Return the label of the first workload and arm common to all runs, and its throughput per run of A and B."""
     load = next(iter_rows(compare.runs(a, b, ["requests_per_s"])))
     key = load.workload, load.arm
@@ -81,13 +82,13 @@ def _rates(a: Side, b: Side) -> tuple[str, list[float], list[float]]:
     return ", ".join(key), rates[0], rates[1]
 
 
-def _changed_parameters(a: Side, b: Side) -> list[str]:
+def _list_changed_parameters(a: Side, b: Side) -> list[str]:
     return [str(name) for name in compare.parameters(a, b)["parameter"]]
 
 
-def _run_to_run_spread(a: Side, b: Side) -> RunAnswer:
-    _, of_a, of_b = _rates(a, b)
-    alike = max([of_a, of_b], key=len) if _changed_parameters(a, b) else of_a + of_b
+def _answer_run_to_run_spread(a: Side, b: Side) -> RunAnswer:
+    _, of_a, of_b = _read_throughput_per_run(a, b)
+    alike = max([of_a, of_b], key=len) if _list_changed_parameters(a, b) else of_a + of_b
     if len(alike) < 2 or not min(alike) or compare.mixed(a, b):
         return RunAnswer(None, "No two runs have the same parameters.")
     extremes = (
@@ -97,17 +98,17 @@ def _run_to_run_spread(a: Side, b: Side) -> RunAnswer:
     return RunAnswer(100 * (max(alike) / min(alike) - 1), text)
 
 
-def _first_pair_difference(a: Side, b: Side) -> RunAnswer:
-    _, (before, *_), (after, *_) = _rates(a, b)
+def _answer_first_pair_difference(a: Side, b: Side) -> RunAnswer:
+    _, (before, *_), (after, *_) = _read_throughput_per_run(a, b)
     if not before:
         return RunAnswer(None, "The first run of A served no requests.")
-    changed = _changed_parameters(a, b)
+    changed = _list_changed_parameters(a, b)
     text = f'Somebody who stops there reports "{formatting.change(after / before - 1)} with B".'
     why = f" {count(len(changed), 'parameter differs', 'parameters differ')}, but so does the start time."
     return RunAnswer(100 * abs(after / before - 1), text + (why if changed else " But no parameter differs."))
 
 
-def _significance(a: Side, b: Side) -> RunAnswer:
+def _answer_whether_difference_is_significant(a: Side, b: Side) -> RunAnswer:
     comparison = run_comparison.build_answer(a, b)
     if comparison.short == "cannot tell":
         return RunAnswer(_NO, f"{comparison.heading} That is no proof that A and B are the same.")
@@ -117,14 +118,14 @@ def _significance(a: Side, b: Side) -> RunAnswer:
             f"{comparison.heading} A difference counts only if it stands out from the noise between identical runs.",
         )
     alarm = " No parameter differs: a 95 % confidence interval misses once in 20, and machines drift." * (
-        not _changed_parameters(a, b)
+        not _list_changed_parameters(a, b)
     )
     return RunAnswer(_YES, comparison.heading + alarm)
 
 
 def _build_chart(a: Side, b: Side) -> Chart | None:
     try:
-        load, of_a, of_b = _rates(a, b)
+        load, of_a, of_b = _read_throughput_per_run(a, b)
     except (LookupError, StopIteration):
         return run_comparison.build_chart(run_comparison.build_answer(a, b))
     both: list[tuple[str, list[float], Tone]] = [("A", of_a, "blue"), ("B", of_b, "purple")]
@@ -142,15 +143,19 @@ LESSON = Lesson(
     questions=(
         Question(
             "With the same parameters, how much more will the fastest run serve than the slowest?",
-            _run_to_run_spread,
+            _answer_run_to_run_spread,
             "%",
         ),
         Question(
             "Take only the first run of A and the first of B. By how much will they differ?",
-            _first_pair_difference,
+            _answer_first_pair_difference,
             "%",
         ),
-        Question("Will all runs together show that B differs from A?", _significance, choices=(_YES, _NO)),
+        Question(
+            "Will all runs together show that B differs from A?",
+            _answer_whether_difference_is_significant,
+            choices=(_YES, _NO),
+        ),
     ),
     quick_s=_RECORDING_S,
     picture=_build_chart,

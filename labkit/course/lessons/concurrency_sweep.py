@@ -18,7 +18,7 @@ from labkit.experiments.concurrency_sweep.answer import PLATEAU_SHARE
 from labkit.results.store import Run
 
 
-def _first_arm(run: Run) -> pd.DataFrame:
+def _read_first_arm_results(run: Run) -> pd.DataFrame:
     """Return the first arm's results, indexed by the number of users."""
     levels = findings.stats_by_user_count(run)
     first_arm: pd.DataFrame = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")
@@ -27,14 +27,14 @@ def _first_arm(run: Run) -> pd.DataFrame:
     return first_arm
 
 
-def _users_at_plateau(levels: pd.DataFrame) -> int:
+def _find_users_at_plateau(levels: pd.DataFrame) -> int:
     rates = levels["requests_per_s"]
     return int(rates.index[rates >= PLATEAU_SHARE * rates.max()].min())
 
 
-def _plateau(run: Run) -> RunAnswer:
-    levels = _first_arm(run)
-    rates, enough, most = levels["requests_per_s"], _users_at_plateau(levels), int(levels.index.max())
+def _answer_users_at_plateau(run: Run) -> RunAnswer:
+    levels = _read_first_arm_results(run)
+    rates, enough, most = levels["requests_per_s"], _find_users_at_plateau(levels), int(levels.index.max())
     if enough == most:
         return RunAnswer(None, f"Throughput was still rising at {count(most, 'user')}, the most that were tried.")
     got = [f"{formatting.number(float(rates.loc[users]))} requests a second" for users in (enough, most)]
@@ -43,10 +43,10 @@ def _plateau(run: Run) -> RunAnswer:
     )
 
 
-def _latency_growth(run: Run) -> RunAnswer:
-    levels = _first_arm(run)
+def _answer_latency_growth(run: Run) -> RunAnswer:
+    levels = _read_first_arm_results(run)
     fewer, most = map(int, levels.index[-2:])
-    if _users_at_plateau(levels) > fewer:
+    if _find_users_at_plateau(levels) > fewer:
         return RunAnswer(None, "Too few concurrency levels were measured on the plateau.")
     before, after = map(float, levels["mean_ms"].iloc[-2:])
     text = (
@@ -57,8 +57,8 @@ def _latency_growth(run: Run) -> RunAnswer:
     return RunAnswer((after / before) ** (1 / math.log2(most / fewer)), f"{text} {law}")
 
 
-def _throughput_at_most_users(run: Run) -> RunAnswer:
-    rates = _first_arm(run)["requests_per_s"]
+def _answer_throughput_at_max_users(run: Run) -> RunAnswer:
+    rates = _read_first_arm_results(run)["requests_per_s"]
     most, connections = int(rates.index.max()), run.parameter("connections", int)
     best = int(rates.index[int(rates.argmax())])
     text = f"Peak throughput was {formatting.number(float(rates.max()))} a second, with {count(best, 'user')}."
@@ -75,7 +75,11 @@ def _build_chart(run: Run) -> Chart:
         x, low, high = (rows[column].tolist() for column in ("vus", "low", "high"))
         rates.append(Series(name, x, rows["requests_per_s"].tolist(), tone, "line and dots", low, high))
         times.append(Series(name, x, rows["mean_ms"].tolist(), tone, "line and dots"))
-    marks = [Annotation(f"{formatting.percent(PLATEAU_SHARE)} of the best", x=_users_at_plateau(_first_arm(run)))]
+    marks = [
+        Annotation(
+            f"{formatting.percent(PLATEAU_SHARE)} of the best", x=_find_users_at_plateau(_read_first_arm_results(run))
+        )
+    ]
     return SideBySide(
         [
             Plot("Requests per second", rates, users, Axis(unit="requests/s"), marks, "with 95 % CI"),
@@ -92,9 +96,15 @@ LESSON = Lesson(
         "arms": "where reads go: primary-only, replicas-round-robin, or both",
     },
     questions=(
-        Question("How many users does it take to get 90 % of the best throughput?", _plateau, unit="users"),
-        Question("Beyond that point, double the users. By what factor does latency rise?", _latency_growth, unit="×"),
-        Question("With the most users, how much of the best throughput is left?", _throughput_at_most_users, unit="%"),
+        Question(
+            "How many users does it take to get 90 % of the best throughput?", _answer_users_at_plateau, unit="users"
+        ),
+        Question(
+            "Beyond that point, double the users. By what factor does latency rise?", _answer_latency_growth, unit="×"
+        ),
+        Question(
+            "With the most users, how much of the best throughput is left?", _answer_throughput_at_max_users, unit="%"
+        ),
     ),
     quick_s=25,
     quick={

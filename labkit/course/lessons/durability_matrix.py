@@ -1,4 +1,4 @@
-"""Lesson 12: a failover that lost nothing may have been lucky."""
+"""Lesson 12: one failover without data loss does not prove that a replication setting is safe."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from labkit.results.store import Run
 _NONE, _ONLY_ASYNC, _ALSO_SYNC = "none", "only those that wait for no replica", "also those that wait for one"
 
 
-def _commits_that_lose_rows(run: Run) -> RunAnswer:
+def _answer_which_commits_lose_rows(run: Run) -> RunAnswer:
     results = findings.cells(run)
     if not results["judged"].any():
         return RunAnswer(None, "No trial could be checked.")
@@ -37,7 +37,7 @@ def _commits_that_lose_rows(run: Run) -> RunAnswer:
     return RunAnswer(_ONLY_ASYNC, text)
 
 
-def _sync_commit_cost(run: Run) -> RunAnswer:
+def _answer_sync_commit_cost(run: Run) -> RunAnswer:
     undisturbed = findings.undisturbed_trials(run).dropna(subset="commit_p50_ms")
     waits = is_synchronous(undisturbed)
     if waits.all() or not waits.any():
@@ -52,7 +52,7 @@ def _sync_commit_cost(run: Run) -> RunAnswer:
     )
 
 
-def _loss_upper_bound(run: Run) -> RunAnswer:
+def _answer_loss_upper_bound(run: Run) -> RunAnswer:
     results = findings.cells(run)
     clean = results[(results["judged"] > 0) & (results["losing"] == 0)]
     if clean.empty:
@@ -76,17 +76,19 @@ LESSON = Lesson(
     },
     questions=(
         Question(
-            "Which commits lose acknowledged rows?", _commits_that_lose_rows, choices=(_NONE, _ONLY_ASYNC, _ALSO_SYNC)
+            "Which commits lose acknowledged rows?",
+            _answer_which_commits_lose_rows,
+            choices=(_NONE, _ONLY_ASYNC, _ALSO_SYNC),
         ),
         Question(
             "By what factor does commit latency rise when the commit waits for a replica?",
-            _sync_commit_cost,
+            _answer_sync_commit_cost,
             unit="times",
             same=1,
         ),
         Question(
             "A setting loses nothing in this run. How many of 100 failovers could still lose rows, for all we know?",
-            _loss_upper_bound,
+            _answer_loss_upper_bound,
             unit="%",
         ),
     ),

@@ -55,7 +55,7 @@ def count_lost_rows(run: Run) -> RunAnswer:
     return RunAnswer(lost_rows, text)
 
 
-def _lost_on_best_replica(run: Run) -> RunAnswer:
+def _count_rows_lost_on_best_replica(run: Run) -> RunAnswer:
     """Return the number of acknowledged rows missing on the replica with the most WAL, promoted or not."""
     trial, other = findings.read_trial(run), findings.audits(run).get("other")
     if not (better := findings.skipped_better_replica(trial)):
@@ -68,7 +68,7 @@ def _lost_on_best_replica(run: Run) -> RunAnswer:
     )
 
 
-def _lost_on_other_replica(run: Run) -> RunAnswer:
+def _count_rows_lost_on_other_replica(run: Run) -> RunAnswer:
     """Return the number of acknowledged rows missing on the replica with less WAL, promoted or not."""
     trial, other = findings.read_trial(run), findings.audits(run).get("other")
     if findings.skipped_better_replica(trial):
@@ -98,9 +98,11 @@ LESSON = Lesson(
             parameter="expect_outage_ms",
         ),
         Question(
-            "How many acknowledged rows are lost if you choose the better replica?", _lost_on_best_replica, unit="rows"
+            "How many acknowledged rows are lost if you choose the better replica?",
+            _count_rows_lost_on_best_replica,
+            unit="rows",
         ),
-        Question("And how many if you choose the other one?", _lost_on_other_replica, unit="rows"),
+        Question("And how many if you choose the other one?", _count_rows_lost_on_other_replica, unit="rows"),
     ),
     quick_s=15,
     # The writers keep running while the student reads, so they write slowly and have a long timeout.

@@ -13,7 +13,7 @@ _QUERY, _WAIT = "the time of a query", "the wait before it is sent"
 _ALWAYS, _NOT_ALWAYS = "every time", "not every time"
 
 
-def _sustainable_rate(run: Run) -> RunAnswer:
+def _answer_max_sustainable_rate(run: Run) -> RunAnswer:
     rate, trials = run.record.found_per_s, blocks(run)
     if rate is None:
         return RunAnswer(None, run.answer.heading)
@@ -24,8 +24,11 @@ def _sustainable_rate(run: Run) -> RunAnswer:
     return RunAnswer(rate, f"{failed} The result holds only for this query, machine and load test.")
 
 
-def _latency_growth_source(run: Run) -> RunAnswer:
-    """Compare the best passing rate with the slowest trial, since a failure just above the limit may be noise."""
+def _answer_latency_growth_source(run: Run) -> RunAnswer:
+    """Answer whether query time or queueing time grew more between the highest passing rate and the slowest trial.
+
+    The slowest trial is used because a failure just above the limit may be noise.
+    """
     trials = blocks(run).dropna(subset=["p99_ms"])
     passed = next(iter_rows(trials[trials["holds"]].sort_values("offered_per_s", ascending=False)))
     worst = next(iter_rows(trials.sort_values("p99_ms", ascending=False)))
@@ -45,7 +48,7 @@ def _latency_growth_source(run: Run) -> RunAnswer:
     return RunAnswer(_WAIT, f"{text} The rest was spent in the queue.")
 
 
-def _repeatability(run: Run) -> RunAnswer:
+def _answer_whether_rate_passes_again(run: Run) -> RunAnswer:
     trials = blocks(run)
     rates = trials["offered_per_s"].round(3)
     repeats = trials.loc[trials["holds"].groupby(rates).cumsum() - trials["holds"] > 0, "holds"]
@@ -68,10 +71,18 @@ LESSON = Lesson(
     },
     questions=(
         Question(
-            "Up to how many requests a second can the latency limit be met?", _sustainable_rate, unit="requests/s"
+            "Up to how many requests a second can the latency limit be met?",
+            _answer_max_sustainable_rate,
+            unit="requests/s",
         ),
-        Question("When the limit is exceeded, what has grown more?", _latency_growth_source, choices=(_QUERY, _WAIT)),
-        Question("Will a rate that passed once pass again?", _repeatability, choices=(_ALWAYS, _NOT_ALWAYS)),
+        Question(
+            "When the limit is exceeded, what has grown more?", _answer_latency_growth_source, choices=(_QUERY, _WAIT)
+        ),
+        Question(
+            "Will a rate that passed once pass again?",
+            _answer_whether_rate_passes_again,
+            choices=(_ALWAYS, _NOT_ALWAYS),
+        ),
     ),
     quick_s=25,
     quick={"users": 20_000, "precision": 0.2, "confirm": 3, "trial_s": 0.8, "warmup_s": 0.2},

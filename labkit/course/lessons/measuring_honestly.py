@@ -1,4 +1,4 @@
-"""Lesson 03: a closed-loop test sends nothing during a stall, so its p99 hides it (coordinated omission)."""
+"""Lesson 03: a closed-loop test sends nothing during a stall, so its p99 hides the stall (coordinated omission)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from labkit.results.checkers.comparisons import CLOSED, OPEN
 from labkit.results.store import Run
 
 
-def _p99(run: Run, arm: str) -> RunAnswer:
+def _answer_reported_p99(run: Run, arm: str) -> RunAnswer:
     if (stall := findings.stall(run, arm)) is None:
         return RunAnswer(None, "The stall was outside the measurement window.")
     load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (stall[1] - stall[0])
@@ -25,7 +25,7 @@ def _p99(run: Run, arm: str) -> RunAnswer:
     return RunAnswer(load["p99_ms"], f"{text}{why} At least 1 % were slow, so the p99 shows the stall.")
 
 
-def _false_alarms(run: Run) -> RunAnswer:
+def _answer_false_positive_rate(run: Run) -> RunAnswer:
     comparisons = findings.self_comparisons(run)
     if comparisons.empty:
         return RunAnswer(None, "No comparison of the server with itself was finished.")
@@ -49,9 +49,17 @@ LESSON = Lesson(
         "rate": "both tests: requests per second",
     },
     questions=(
-        Question("What p99 will the test with waiting users report?", lambda run: _p99(run, CLOSED), unit="ms"),
-        Question("And the test whose requests keep coming?", lambda run: _p99(run, OPEN), unit="ms"),
-        Question("Then we compare the server with itself. How often will it seem to differ?", _false_alarms, unit="%"),
+        Question(
+            "What p99 will the test with waiting users report?",
+            lambda run: _answer_reported_p99(run, CLOSED),
+            unit="ms",
+        ),
+        Question("And the test whose requests keep coming?", lambda run: _answer_reported_p99(run, OPEN), unit="ms"),
+        Question(
+            "Then we compare the server with itself. How often will it seem to differ?",
+            _answer_false_positive_rate,
+            unit="%",
+        ),
     ),
     quick_s=30,
     quick={

@@ -14,7 +14,7 @@ _MODES, _ALL, _NONE = ("FIRST 1", "ANY 1", "ANY 2"), "all three", "none"
 _YES, _NO = "yes", "no"
 
 
-def _sync_commit_ratio(run: Run) -> RunAnswer:
+def _answer_sync_latency_ratio(run: Run) -> RunAnswer:
     step = next(
         (
             row
@@ -38,7 +38,7 @@ def _sync_commit_ratio(run: Run) -> RunAnswer:
     )
 
 
-def _modes_that_hang(run: Run) -> RunAnswer:
+def _answer_which_modes_hang(run: Run) -> RunAnswer:
     one_stopped = [commit for commit in run.record.demonstrations if len(commit.stopped) == 1]
     if not one_stopped:
         return RunAnswer(None, "The run ended before a replica was stopped.")
@@ -54,7 +54,7 @@ def _modes_that_hang(run: Run) -> RunAnswer:
     return RunAnswer(join_and(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(sentences))
 
 
-def _cancelled_commit_outcome(run: Run) -> RunAnswer:
+def _answer_cancelled_commit_outcome(run: Run) -> RunAnswer:
     commit = next((commit for commit in run.record.demonstrations if commit.cancelled is not None), None)
     if commit is None:
         return RunAnswer(None, "No waiting commit was cancelled in this run.")
@@ -77,18 +77,20 @@ LESSON = Lesson(
     questions=(
         Question(
             "By what factor does commit latency rise when the commit waits for a replica?",
-            _sync_commit_ratio,
+            _answer_sync_latency_ratio,
             unit="times",
             parameter="expect_times",
             same=1,
         ),
         Question(
             "One of two replicas is shut down. With which mode do commits hang?",
-            _modes_that_hang,
+            _answer_which_modes_hang,
             choices=(*_MODES, _ALL, _NONE),
         ),
         Question(
-            "A commit hangs, and you cancel it. Is the row there?", _cancelled_commit_outcome, choices=(_YES, _NO)
+            "A commit hangs, and you cancel it. Is the row there?",
+            _answer_cancelled_commit_outcome,
+            choices=(_YES, _NO),
         ),
     ),
     quick_s=45,

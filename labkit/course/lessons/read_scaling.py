@@ -18,7 +18,7 @@ from labkit.results.store import Run
 _WAITING, _WORKING = "waiting for a connection", "being answered"
 
 
-def _throughput_changes(run: Run) -> list[KeyFigure]:
+def _read_throughput_changes(run: Run) -> list[KeyFigure]:
     """Return the throughput comparisons. Raises LookupError if there are none, as at a fixed request rate."""
     rows = [] if frames.is_open(run) else paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
     if not rows:
@@ -26,8 +26,8 @@ def _throughput_changes(run: Run) -> list[KeyFigure]:
     return rows
 
 
-def _speedup(run: Run) -> RunAnswer:
-    row = _throughput_changes(run)[0]
+def _answer_replica_speedup(run: Run) -> RunAnswer:
+    row = _read_throughput_changes(run)[0]
     if row.change is None or row.low is None or row.high is None:
         return RunAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = (
@@ -40,7 +40,7 @@ def _speedup(run: Run) -> RunAnswer:
     return RunAnswer(1 + row.change, f"{rates}. The true factor is probably {between}.")
 
 
-def _largest_latency_part(run: Run) -> RunAnswer:
+def _answer_largest_latency_part(run: Run) -> RunAnswer:
     share = float(frames.utilisation(run).set_index("arm").loc[[PRIMARY_ONLY], "wait_share"].iloc[0])
     if math.isnan(share):
         return RunAnswer(None, "The wait for a connection was not recorded.")
@@ -50,7 +50,7 @@ def _largest_latency_part(run: Run) -> RunAnswer:
     return RunAnswer(_WORKING if share < 0.5 else _WAITING, spent + sharing * (users > connections))
 
 
-def _idle_cpu(run: Run) -> RunAnswer:
+def _answer_idle_cpu_share(run: Run) -> RunAnswer:
     account = pooled_cpu_usage(run, [block for block in counted_blocks(run) if block.arm == PRIMARY_ONLY])
     if account is None or not account.servers:
         return RunAnswer(None, "The run did not record the servers' CPU use.")
@@ -67,8 +67,8 @@ def _idle_cpu(run: Run) -> RunAnswer:
 
 
 def speedup_chart(run: Run, *, promise: bool = True) -> Chart:
-    """Chart the replicas' throughput against the primary's. With `promise`, add a bar for linear scaling."""
-    rows, replicas = _throughput_changes(run), sum(node.role != "primary" for node in run.record.nodes)
+    """Chart the replicas' throughput against the primary's. If `promise` is true, add a linear-scaling bar."""
+    rows, replicas = _read_throughput_changes(run), sum(node.role != "primary" for node in run.record.nodes)
     most = max(replicas if promise else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
     return Stacked([_build_bars(row, replicas, most, promise) for row in rows])
 
@@ -93,10 +93,18 @@ LESSON = Lesson(
         "replicas": "number of replicas",
     },
     questions=(
-        Question("How many times as many reads will the replicas serve as the primary alone?", _speedup, unit="times"),
-        Question("What will a read spend most of its time on?", _largest_latency_part, choices=(_WAITING, _WORKING)),
         Question(
-            "While the primary serves reads alone, how much of this machine's CPU will be idle?", _idle_cpu, unit="%"
+            "How many times as many reads will the replicas serve as the primary alone?",
+            _answer_replica_speedup,
+            unit="times",
+        ),
+        Question(
+            "What will a read spend most of its time on?", _answer_largest_latency_part, choices=(_WAITING, _WORKING)
+        ),
+        Question(
+            "While the primary serves reads alone, how much of this machine's CPU will be idle?",
+            _answer_idle_cpu_share,
+            unit="%",
         ),
     ),
     quick_s=35,

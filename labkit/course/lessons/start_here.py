@@ -1,4 +1,4 @@
-"""Lesson 00: one small failover."""
+"""Lesson 00: an introductory failover, with its outage and lost rows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from labkit.results.store import Run
 _BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first by name", "the one that has received most", "the least busy one"
 
 
-def _promoted_replica(run: Run) -> RunAnswer:
+def _answer_which_replica_is_promoted(run: Run) -> RunAnswer:
     """Explain which replica was promoted, by comparing the WAL that each had received."""
     trial = findings.read_trial(run)
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
@@ -36,7 +36,7 @@ LESSON = Lesson(
         Question("How many acknowledged rows are lost?", count_lost_rows, unit="rows"),
         Question(
             "Which replica should take over?",
-            _promoted_replica,
+            _answer_which_replica_is_promoted,
             choices=(_BY_NAME, _MOST_WAL, _LEAST_BUSY),
         ),
     ),

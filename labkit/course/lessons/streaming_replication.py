@@ -14,7 +14,7 @@ _DEFAULT, _APPLY, _NONE = "on", "remote_apply", "none of them"
 _STOPS, _LOST, _KEPT = "the primary stops", "the replica cannot catch up", "the slot keeps it all the same"
 
 
-def _stale_read_share(run: Run) -> RunAnswer:
+def _answer_stale_read_share(run: Run) -> RunAnswer:
     visibility = findings.differences(run)
     level = _DEFAULT if (visibility["level"] == _DEFAULT).any() else visibility["level"].iloc[0]
     rows = visibility[visibility["level"] == level]
@@ -26,7 +26,7 @@ def _stale_read_share(run: Run) -> RunAnswer:
     return RunAnswer(100 * missed / reads, f"{text}, for {formatting.duration(float(rows['max_ms'].max()))} at most.")
 
 
-def _level_with_visibility(run: Run) -> RunAnswer:
+def _answer_which_level_guarantees_visibility(run: Run) -> RunAnswer:
     visibility = findings.differences(run)
     waited_for = visibility[(visibility["level"] == _APPLY) & visibility["synchronous"]]
     if waited_for.empty:
@@ -40,7 +40,7 @@ def _level_with_visibility(run: Run) -> RunAnswer:
     )
 
 
-def _slot_limit_outcome(run: Run) -> RunAnswer:
+def _answer_slot_limit_outcome(run: Run) -> RunAnswer:
     steps = findings.require_events(run, SlotSample)
     kept = f"The slot kept {formatting.number(max(step.retained_bytes or 0 for step in steps) / MIB)} MiB"
     if steps[-1].wal_status != "lost":
@@ -65,17 +65,17 @@ LESSON = Lesson(
     questions=(
         Question(
             "You commit a row and read it on a replica at once. How many of 100 reads miss it?",
-            _stale_read_share,
+            _answer_stale_read_share,
             unit="%",
         ),
         Question(
             "Which level of synchronous_commit guarantees that the synchronous replica shows the row?",
-            _level_with_visibility,
+            _answer_which_level_guarantees_visibility,
             choices=("remote_write", _DEFAULT, _APPLY, _NONE),
         ),
         Question(
             "A replica is down, and misses more WAL than the primary may keep for it. What happens?",
-            _slot_limit_outcome,
+            _answer_slot_limit_outcome,
             choices=(_STOPS, _LOST, _KEPT),
         ),
     ),

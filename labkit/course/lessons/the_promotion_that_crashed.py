@@ -14,12 +14,12 @@ _SOURCES = {(True, False): "the client's message", (False, True): "the server's 
 _NEITHER, _YES, _NO = "neither", "yes", "no"
 
 
-def _crashes(run: Run) -> list[PromotionAttemptBlock]:
+def _list_crashed_promotions(run: Run) -> list[PromotionAttemptBlock]:
     return [block for block in findings.tried_setups(run) if block.crashed]
 
 
-def _promotion_outcome(run: Run) -> RunAnswer:
-    tried = _crashes(run) or findings.tried_setups(run)
+def _answer_promotion_outcome(run: Run) -> RunAnswer:
+    tried = _list_crashed_promotions(run) or findings.tried_setups(run)
     if not tried:
         return RunAnswer(None, "This machine or this user allows none of these set-ups.")
     block = tried[0]
@@ -31,8 +31,8 @@ def _promotion_outcome(run: Run) -> RunAnswer:
     return RunAnswer(_PROMOTES if block.promoted else _REFUSES, f"{where} The server kept running.")
 
 
-def _where_file_is_named(run: Run) -> RunAnswer:
-    if not (crashes := _crashes(run)):
+def _answer_which_message_names_file(run: Run) -> RunAnswer:
+    if not (crashes := _list_crashed_promotions(run)):
         return RunAnswer(None, "Nothing crashed in this run.")
     block = crashes[0]
     line = next((line.split("  ")[-1] for line in block.log if _FILE in line), "")
@@ -43,8 +43,8 @@ def _where_file_is_named(run: Run) -> RunAnswer:
     )
 
 
-def _preflight_outcome(run: Run) -> RunAnswer:
-    if not (crashes := _crashes(run)):
+def _answer_whether_preflight_warns(run: Run) -> RunAnswer:
+    if not (crashes := _list_crashed_promotions(run)):
         return RunAnswer(None, "Nothing crashed in this run.")
     warned = sum(bool(block.preflight) for block in crashes)
     return RunAnswer(
@@ -63,13 +63,17 @@ LESSON = Lesson(
     questions=(
         Question(
             "Somebody has tampered with standby.signal on a running replica. What does pg_promote() do?",
-            _promotion_outcome,
+            _answer_promotion_outcome,
             choices=(_PROMOTES, _REFUSES, _CRASHES),
         ),
         Question(
-            "If it fails, which message names the file?", _where_file_is_named, choices=(*_SOURCES.values(), _NEITHER)
+            "If it fails, which message names the file?",
+            _answer_which_message_names_file,
+            choices=(*_SOURCES.values(), _NEITHER),
         ),
-        Question("Can the problem be detected before the promotion?", _preflight_outcome, choices=(_YES, _NO)),
+        Question(
+            "Can the problem be detected before the promotion?", _answer_whether_preflight_warns, choices=(_YES, _NO)
+        ),
     ),
     quick_s=10,
 )

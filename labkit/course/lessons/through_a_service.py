@@ -14,7 +14,7 @@ from labkit.results.store import Run
 _POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and on the way"
 
 
-def _largest_latency_part(run: Run) -> RunAnswer:
+def _answer_largest_latency_part(run: Run) -> RunAnswer:
     if answer.latency_bars(run) is None:
         return RunAnswer(
             None, "The parts of the requests that were timed are missing, or do not add up to the latency."
@@ -31,7 +31,7 @@ def _largest_latency_part(run: Run) -> RunAnswer:
     return RunAnswer(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
 
 
-def _replica_gain(run: Run) -> RunAnswer:
+def _answer_replica_throughput_gain(run: Run) -> RunAnswer:
     row = paired_changes.arm_rows(run, REPLICAS, PRIMARY, "requests_per_s")[0]
     if row.change is None or paired_changes.assess_gain([row]).shown == "nothing":
         return RunAnswer(None, "The rounds vary too much.")
@@ -42,7 +42,7 @@ def _replica_gain(run: Run) -> RunAnswer:
     return RunAnswer(100 * row.change, f"{text} (95 % CI: {formatting.row_interval(row)} %).{same}")
 
 
-def _loss_explained_by_lock(run: Run) -> RunAnswer:
+def _answer_slowdown_explained_by_lock(run: Run) -> RunAnswer:
     if (pick_ns := mutex.slowest_pick_ns(run)) is None:
         return RunAnswer(None, "Replica selection under a lock was not timed.")
     needed_ns = mutex.original_report_rates().needed_ns
@@ -66,11 +66,17 @@ LESSON = Lesson(
         "workloads": "get-user: one row by its key; search-users: a search by name",
     },
     questions=(
-        Question("Where will a request spend most of its time?", _largest_latency_part, choices=(_POOL, _QUERY, _HTTP)),
-        Question("By what percentage will two replicas raise the service's throughput?", _replica_gain, unit="%"),
+        Question(
+            "Where will a request spend most of its time?", _answer_largest_latency_part, choices=(_POOL, _QUERY, _HTTP)
+        ),
+        Question(
+            "By what percentage will two replicas raise the service's throughput?",
+            _answer_replica_throughput_gain,
+            unit="%",
+        ),
         Question(
             "The report blamed a lock for its loss. How much of that loss can a lock explain?",
-            _loss_explained_by_lock,
+            _answer_slowdown_explained_by_lock,
             unit="%",
         ),
     ),

@@ -18,7 +18,7 @@ _TOKEN_WAIT = "token-wait"
 _YES, _NO = "yes", "no"
 
 
-def _by_policy(run: Run, anomaly: Anomaly) -> dict[str, Any]:
+def _index_anomaly_by_policy(run: Run, anomaly: Anomaly) -> dict[str, Any]:
     return {row.policy: row for row in iter_rows(first_scenario(anomalies(run))) if row.anomaly == anomaly}
 
 
@@ -26,24 +26,24 @@ def _primary_share_by_policy(run: Run) -> dict[str, float]:
     return {row.policy: row.on_primary for row in iter_rows(first_scenario(costs(run)))}
 
 
-def _no_reads_counted(policy: str) -> RunAnswer:
+def _explain_no_reads_counted(policy: str) -> RunAnswer:
     return RunAnswer(None, f"This run counted no reads with `{policy}`.")
 
 
-def _missed_own_writes(run: Run) -> RunAnswer:
-    row = _by_policy(run, _STALE_OWN_WRITE).get(ROUND_ROBIN)
+def _answer_read_your_writes_violations(run: Run) -> RunAnswer:
+    row = _index_anomaly_by_policy(run, _STALE_OWN_WRITE).get(ROUND_ROBIN)
     if row is None or not row.chances:
-        return _no_reads_counted(ROUND_ROBIN)
+        return _explain_no_reads_counted(ROUND_ROBIN)
     text = f"With `{ROUND_ROBIN}`, {row.count:,} of {row.chances:,} reads missed the user's own write"
     if not row.count:
         return RunAnswer(0, f"{text}. That is no guarantee: a lagging replica would serve stale reads.")
     return RunAnswer(100 * row.share, f"{text}, on healthy servers without a network between them.")
 
 
-def _missed_with_token_wait(run: Run) -> RunAnswer:
-    row = _by_policy(run, _STALE_OWN_WRITE).get(_TOKEN_WAIT)
+def _answer_violations_with_token_wait(run: Run) -> RunAnswer:
+    row = _index_anomaly_by_policy(run, _STALE_OWN_WRITE).get(_TOKEN_WAIT)
     if row is None or not row.chances:
-        return _no_reads_counted(_TOKEN_WAIT)
+        return _explain_no_reads_counted(_TOKEN_WAIT)
     return RunAnswer(
         _YES if row.count else _NO,
         f"With `{_TOKEN_WAIT}`, {row.count:,} of {row.chances:,} reads missed the write. The primary served "
@@ -52,8 +52,8 @@ def _missed_with_token_wait(run: Run) -> RunAnswer:
     )
 
 
-def _long_forks(run: Run) -> RunAnswer:
-    rows = _by_policy(run, "long-fork").values()
+def _answer_whether_commit_order_agrees(run: Run) -> RunAnswer:
+    rows = _index_anomaly_by_policy(run, "long-fork").values()
     forks, looks = sum(row.count for row in rows), sum(row.chances for row in rows)
     if not forks:
         return RunAnswer(
@@ -73,7 +73,7 @@ def _build_chart(run: Run) -> Chart:
         Bar(policy, row.share, formatting.percent(row.share), f"{row.count:,} of {row.chances:,}", tone="red")
         if row.chances
         else Bar(policy, None, "not counted")
-        for policy, row in _by_policy(run, _STALE_OWN_WRITE).items()
+        for policy, row in _index_anomaly_by_policy(run, _STALE_OWN_WRITE).items()
     ]
     left = [Bar(policy, share, formatting.percent(share)) for policy, share in _primary_share_by_policy(run).items()]
     return SideBySide(
@@ -94,17 +94,17 @@ LESSON = Lesson(
     questions=(
         Question(
             "Users save, and read at once from all servers, round-robin. How many of 100 reads miss what they saved?",
-            _missed_own_writes,
+            _answer_read_your_writes_violations,
             unit="%",
         ),
         Question(
             "Now each read waits until its replica has the user's last write. Can a read still miss that write?",
-            _missed_with_token_wait,
+            _answer_violations_with_token_wait,
             choices=(_YES, _NO),
         ),
         Question(
             "Two commits happen at nearly the same time. Do all servers show them in the same order?",
-            _long_forks,
+            _answer_whether_commit_order_agrees,
             choices=(_YES, _NO),
         ),
     ),

@@ -17,20 +17,20 @@ from labkit.results.store import Run
 _SHARED, _LIMITED = "when they share it", "when each has a budget"
 
 
-def _blocks(run: Run, budget: str, arm: str) -> list[LoadBlock]:
+def _select_load_blocks(run: Run, budget: str, arm: str) -> list[LoadBlock]:
     """Return the first workload's blocks for this budget and arm. Raises IndexError if there are none."""
     blocks = [block for block in counted_blocks(run) if (block.budget, block.arm) == (budget, arm)]
     first = blocks[0].workload
     return [block for block in blocks if block.workload == first]
 
 
-def _throughput_change(run: Run, budget: str) -> KeyFigure:
-    workload = _blocks(run, budget, REPLICAS)[0].workload
+def _read_throughput_change(run: Run, budget: str) -> KeyFigure:
+    workload = _select_load_blocks(run, budget, REPLICAS)[0].workload
     rows = paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
     return next(row for row in rows if row.label.startswith(workload))
 
 
-def _speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> RunAnswer:
+def _describe_speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> RunAnswer:
     if row.change is None or row.low is None or row.high is None:
         return RunAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = (
@@ -45,21 +45,25 @@ def _speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> RunAnswer:
     return RunAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
 
 
-def _speedup_with_budgets(run: Run) -> RunAnswer:
-    block = _blocks(run, "limited", REPLICAS)[0]
+def _answer_limited_cpu_speedup(run: Run) -> RunAnswer:
+    block = _select_load_blocks(run, "limited", REPLICAS)[0]
     cpus = block.node_cpus or 0.0
     budgets = f"In cores, the budget was {cpus:g} for the primary alone, and {cpus * len(block.nodes):g} for"
     budgets += f" {count(len(block.nodes), 'replica')}."
-    return _speedup(_throughput_change(run, "limited"), budgets, f"{budgets} Extra CPU helps only if CPU is the limit.")
+    return _describe_speedup(
+        _read_throughput_change(run, "limited"), budgets, f"{budgets} Extra CPU helps only if CPU is the limit."
+    )
 
 
-def _speedup_with_shared_cpu(run: Run) -> RunAnswer:
+def _answer_shared_cpu_speedup(run: Run) -> RunAnswer:
     gain = "The primary alone could have used every core too, so it was not the amount of CPU that helped here."
-    return _speedup(_throughput_change(run, "shared"), gain, "More servers, but the same cores.")
+    return _describe_speedup(_read_throughput_change(run, "shared"), gain, "More servers, but the same cores.")
 
 
-def _budget_with_more_idle_cpu(run: Run) -> RunAnswer:
-    shared, limited = (pooled_cpu_usage(run, _blocks(run, budget, PRIMARY_ONLY)) for budget in ("shared", "limited"))
+def _answer_which_budget_leaves_cpu_idle(run: Run) -> RunAnswer:
+    shared, limited = (
+        pooled_cpu_usage(run, _select_load_blocks(run, budget, PRIMARY_ONLY)) for budget in ("shared", "limited")
+    )
     if shared is None or limited is None:
         return RunAnswer(None, "The run did not record the machine's CPU use.")
     idle = [formatting.percent(account.idle / account.cores) for account in (shared, limited)]
@@ -81,17 +85,19 @@ LESSON = Lesson(
     questions=(
         Question(
             "Each server has its own CPU budget. How many times as many reads will the replicas serve as the primary?",
-            _speedup_with_budgets,
+            _answer_limited_cpu_speedup,
             unit="times",
             same=1,
         ),
         Question(
             "And how many times as many when all servers share the machine's CPU?",
-            _speedup_with_shared_cpu,
+            _answer_shared_cpu_speedup,
             unit="times",
         ),
         Question(
-            "When will more of the machine's CPU be idle?", _budget_with_more_idle_cpu, choices=(_SHARED, _LIMITED)
+            "When will more of the machine's CPU be idle?",
+            _answer_which_budget_leaves_cpu_idle,
+            choices=(_SHARED, _LIMITED),
         ),
     ),
     quick_s=45,

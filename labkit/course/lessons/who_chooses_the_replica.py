@@ -1,4 +1,4 @@
-"""Lesson 09: whatever routes reads to replicas must also detect a failed replica."""
+"""Lesson 09: a router that sends reads to replicas must also detect a failed replica."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from labkit.results.store import Run
 _YES, _NO = "yes, soon", "no"
 
 
-def _kill_results_by_route(run: Run) -> dict[str, Any]:
+def _index_replica_kill_results_by_route(run: Run) -> dict[str, Any]:
     failures = failure_summary(run)
     return {row.route: row for row in iter_rows(failures[failures["trouble"] == "killed"])}
 
 
-def _round_robin_outage(run: Run) -> RunAnswer:
-    routes = _kill_results_by_route(run)
+def _answer_round_robin_outage(run: Run) -> RunAnswer:
+    routes = _index_replica_kill_results_by_route(run)
     round_robin, best = routes[ROUND_ROBIN], min(routes.values(), key=lambda row: row.bad_s)
     text = f"Round-robin kept sending reads to the dead replica, and {round_robin.errors:,.0f} reads failed."
     if best.bad_s < round_robin.bad_s:
@@ -33,8 +33,8 @@ def _round_robin_outage(run: Run) -> RunAnswer:
     return RunAnswer(round_robin.bad_s, text)
 
 
-def _libpq_rebalancing(run: Run) -> RunAnswer:
-    row = _kill_results_by_route(run)[names.LIBPQ]
+def _answer_whether_libpq_rebalances(run: Run) -> RunAnswer:
+    row = _index_replica_kill_results_by_route(run)[names.LIBPQ]
     if math.isnan(row.even_s):
         return RunAnswer(None, "The replica was not back for long enough.")
     if math.isinf(row.even_s):
@@ -47,7 +47,7 @@ def _libpq_rebalancing(run: Run) -> RunAnswer:
     )
 
 
-def _balancer_throughput(run: Run) -> RunAnswer:
+def _answer_balancer_throughput(run: Run) -> RunAnswer:
     route_costs = cost_per_route(run)
     alike = route_costs[route_costs["condition"] == "alike"]
     if (row := next((row for row in iter_rows(alike) if is_balancer(row.route)), None)) is None:
@@ -94,13 +94,17 @@ LESSON = Lesson(
     questions=(
         Question(
             "A replica is killed, and later started again. For how long do round-robin's reads fail?",
-            _round_robin_outage,
+            _answer_round_robin_outage,
             unit="s",
         ),
-        Question("The replica is back. Will libpq send it reads again?", _libpq_rebalancing, choices=(_YES, _NO)),
+        Question(
+            "The replica is back. Will libpq send it reads again?",
+            _answer_whether_libpq_rebalances,
+            choices=(_YES, _NO),
+        ),
         Question(
             "With healthy replicas, what is a balancer's throughput, as a percentage of round-robin's?",
-            _balancer_throughput,
+            _answer_balancer_throughput,
             unit="%",
             same=100,
         ),

@@ -19,13 +19,13 @@ _NOTICE, _CHOOSE, _PROMOTE = "detecting the failure", "choosing a replica", "pro
 _YES, _NO = "yes", "no"
 
 
-def _timed_outages(run: Run) -> list[Any]:
+def _list_measured_outages(run: Run) -> list[Any]:
     """Return the results with a measured outage, with the lesson's example (Patroni, node-killed, ANY 1) first."""
     rows = [row for row in iter_rows(cells(run)) if row.timed and math.isfinite(row.net_p50_ms)]
     return sorted(rows, key=lambda row: (row.manager != "patroni", row.fault != "node-killed", row.mode != "ANY 1"))
 
 
-def _manager_label(row: Any) -> str:
+def _format_manager_label(row: Any) -> str:
     return str(row.arm).removesuffix(f" {FASTEST_PRESET}")
 
 
@@ -39,19 +39,19 @@ def _explain_missing_outage(run: Run) -> RunAnswer:
     return RunAnswer(None, "Other programs disturbed every trial of a manager, so none was timed.")
 
 
-def _outage(run: Run) -> RunAnswer:
-    rows = _timed_outages(run)
+def _answer_outage_duration(run: Run) -> RunAnswer:
+    rows = _list_measured_outages(run)
     if (row := next((row for row in rows if row.manager != BUILTIN_MANAGER), None)) is None:
         return _explain_missing_outage(run)
-    text = f"Measured with {_manager_label(row)} after `{row.fault}`, in {count(row.timed, 'trial')}."
+    text = f"Measured with {_format_manager_label(row)} after `{row.fault}`, in {count(row.timed, 'trial')}."
     for floor in rows:
         if (floor.manager, floor.fault, floor.mode) == (BUILTIN_MANAGER, row.fault, row.mode):
             text += f" The built-in failover, which waits for no lease, took {formatting.duration(floor.net_p50_ms)}."
     return RunAnswer(row.net_p50_ms / 1e3, text)
 
 
-def _longest_phase(run: Run) -> RunAnswer:
-    if (row := next((row for row in _timed_outages(run) if row.manager != BUILTIN_MANAGER), None)) is None:
+def _answer_longest_failover_phase(run: Run) -> RunAnswer:
+    if (row := next((row for row in _list_measured_outages(run) if row.manager != BUILTIN_MANAGER), None)) is None:
         return _explain_missing_outage(run)
     took = {
         _NOTICE: row.detected_ms,
@@ -59,12 +59,12 @@ def _longest_phase(run: Run) -> RunAnswer:
         _PROMOTE: row.promoted_ms - row.elected_ms,
     }
     if not all(map(math.isfinite, took.values())):
-        return RunAnswer(None, f"The log of {_manager_label(row)} does not show all three phases in this run.")
+        return RunAnswer(None, f"The log of {_format_manager_label(row)} does not show all three phases in this run.")
     parts = ", ".join(f"{formatting.duration(max(ms, 0.0))} on {name}" for name, ms in took.items())
-    return RunAnswer(max(took, key=took.__getitem__), f"{_manager_label(row)} spent {parts}.")
+    return RunAnswer(max(took, key=took.__getitem__), f"{_format_manager_label(row)} spent {parts}.")
 
 
-def _loss_with_sync_commits(run: Run) -> RunAnswer:
+def _answer_whether_sync_commits_lose_rows(run: Run) -> RunAnswer:
     results = cells(run)
     waited = results[is_synchronous(results)]
     unwaited, others = results[~is_synchronous(results)], ""
@@ -75,7 +75,7 @@ def _loss_with_sync_commits(run: Run) -> RunAnswer:
     losing = int(waited["losing"].sum())
     text = f"Every acknowledged row was looked up. Rows were lost in {losing} of {count(judged, 'such trial')}."
     for row in list(iter_rows(waited[waited["losing"] > 0]))[:1]:
-        text += f" Rows were lost with {_manager_label(row)}, after `{row.fault}`."
+        text += f" Rows were lost with {_format_manager_label(row)}, after `{row.fault}`."
     if not losing:
         text += " No row is lost only as long as the manager promotes a replica that has them all."
     return RunAnswer(_YES if losing else _NO, text + others)
@@ -91,12 +91,14 @@ LESSON = Lesson(
     questions=(
         Question(
             "The primary dies, and the manager uses its shortest timeouts. For how many seconds can nobody write?",
-            _outage,
+            _answer_outage_duration,
             unit="s",
         ),
-        Question("Which phase takes longest?", _longest_phase, choices=(_NOTICE, _CHOOSE, _PROMOTE)),
+        Question("Which phase takes longest?", _answer_longest_failover_phase, choices=(_NOTICE, _CHOOSE, _PROMOTE)),
         Question(
-            "Commits wait for one replica. Are acknowledged rows lost?", _loss_with_sync_commits, choices=(_YES, _NO)
+            "Commits wait for one replica. Are acknowledged rows lost?",
+            _answer_whether_sync_commits_lose_rows,
+            choices=(_YES, _NO),
         ),
     ),
     quick_s=60,

@@ -18,7 +18,7 @@ _SAME, _OTHER = "the same plan", "another plan"
 _UNEXPLAINED = RunAnswer(None, "No statement was run with EXPLAIN on both servers.")
 
 
-def _relative_throughput(run: Run) -> RunAnswer:
+def _answer_relative_throughput(run: Run) -> RunAnswer:
     if frames.is_open(run):
         return RunAnswer(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
     row = paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
@@ -31,12 +31,12 @@ def _relative_throughput(run: Run) -> RunAnswer:
     )
 
 
-def _slowest_statement(run: Run) -> Explanation | None:
+def _find_slowest_statement(run: Run) -> Explanation | None:
     return max(explanations(run), key=lambda explanation: min(explanation.measured.primary.took_ms), default=None)
 
 
 def _compare_plans(run: Run) -> RunAnswer:
-    if (explanation := _slowest_statement(run)) is None:
+    if (explanation := _find_slowest_statement(run)) is None:
         return _UNEXPLAINED
     sides = explanation.measured.primary, explanation.measured.replica
     named = zip(("primary", "replica"), sides, strict=True)
@@ -46,8 +46,8 @@ def _compare_plans(run: Run) -> RunAnswer:
     return RunAnswer(_OTHER, f"{text} Compare the settings of the two servers.")
 
 
-def _execution_time_ratio(run: Run) -> RunAnswer:
-    if (explanation := _slowest_statement(run)) is None:
+def _answer_execution_time_ratio(run: Run) -> RunAnswer:
+    if (explanation := _find_slowest_statement(run)) is None:
         return _UNEXPLAINED
     return RunAnswer(explanation.ratio if explanation.is_ratio_known else None, str(explanation))
 
@@ -62,13 +62,13 @@ LESSON = Lesson(
     questions=(
         Question(
             "In the time that the primary serves 100 queries, how many will the replicas serve?",
-            _relative_throughput,
+            _answer_relative_throughput,
             same=100,
         ),
         Question("Will a replica choose the same query plan as the primary?", _compare_plans, choices=(_SAME, _OTHER)),
         Question(
             "Without other load, how many times as long will the query take on a replica?",
-            _execution_time_ratio,
+            _answer_execution_time_ratio,
             unit="×",
             same=1,
         ),

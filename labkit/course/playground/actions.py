@@ -27,7 +27,7 @@ class ActionSpec:
     wide: bool = False
 
 
-def _why_not_kill(_: ClusterState, server: ServerState) -> str:
+def _explain_kill_refusal(_: ClusterState, server: ServerState) -> str:
     return "{} is dead already." if server.state == "dead" else ""
 
 
@@ -35,27 +35,27 @@ def _refuse_unless_up(_: ClusterState, server: ServerState) -> str:
     return "" if server.state == "up" else f"{{}} is {server.state} at the moment."
 
 
-def _why_not_cut(now: ClusterState, server: ServerState) -> str:
+def _explain_partition_refusal(now: ClusterState, server: ServerState) -> str:
     return _refuse_unless_up(now, server) or ("{} is partitioned already." if server.cut else "")
 
 
-def _why_not_thaw(_: ClusterState, server: ServerState) -> str:
+def _explain_thaw_refusal(_: ClusterState, server: ServerState) -> str:
     return "" if server.state == "frozen" else "{} is not frozen."
 
 
-def _why_not_reconnect(_: ClusterState, server: ServerState) -> str:
+def _explain_reconnect_refusal(_: ClusterState, server: ServerState) -> str:
     return "{} is dead. Start it first." if server.state == "dead" else "" if server.cut else "{} is not partitioned."
 
 
-def _why_not_start(now: ClusterState, server: ServerState) -> str:
+def _explain_start_refusal(now: ClusterState, server: ServerState) -> str:
     if server.state != "dead":
         return "{} is already running."
-    if server.astray and not _why_not_rejoin(now, server):
+    if server.astray and not _explain_rejoin_refusal(now, server):
         return f"{{}} would not follow {now.primary.name}. Make it a replica."
     return ""
 
 
-def _why_not_promote(now: ClusterState, server: ServerState) -> str:
+def _explain_promote_refusal(now: ClusterState, server: ServerState) -> str:
     if now.manager:
         return f"{now.manager} decides who takes over."
     if server in now.primaries:
@@ -67,11 +67,13 @@ def _why_not_promote(now: ClusterState, server: ServerState) -> str:
     return "" if server.is_reachable else f"{{}} is {server.unreachable_reason}, so it cannot take over."
 
 
-def _why_not_promote_unfenced(now: ClusterState, server: ServerState) -> str:
-    return _why_not_promote(now, server) or ("" if now.primary.leads else f"{now.primary.name} is fenced already.")
+def _explain_unfenced_promote_refusal(now: ClusterState, server: ServerState) -> str:
+    return _explain_promote_refusal(now, server) or (
+        "" if now.primary.leads else f"{now.primary.name} is fenced already."
+    )
 
 
-def _why_not_rejoin(now: ClusterState, server: ServerState) -> str:
+def _explain_rejoin_refusal(now: ClusterState, server: ServerState) -> str:
     if now.manager:
         return f"{now.manager} rejoins it as a replica."
     if not [primary for primary in now.reachable_primaries if primary != server]:
@@ -97,7 +99,7 @@ ACTIONS = {
             "{} takes over",
             "{} was promoted",
             "The old primary is fenced, so that it stays down. Then pg_promote() promotes this replica.",
-            _why_not_promote,
+            _explain_promote_refusal,
             wide=True,
         ),
         ActionSpec(
@@ -107,7 +109,7 @@ ACTIONS = {
             "Starting {}",
             "{} was started",
             "The server starts in its previous role and recovers from its WAL.",
-            _why_not_start,
+            _explain_start_refusal,
             wide=True,
         ),
         ActionSpec(
@@ -117,7 +119,7 @@ ACTIONS = {
             "Making {} a replica",
             "{} was made a replica",
             "The server is rewound (pg_rewind) and follows the primary. Its unreplicated orders are discarded.",
-            _why_not_rejoin,
+            _explain_rejoin_refusal,
             wide=True,
         ),
         ActionSpec(
@@ -127,7 +129,7 @@ ACTIONS = {
             "Thawing {}",
             "{} was thawed",
             "SIGCONT: the server's processes resume.",
-            _why_not_thaw,
+            _explain_thaw_refusal,
             wide=True,
         ),
         ActionSpec(
@@ -137,7 +139,7 @@ ACTIONS = {
             "Reconnecting {}",
             "{} was reconnected",
             "The network partition ends: the other servers reach this one again.",
-            _why_not_reconnect,
+            _explain_reconnect_refusal,
             wide=True,
         ),
         ActionSpec(
@@ -147,7 +149,7 @@ ACTIONS = {
             "Pulling the plug of {}",
             "The plug of {} was pulled",
             "The server dies, and the WAL that is still in flight is lost.",
-            _why_not_kill,
+            _explain_kill_refusal,
         ),
         ActionSpec(
             "kill",
@@ -156,7 +158,7 @@ ACTIONS = {
             "Killing {}",
             "{} was killed",
             "SIGKILL: PostgreSQL dies but the machine stays up, so WAL that was already sent still arrives.",
-            _why_not_kill,
+            _explain_kill_refusal,
         ),
         ActionSpec(
             "freeze",
@@ -174,7 +176,7 @@ ACTIONS = {
             "Partitioning {}",
             "{} was partitioned",
             "A network partition separates this server from the others. Customers and readers still reach it.",
-            _why_not_cut,
+            _explain_partition_refusal,
         ),
         ActionSpec(
             "promote_unfenced",
@@ -183,7 +185,7 @@ ACTIONS = {
             "{} takes over without fencing",
             "{} was promoted without fencing",
             "pg_promote() promotes this replica, and the old primary is not fenced. The result is split brain.",
-            _why_not_promote_unfenced,
+            _explain_unfenced_promote_refusal,
         ),
     )
 }

@@ -24,7 +24,8 @@ from labkit.ha.temporary import factory
 from labkit.ha.temporary.cluster import TemporaryCluster
 
 SERVER_SETTINGS = {
-    "wal_retrieve_retry_interval": "250ms",  # not lower: a replica may retry a dead primary for an hour
+    # Do not lower this interval: a replica may keep retrying a dead primary for an hour.
+    "wal_retrieve_retry_interval": "250ms",
     "wal_keep_size": "64MB",
     "min_wal_size": "32MB",
     "max_wal_size": "64MB",
@@ -77,10 +78,10 @@ class ClusterControl:
 
     def unplug(self, node: Node) -> None:
         """Simulate a power failure: kill the server and drop the WAL that is in flight on its links."""
-        if any(self._delay_ms.values()):  # cut first, or the delayed WAL would arrive while the processes are killed
+        if any(self._delay_ms.values()):  # Partition first, or delayed WAL would arrive during the kill.
             self.cut(node)
             self.kill(node)
-        else:  # kill first, or the server would acknowledge more orders between the cut and the kill
+        else:  # Kill first, or the server would acknowledge more orders between the partition and the kill.
             self.kill(node)
             self.cut(node)
 

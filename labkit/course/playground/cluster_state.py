@@ -10,7 +10,7 @@ from labkit.analysis.animation import AuditListing, ReaderStats, WriterStats
 from labkit.course.playground.orders import WRITERS
 
 _MAX_ORDERS_IN_FLIGHT = 150
-"""The most orders that a replica on another continent may lack and still count as caught up."""
+"""A replica counts as caught up if it lacks at most this many orders, which allows for the longest network delay."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class ServerState:
 class AuditResult:
     """The audit of the only primary after a promotion, a restart or the end of a split brain.
 
-    `switches` has the values from when the previous primary last served. `lost` is None until the audit has finished.
+    `switches` holds the UI settings from when the previous primary last took orders. `lost` is None during the audit.
     """
 
     after: Literal["promotion", "restart", "split"]

@@ -34,7 +34,8 @@ from labkit.errors import ClusterError, LabkitError
 FRAME_INTERVAL_S = 0.1
 KEPT_FRAMES = 3000
 """Five minutes of frames, which is the history that the animation shows."""
-_MAX_CLOCK_STEP_S = 1.0  # so that the clock skips the time that a laptop was suspended
+# Limit each clock step, so that the playground's clock skips the time during which a laptop was suspended.
+_MAX_CLOCK_STEP_S = 1.0
 _SHOW_REFUSAL_S = 5.0
 _POLL_AFTER_ACTION_TIMEOUT_S = 2.0
 _LOG_TRIM_INTERVAL_S = 30.0
@@ -73,7 +74,7 @@ class PlaygroundEngine:
         self._action: RunningAction | None = None
         self._action_is_done = self._holds_writers = False
         self._outdated_primaries: frozenset[str] = frozenset()
-        """Primaries that were dead or frozen when a switch changed. They get no orders until they have the new setting.
+        """Primaries that were dead or frozen during a settings change. They get no orders until it is applied.
         """
         self._action_done_s: float | None = None
         self._lease_last_held_s = 0.0
@@ -95,7 +96,7 @@ class PlaygroundEngine:
             self._quests = QuestBoard(self._settings.quests, managed=bool(machines.manager))
             self._watcher = threading.Thread(target=self._monitor_loop, name="labkit-stage", daemon=True)
             self._watcher.start()
-            cleanup.callback(self._stop)
+            cleanup.callback(self._stop_threads_and_servers)
             if not self.frames(0, _FIRST_FRAME_TIMEOUT_S)[1] or self.failure:
                 raise self.failure or ClusterError(f"the servers did not respond within {_FIRST_FRAME_TIMEOUT_S:g} s")
             self._cleanup = cleanup.pop_all()
@@ -121,7 +122,7 @@ class PlaygroundEngine:
         Return the reason if the request is refused, otherwise an empty string.
         """
         with self._changed:
-            if refusal := self._refusal_reason(verb, target):
+            if refusal := self._explain_refusal(verb, target):
                 if self._action is None and self._frame_count:
                     self._refusal = self.situation.time_s, ActionStatus(refusal, refused=True)
                 return refusal
@@ -136,7 +137,7 @@ class PlaygroundEngine:
 
     # --- actions ----------------------------------------------------------------------------------------------------
 
-    def _refusal_reason(self, verb: str, target: str) -> str:
+    def _explain_refusal(self, verb: str, target: str) -> str:
         if self._closing.is_set() or self.failure or not self._frame_count:
             return "The playground is not running."
         if verb not in actions.ACTIONS and verb not in _SWITCHES:
@@ -145,7 +146,7 @@ class PlaygroundEngine:
         if target not in known:
             return f"The argument must be one of {', '.join(known)}."
         if self._action is not None:
-            return f"One thing at a time. {_action_status(self._action).words}."
+            return f"One thing at a time. {_describe_running_action(self._action).words}."
         if verb in _SWITCHES:
             return actions.switch_refusal_reason(self.situation, verb)
         return actions.refusal_reason(self.situation, verb, target)
@@ -179,28 +180,27 @@ class PlaygroundEngine:
                 }
         self._switches = wanted
         spec = _SWITCHES[switch]
-        self._add_mark(EventMark(now.time_s, "switch", f"{spec.label.capitalize()} {spec.values[value]}"))
+        self._add_event_mark(EventMark(now.time_s, "switch", f"{spec.label.capitalize()} {spec.values[value]}"))
 
     def _run_action(self, action: RunningAction, now: ClusterState) -> None:
         machines, spec = self.machines, actions.ACTIONS[action.verb]
         node, primary = machines.cluster.node(action.target), now.primary.name
 
-        def promoted(new: Node) -> None:
+        def on_replica_promoted(new: Node) -> None:
             nonlocal primary
             primary = new.name
-            self._apply_sync_replication(
-                self._switches
-            )  # the failover relaxes synchronous replication if no replica follows
-            # The failover relaxes it again if the replica then fails to follow, so keep holding the writers. No order
+            # Reapply the setting, because the failover relaxes synchronous replication if no replica follows.
+            self._apply_sync_replication(self._switches)
+            # Keep the writers paused: the failover relaxes the setting again if the replica fails to follow. No order
             # could be acknowledged before the replica follows anyway.
             self._holds_writers = now.is_synchronous
             self._wake.set()
 
-        self._add_mark(EventMark(now.time_s, spec.sign, spec.done.format(node.name)))
+        self._add_event_mark(EventMark(now.time_s, spec.sign, spec.done.format(node.name)))
         try:
             if spec.name.startswith("promote"):
                 old = machines.cluster.node(primary)
-                machines.promote(node, old, fence=spec.name == "promote", on_promoted=promoted)
+                machines.promote(node, old, fence=spec.name == "promote", on_promoted=on_replica_promoted)
             elif spec.name == "rejoin":
                 primary = next(server.name for server in now.reachable_primaries if server.name != node.name)
                 machines.set_replica_delay(DELAY_MS[self._switches["distance"]], primary)
@@ -225,7 +225,7 @@ class PlaygroundEngine:
     def _is_running_primary(self, node: Node) -> bool:
         return self.machines.postmaster_status(node)[0] == "up" and role_or_none(node) == "primary"
 
-    def _add_mark(self, mark: EventMark) -> None:
+    def _add_event_mark(self, mark: EventMark) -> None:
         with self._changed:
             self._marks.append(mark)
 
@@ -238,7 +238,7 @@ class PlaygroundEngine:
                 self._wake.clear()
                 began = time.monotonic()
                 time_s, before = time_s + min(max(began - before, 0.002), _MAX_CLOCK_STEP_S), began
-                self._make_frame(time_s)
+                self._poll_and_append_frame(time_s)
                 if time_s - trimmed_s > _LOG_TRIM_INTERVAL_S:
                     trimmed_s = time_s
                     self.machines.trim_logs()
@@ -252,8 +252,9 @@ class PlaygroundEngine:
                         Frame(time_s, (failure_span("The playground has stopped."),), (str(error).partition("\n")[0],))
                     )
 
-    def _make_frame(self, time_s: float) -> None:
-        with self._changed:  # show an action as finished only after a poll that began after its end
+    def _poll_and_append_frame(self, time_s: float) -> None:
+        # Read the action's state before polling, so that an action is shown as finished only with up-to-date servers.
+        with self._changed:
             action, is_done, switches = self._action, self._action_is_done, self._switches
         now = self._monitor.poll(
             time_s, switches, action, reroute=not self._holds_writers, excluded=self._outdated_primaries
@@ -281,13 +282,15 @@ class PlaygroundEngine:
                 self._action, self._action_is_done, self._action_done_s = None, False, None
             if self._refusal and time_s - self._refusal[0] > _SHOW_REFUSAL_S:
                 self._refusal = None
-            marks, self._marks = (*self._marks, *self._manager_promotion_marks(now)), []
+            marks, self._marks = (*self._marks, *self._build_manager_promotion_marks(now)), []
             self.situation = now
-            doing = _action_status(self._action) if self._action else self._refusal[1] if self._refusal else None
+            doing = (
+                _describe_running_action(self._action) if self._action else self._refusal[1] if self._refusal else None
+            )
             self._append_frame(replace(frame, marks=marks, doing=doing))
 
-    def _manager_promotion_marks(self, now: ClusterState) -> list[EventMark]:
-        """Return an event mark if the HA manager has just promoted a server, since no click has added one."""
+    def _build_manager_promotion_marks(self, now: ClusterState) -> list[EventMark]:
+        """Return an event mark if the HA manager has just promoted a server. User actions add their own marks."""
         if (
             now.manager
             and self._frame_count
@@ -302,7 +305,7 @@ class PlaygroundEngine:
         self._frame_count += 1
         self._changed.notify_all()
 
-    def _stop(self) -> None:
+    def _stop_threads_and_servers(self) -> None:
         with self._changed:
             self._closing.set()
             self._changed.notify_all()
@@ -316,7 +319,7 @@ class PlaygroundEngine:
             self.machines.kill_all()
 
 
-def _action_status(action: RunningAction) -> ActionStatus:
+def _describe_running_action(action: RunningAction) -> ActionStatus:
     if action.verb in _SWITCHES:
         return ActionStatus("Applying the setting")
     return ActionStatus(actions.ACTIONS[action.verb].under_way.format(action.target), action.target)

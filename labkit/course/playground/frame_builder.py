@@ -66,7 +66,8 @@ def _build_server_view(now: ClusterState, server: ServerState, step: NextStep) -
     return ServerView(
         server.name,
         "primary" if is_primary else "replica",
-        "starting" if server.name == now.returning else server.state,  # a rewind starts and stops the server; hide that
+        # pg_rewind starts and stops a rejoining server, so show it as "starting" throughout.
+        "starting" if server.name == now.returning else server.state,
         cut_off=server.cut and server.state != "dead",
         timeline=server.timeline,
         wal_lsn=server.wal_lsn,
@@ -85,12 +86,13 @@ def _build_server_view(now: ClusterState, server: ServerState, step: NextStep) -
 
 
 def _describe_missing_orders(server: ServerState) -> RichText:
-    """Describe how many orders an unresponsive server lacks. The animation describes running servers itself."""
+    """Describe how many orders an unresponsive server has not received. The animation code labels running servers."""
     if server.state == "up" or not server.lacks:
         return ()
     if server.astray and not server.leads:
-        return (f"{format_count(server.lacks, 'order')} behind",)  # not red, which would suggest data loss
-    # "up to", because the replica may have received more orders between its last response and its failure.
+        # Use plain text, because red would suggest data loss.
+        return (f"{format_count(server.lacks, 'order')} behind",)
+    # The count is an upper bound: the replica may have received more orders between its last response and its failure.
     return (
         ("up to ", failure_span(format_count(server.lacks, "order")), " missing")
         if server.follows and not server.astray

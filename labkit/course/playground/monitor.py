@@ -123,7 +123,8 @@ class NodeProbe:
         received, deadline = int(wal or 0), time.monotonic() + _REPLAY_TIMEOUT_S
         while replayed and int(replayed) < received != self._torn_lsn:
             if time.monotonic() > deadline:
-                self._torn_lsn = received  # a partial WAL record, which may never be completed
+                # The received WAL ends in a partial record that may never be completed, so stop waiting for it.
+                self._torn_lsn = received
                 break
             time.sleep(0.002)
             replayed = self._query(status_query).split("|", 5)[3]
@@ -170,7 +171,7 @@ def _audit_orders(primary: Node, confirmed: Keys, failed: Keys, unanswered: Keys
     return _AuditedKeys(present, classes["lost"], classes["recovered"])
 
 
-def _build_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> AuditListing:
+def _build_order_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> AuditListing:
     """Build the list of orders that the page shows. `number` is the total; only the first keys are listed."""
     return AuditListing(title, number, tuple(orders.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS]), tone)
 
@@ -196,7 +197,7 @@ class RunningAction:
 
 @dataclass
 class _PolledServer:
-    """The polling state of one server. `asked` is the poll in flight, and `post` the last known state."""
+    """The polling state of one server. `asked` is the poll in flight, and `server` is the last known state."""
 
     node: Node
     lookout: NodeProbe
@@ -206,7 +207,7 @@ class _PolledServer:
     asked_of: int = 0
     """The bitset of orders that were acknowledged when the current poll began."""
     counted: int = -1
-    """The value of `asked_of` for the last completed poll, which cannot have seen later orders."""
+    """The bitset of orders that were acknowledged when the last completed poll began."""
     answered_pid: int | None = None
     asked_s: float = 0.0
     heard_s: float = 0.0
@@ -259,7 +260,7 @@ class ClusterMonitor:
         returning = action.target if action and action.verb == "rejoin" else ""
         self._update_primaries(returning)
         self._audit_if_due(time_s, switches, action)
-        posts = {name: self._assess_server(polled, time_s, action) for name, polled in self._servers.items()}
+        posts = {name: self._derive_server_state(polled, time_s, action) for name, polled in self._servers.items()}
         primaries = tuple(posts[name] for name in self._primaries or [self._latest_primary])
         full = self._prune_orders(primaries)
         if reroute:
@@ -278,11 +279,11 @@ class ClusterMonitor:
                 customers.latency_ms,
                 customers.blocked_writers,
             ),
-            self._reader_stats(time_s, switches, primaries),
+            self._compute_reader_stats(time_s, switches, primaries),
             self._control.manager,
             self._audit_result,
             self._audit_began_s >= self._last_action_s,
-            self._listings(),
+            self._build_order_listings(),
             full,
             returning,
         )
@@ -357,7 +358,7 @@ class ClusterMonitor:
                 self._primaries.remove(name)
         self._latest_primary = self._primaries[-1] if self._primaries else self._latest_primary
 
-    def _assess_server(self, polled: _PolledServer, time_s: float, action: RunningAction | None) -> ServerState:
+    def _derive_server_state(self, polled: _PolledServer, time_s: float, action: RunningAction | None) -> ServerState:
         """Return the server's state, with its order counts and whether it can follow the primary."""
         server, tracker, primary = polled.server, self._tracker, self._servers[self._latest_primary].server
         primary_is_reachable = primary.leads and primary.is_reachable
@@ -388,7 +389,7 @@ class ClusterMonitor:
             alone=tracker.only_on(server.name, rivals).bit_count() if rivals else 0,
         )
 
-    def _reader_stats(
+    def _compute_reader_stats(
         self, time_s: float, switches: Mapping[str, str], primaries: tuple[ServerState, ...]
     ) -> ReaderStats:
         """Return which servers the readers query, and the share of their recent reads that were stale."""
@@ -408,7 +409,7 @@ class ClusterMonitor:
         server, tracker = polled.server, self._tracker
         self._was_split |= len(self._primaries) > 1
         if len(self._primaries) != 1 or server.state != "up":
-            # Fencing does not count as a failure of the server.
+            # A primary that was killed by fencing during a failover does not count as having died.
             self._died |= server.state == "dead" and not (action and action.verb.startswith("promote"))
             self._audit = None
             self._audit_due = self._audit_result is not None and self._audit_result.lost is None
@@ -447,17 +448,19 @@ class ClusterMonitor:
         self._lost += audited.lost.tolist()
         self._recovered += audited.recovered.tolist()
         listings = (
-            _build_listing("Acknowledged, but gone", len(self._lost), self._lost[::-1]),
-            _build_listing("Committed, but never acknowledged", len(self._recovered), self._recovered, "plain"),
+            _build_order_listing("Acknowledged, but gone", len(self._lost), self._lost[::-1]),
+            _build_order_listing("Committed, but never acknowledged", len(self._recovered), self._recovered, "plain"),
         )
         shown = tuple(listing for listing in listings if listing.count)[:1]
         self._audit_result, self._audit_due = replace(self._audit_result, lost=len(self._lost), listings=shown), False
 
-    def _listings(self) -> tuple[AuditListing, ...]:
+    def _build_order_listings(self) -> tuple[AuditListing, ...]:
         if len(self._primaries) > 1:
             only = {name: self._tracker.only_on(name, set(self._primaries) - {name}) for name in self._primaries}
             return tuple(
-                _build_listing(f"Only on {name}", bits.bit_count(), self._tracker.lowest_keys(bits, _MAX_LISTED_ORDERS))
+                _build_order_listing(
+                    f"Only on {name}", bits.bit_count(), self._tracker.lowest_keys(bits, _MAX_LISTED_ORDERS)
+                )
                 for name, bits in only.items()
             )
         serves = self._primaries and self._servers[self._latest_primary].server.is_reachable

@@ -97,9 +97,9 @@ def next_repair_step(now: ClusterState) -> NextStep:
     if now.returning:
         return NextStep((f"{now.returning} discards its unreplicated orders and fetches the WAL that it missed.",))
     if now.is_split_brain:
-        return _next_step_to_end_split_brain(now)
+        return _suggest_step_to_end_split_brain(now)
     if not now.reachable_primaries:
-        return _next_step_to_restore_primary(now)
+        return _suggest_step_to_restore_primary(now)
     for replica in now.replicas:
         if replica.astray and not actions.refusal_reason(now, "rejoin", replica.name):
             why = "is dead" if replica.state == "dead" else f"does not follow {now.primary.name}"
@@ -127,11 +127,11 @@ def suggest_recovery(server: ServerState, why: str) -> NextStep:
     )
 
 
-def _next_step_to_restore_primary(now: ClusterState) -> NextStep:
+def _suggest_step_to_restore_primary(now: ClusterState) -> NextStep:
     old = now.primary
     undiverged = [server for server in now.promotion_candidates if not server.astray]
     if now.manager and (now.promotion_candidates or not old.unreachable_reason):
-        return _next_step_under_manager(now)
+        return _suggest_step_under_ha_manager(now)
     if undiverged or (now.promotion_candidates and not old.leads):
         best = (undiverged or now.promotion_candidates)[0]
         if old.state == "dead":
@@ -158,7 +158,7 @@ def _next_step_to_restore_primary(now: ClusterState) -> NextStep:
     )
 
 
-def _next_step_under_manager(now: ClusterState) -> NextStep:
+def _suggest_step_under_ha_manager(now: ClusterState) -> NextStep:
     old, watch = now.primary, bold_span("Watch who takes over.")
     unreachable = [server for server in (old, *now.replicas) if server.unreachable_reason]
     if now.vacant_s > _ELECTION_TIMEOUT_S and unreachable:
@@ -170,7 +170,7 @@ def _next_step_under_manager(now: ClusterState) -> NextStep:
     return NextStep((f"{now.manager} is alive, and need not wait for the lease to expire. ", watch))
 
 
-def _next_step_to_end_split_brain(now: ClusterState) -> NextStep:
+def _suggest_step_to_end_split_brain(now: ClusterState) -> NextStep:
     old, new = now.primaries[0], now.primaries[-1]
     if now.manager:
         return NextStep((f"Only one primary holds the leader lease. {now.manager} will stop the other.",))

@@ -14,7 +14,7 @@ from labkit.results.ledger import FAIL, OK, Keys, LedgerEntry
 
 
 class OrderTracker:
-    """Bitsets of the orders from key `floor` on. Earlier orders, which every server had, are only counted."""
+    """Tracks the orders with keys from `floor` upwards in bitsets. Older orders, on every server, are only counted."""
 
     def __init__(self, servers: Iterable[str]) -> None:
         self.floor = self._earlier = 0
@@ -22,7 +22,7 @@ class OrderTracker:
         self.gone = 0
         """Acknowledged orders that an audit found missing."""
         self.on = dict.fromkeys(servers, 0)
-        """Server name -> the orders that it had at its last poll, plus those that it has acknowledged since."""
+        """For each server, the bitset of orders that it had at its last poll or has acknowledged since."""
         self.newest: int | None = None
         """The key of the most recently acknowledged order."""
 
@@ -52,11 +52,11 @@ class OrderTracker:
             self.unanswered |= bit
 
     def count_present(self, server: str) -> int:
-        """Count the surviving orders that the server has, including those below `floor`."""
+        """Count the acknowledged orders that the server has, excluding lost ones and including those below `floor`."""
         return self._earlier + (self.surviving & self.on[server]).bit_count()
 
     def count_missing(self, server: str, among: int = -1) -> int:
-        """Count the surviving orders that the server lacks, optionally only within the bitset `among`."""
+        """Count the acknowledged orders in the bitset `among` that the server lacks, excluding those known as lost."""
         return (self.surviving & among & ~self.on[server]).bit_count()
 
     def only_on(self, server: str, others: Iterable[str]) -> int:

@@ -41,8 +41,10 @@ _GOODS = (
     ("a chess set", 30),
 )
 WRITERS = 10
-_THINK_S = 0.048  # limits ten writers to 210 orders a second
-_LEDGER_ORDERS = 100_000  # 5 MB
+# This think time limits ten writers to 210 orders a second.
+_THINK_S = 0.048
+# A ledger of this many orders takes 5 MB.
+_LEDGER_ORDERS = 100_000
 _WINDOW_NS = 1_000_000_000
 _PAUSE_TARGET = "nobody"
 

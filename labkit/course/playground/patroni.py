@@ -29,7 +29,7 @@ _APPLY_TIMEOUT_S = 10.0
 
 
 class PatroniControl(ClusterControl):
-    """Controls a cluster under Patroni. Faults also hit the node's Patroni, except `kill`, which it survives."""
+    """Controls a cluster under Patroni. Every fault except `kill` also affects the node's Patroni process."""
 
     manager = "Patroni"
 
@@ -64,7 +64,8 @@ class PatroniControl(ClusterControl):
 
     def unplug(self, node: Node) -> None:
         agent = self._agents[node.name]
-        agent.pause()  # first, or Patroni would see its server die and release the lease
+        # Pause Patroni first, or it would see its server die and release the lease.
+        agent.pause()
         try:
             super().unplug(node)
         finally:
@@ -96,7 +97,7 @@ class PatroniControl(ClusterControl):
         self._parts.configure(configuration.build_sync_config(replication))
         self._configured = replication
 
-        def has_applied(node: Node) -> bool:
+        def has_applied_sync_setting(node: Node) -> bool:
             with node.session() as connection:
                 current = sync_replication.read_setting(connection)
             return (current.mode, current.level) == (replication.mode, replication.level)
@@ -108,7 +109,7 @@ class PatroniControl(ClusterControl):
         leading = [node for node in reached if node in primaries]
         with contextlib.suppress(ClusterError):  # during a failover, Patroni applies the setting afterwards
             wait_until(
-                lambda: all(map(has_applied, leading)),
+                lambda: all(map(has_applied_sync_setting, leading)),
                 _APPLY_TIMEOUT_S,
                 "Patroni to apply the synchronous replication setting",
             )

@@ -23,7 +23,7 @@ class QuestHistory:
     was_broken: bool = False
     was_behind: bool = False
     is_safe: bool = False
-    """Replication is synchronous, and the orders from before it was enabled have reached a replica."""
+    """True if replication is synchronous and all earlier, asynchronous orders have reached a replica."""
     stale_at_s: float | None = None
 
     def update(self, now: ClusterState) -> None:
@@ -67,18 +67,18 @@ class QuestSpec:
     move: Callable[[ClusterState, QuestHistory], NextStep | None]
 
 
-def _suggest_switch(now: ClusterState, name: str, value: str, lead: str) -> NextStep | None:
+def _suggest_setting_change(now: ClusterState, name: str, value: str, lead: str) -> NextStep | None:
     """Suggest setting a switch to `value`. Return None if it already has that value."""
     if now.switches[name] == value:
         return None
     return NextStep((lead, bold_span(_SWITCH_LABELS[name][value]), "."), (name, value))
 
 
-def _suggest_long_distance(now: ClusterState) -> NextStep | None:
-    return _suggest_switch(now, "distance", "continent", "Add network delay: put the replicas in ")
+def _suggest_network_delay(now: ClusterState) -> NextStep | None:
+    return _suggest_setting_change(now, "distance", "continent", "Add network delay: put the replicas in ")
 
 
-def _suggest_unplug(now: ClusterState, question: str) -> NextStep:
+def _suggest_power_failure(now: ClusterState, question: str) -> NextStep:
     return NextStep((question.format(now.primary.name), bold_span("Pull its plug.")), ("unplug", now.primary.name))
 
 
@@ -86,23 +86,23 @@ def _suggest_partition(name: str, why: str) -> NextStep:
     return NextStep((why, bold_span(f"Cut {name} off.")), ("cut", name))
 
 
-def _next_step_to_lose_order(now: ClusterState, _: QuestHistory) -> NextStep | None:
+def _suggest_step_to_lose_order(now: ClusterState, _: QuestHistory) -> NextStep | None:
     if not now.is_healthy:
         return None
-    async_step = _suggest_switch(now, "confirm", "primary", "Take a risk: have orders acknowledged by ")
-    return async_step or _suggest_long_distance(now) or _suggest_unplug(now, "What if {} dies right now? ")
+    async_step = _suggest_setting_change(now, "confirm", "primary", "Take a risk: have orders acknowledged by ")
+    return async_step or _suggest_network_delay(now) or _suggest_power_failure(now, "What if {} dies right now? ")
 
 
-def _next_step_to_safe_failover(now: ClusterState, history: QuestHistory) -> NextStep | None:
+def _suggest_step_to_lossless_failover(now: ClusterState, history: QuestHistory) -> NextStep | None:
     if now.reachable_primaries and not now.is_split_brain and not now.is_synchronous:
         lost = now.news and now.reckoning and now.reckoning.lost
         lead = "Could that be prevented? " if lost else "Make every order safe. "
-        return _suggest_switch(now, "confirm", "any", f"{lead}Below, have orders acknowledged by ")
+        return _suggest_setting_change(now, "confirm", "any", f"{lead}Below, have orders acknowledged by ")
     if not now.is_healthy:
         return None
     if not history.is_safe:
         return NextStep(("Earlier orders are still on their way to a replica.",))
-    return _suggest_long_distance(now) or _suggest_unplug(now, "Orders take longer now. What if {} dies? ")
+    return _suggest_network_delay(now) or _suggest_power_failure(now, "Orders take longer now. What if {} dies? ")
 
 
 def _failover_lost_nothing(now: ClusterState, _: QuestHistory) -> bool:
@@ -112,11 +112,11 @@ def _failover_lost_nothing(now: ClusterState, _: QuestHistory) -> bool:
     return audit.lost == 0 and audit.switches["distance"] == "continent" and audit.switches["confirm"] != "primary"
 
 
-def _next_step_to_block_commits(now: ClusterState, _: QuestHistory) -> NextStep | None:
+def _suggest_step_to_block_commits(now: ClusterState, _: QuestHistory) -> NextStep | None:
     if now.is_split_brain or not now.reachable_primaries:
         return None
     if not now.is_synchronous:
-        return _suggest_switch(
+        return _suggest_setting_change(
             now, "confirm", "any", "Make orders wait for a replica. Below, have them acknowledged by "
         )
     if reached := [server for server in now.replicas if server.is_reachable]:
@@ -127,8 +127,8 @@ def _next_step_to_block_commits(now: ClusterState, _: QuestHistory) -> NextStep 
     return NextStep(("No replica is left. Watch the customers.",))
 
 
-def _next_step_to_split_brain(now: ClusterState, _: QuestHistory) -> NextStep | None:
-    async_step = _suggest_switch(now, "confirm", "primary", "For two primaries, have orders acknowledged by ")
+def _suggest_step_to_split_brain(now: ClusterState, _: QuestHistory) -> NextStep | None:
+    async_step = _suggest_setting_change(now, "confirm", "primary", "For two primaries, have orders acknowledged by ")
     if now.is_split_brain:
         out = [server for server in now.primaries if server.state != "up"]
         return async_step or (
@@ -146,7 +146,7 @@ def _next_step_to_split_brain(now: ClusterState, _: QuestHistory) -> NextStep | 
     return None
 
 
-def _next_step_to_lag_replica(now: ClusterState, history: QuestHistory) -> NextStep | None:
+def _suggest_step_to_replica_lag(now: ClusterState, history: QuestHistory) -> NextStep | None:
     if history.was_behind:
         return None
     if now.is_healthy:
@@ -159,8 +159,8 @@ def _next_step_to_lag_replica(now: ClusterState, history: QuestHistory) -> NextS
     )
 
 
-def _next_step_to_stale_read(now: ClusterState, _: QuestHistory) -> NextStep | None:
-    readers_step = _suggest_switch(now, "readers", "copies", "Offload the primary: have readers query ")
+def _suggest_step_to_stale_read(now: ClusterState, _: QuestHistory) -> NextStep | None:
+    readers_step = _suggest_setting_change(now, "readers", "copies", "Offload the primary: have readers query ")
     if any(server.cut and server.state == "up" for server in now.replicas) and now.writers.per_s:
         return readers_step or NextStep(("Watch the readers.",))
     return (
@@ -176,12 +176,12 @@ def _saw_stale_read(now: ClusterState, _: QuestHistory) -> bool:
     return bool(now.readers.stale_share) and any(server.cut or now.primary.cut for server in behind)
 
 
-def _next_step_to_fresh_reads(now: ClusterState, _: QuestHistory) -> NextStep | None:
+def _suggest_step_to_fresh_reads(now: ClusterState, _: QuestHistory) -> NextStep | None:
     if now.is_split_brain or not now.reachable_primaries or not now.writers.per_s:
         return None
-    return _suggest_switch(now, "readers", "primary", "Which server always has the newest order? Query ") or NextStep(
-        ("Watch the readers.",)
-    )
+    return _suggest_setting_change(
+        now, "readers", "primary", "Which server always has the newest order? Query "
+    ) or NextStep(("Watch the readers.",))
 
 
 QUEST_SPECS = {
@@ -192,7 +192,7 @@ QUEST_SPECS = {
         "replication, the replica that takes over must be one that has the order.",
         "11_failover.ipynb",
         lambda now, _: bool(now.reckoning and now.reckoning.lost),
-        _next_step_to_lose_order,
+        _suggest_step_to_lose_order,
     ),
     "keep": QuestSpec(
         "Kill the primary and lose nothing, across a continent",
@@ -200,7 +200,7 @@ QUEST_SPECS = {
         "with the most WAL had them all. The cost is a round trip to a replica for every order.",
         "12_durability_matrix.ipynb",
         _failover_lost_nothing,
-        _next_step_to_safe_failover,
+        _suggest_step_to_lossless_failover,
     ),
     "wait": QuestSpec(
         "Make every customer wait",
@@ -208,7 +208,7 @@ QUEST_SPECS = {
         "one of two replicas may fail unnoticed; when both are unreachable, every commit blocks.",
         "10_quorum_commit.ipynb",
         lambda now, _: now.all_commits_blocked,
-        _next_step_to_block_commits,
+        _suggest_step_to_block_commits,
     ),
     "split": QuestSpec(
         "Have two primaries",
@@ -216,7 +216,7 @@ QUEST_SPECS = {
         "other never got. PostgreSQL cannot merge them, so a failover first fences the old primary to keep it down.",
         "14_who_should_promote.ipynb",
         lambda now, _: sum(server.alone > 0 and server.state == "up" for server in now.primaries) > 1,
-        _next_step_to_split_brain,
+        _suggest_step_to_split_brain,
     ),
     "mend": QuestSpec(
         "Bring everything back",
@@ -236,7 +236,7 @@ QUEST_SPECS = {
         "When the replica was back, it resumed streaming from where it had stopped.",
         "06_streaming_replication.ipynb",
         lambda now, history: history.was_behind and now.is_healthy,
-        _next_step_to_lag_replica,
+        _suggest_step_to_replica_lag,
     ),
     "past": QuestSpec(
         "Show a reader the past",
@@ -244,7 +244,7 @@ QUEST_SPECS = {
         "A customer who has just ordered may be told that there is no such order.",
         "07_what_users_see.ipynb",
         _saw_stale_read,
-        _next_step_to_stale_read,
+        _suggest_step_to_stale_read,
     ),
     "fresh": QuestSpec(
         "Let every reader see the newest order",
@@ -253,7 +253,7 @@ QUEST_SPECS = {
         "synchronous_commit = remote_apply.",
         "07_what_users_see.ipynb",
         lambda now, history: history.stale_at_s is not None and now.time_s - history.stale_at_s >= _FRESH_READS_S,
-        _next_step_to_fresh_reads,
+        _suggest_step_to_fresh_reads,
     ),
 }
 

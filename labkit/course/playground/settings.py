@@ -13,7 +13,7 @@ MANAGERS = ("patroni",)
 
 @dataclass(frozen=True)
 class SwitchSpec:
-    """The definition of a switch. `label` begins a sentence, and `values` maps each value to the sentence's end."""
+    """A multiple-choice setting in the UI. `label` begins a sentence, and `values` maps each value to its ending."""
 
     name: str
     label: str

@@ -36,7 +36,7 @@ def build_guess_widget(questions: Sequence[Question], guesses: dict[int, str], c
     """Build a widget with a field or buttons per question. Each edit updates `guesses` and calls `changed`."""
     import ipywidgets
 
-    def row(number: int, question: Question) -> list[Any]:
+    def build_question_row(number: int, question: Question) -> list[Any]:
         def store_guess(change: Any) -> None:
             guesses[number] = change.new or ""
             changed()
@@ -52,7 +52,7 @@ def build_guess_widget(questions: Sequence[Question], guesses: dict[int, str], c
         asks = ipywidgets.HTML(str(tag("span", tag("b", f"{number}. "), render_inline_code(question.asks))))
         return [asks, ipywidgets.HBox(line, layout={"margin": "0 0 0 1em"})]
 
-    rows = [part for number, question in enumerate(questions, start=1) for part in row(number, question)]
+    rows = [part for number, question in enumerate(questions, start=1) for part in build_question_row(number, question)]
     return build_card(rows, QuestionList(questions)._repr_mimebundle_()["text/plain"])
 
 
@@ -108,7 +108,7 @@ class GuessResult:
         )
         return f"{figure} {self.question.unit}".strip()
 
-    def _sample_text(self) -> str:
+    def _describe_sample_answer(self) -> str:
         if self.recorded is None or self.recorded.value is None:
             return ""
         return f"The recorded run: {self._format_value(self.recorded.value)}. {self.recorded.says}"
@@ -120,12 +120,14 @@ class GuessResult:
             tag("strong", render_inline_code(self.heading)),
             render_inline_code(self.seen.says),
         ]
-        lines += [tag("em", render_inline_code(self._sample_text()))] if self._sample_text() else []
+        lines += (
+            [tag("em", render_inline_code(self._describe_sample_answer()))] if self._describe_sample_answer() else []
+        )
         return tag("li", [tag("div", line) for line in lines], style="margin-bottom:1em")
 
     def html(self) -> Markup:
         tone = "grey" if self.seen.value is None else "green" if self.is_good_guess else "blue"
-        recorded = self._sample_text()
+        recorded = self._describe_sample_answer()
         return tag(
             f"li.{tone}",
             tag("p.asks", render_inline_code(self.question.asks)),

@@ -37,7 +37,10 @@ class Question:
     parameter: str = ""
     """A run parameter whose value is used as the guess if the student has not typed one."""
     same: float | None = None
-    """The value that means "no difference". After a clear difference, a guess at or beyond it never counts as close."""
+    """The value that means "no difference", such as 1 for a ratio.
+
+    If the result clearly differs from this value, a guess counts as close only if it differs in the same direction.
+    """
 
 
 @dataclass(frozen=True)
@@ -47,10 +50,10 @@ class Lesson:
     experiment: str
     """Empty if the lesson runs no experiment."""
     shown: Mapping[str, str]
-    """The parameters listed first in the cell, with their comments. An empty comment means the experiment's text."""
+    """The parameters listed first in the notebook, with a comment each. An empty comment selects the default text."""
     questions: tuple[Question, ...]
     quick_s: int
-    """About how long the short version takes on 2 cores."""
+    """The approximate duration of the lesson's short version on 2 cores, in seconds."""
     defaults: Mapping[str, Scalar] = field(default_factory=dict)
     """Defaults that override the experiment's."""
     quick: Mapping[str, Scalar] | None = None
@@ -70,20 +73,21 @@ class Lesson:
         """Return the parameter values of the short version."""
         if self.quick is not None:
             return dict(self.quick)
-        preset = quick_preset.load_preset(self.parameters)  # unparsed strings
+        # The preset's values are strings, so parse them.
+        preset = quick_preset.load_preset(self.parameters)
         parsed = self.parameters.build(preset).as_dict()
         return {name: parsed[name] for name in preset}
 
     def full_values(self) -> dict[str, Scalar]:
-        """Return the values of the full version."""
+        """Return the parameter values of the lesson's full version."""
         return {**catalogue.default_parameters(self.experiment), **self.defaults}
 
     def interactive_values(self) -> dict[str, Scalar]:
-        """Return the values that a person in JupyterLab gets by default."""
+        """Return the default parameter values for an interactive notebook."""
         return {**self.full_values(), **self.short_values(), **self.in_person}
 
     def cell_values(self) -> dict[str, Scalar | None]:
-        """Return the values of the unedited parameter cell. A value that differs between the versions is None."""
+        """Return the values of the unedited parameter cell. A value is None if its short and full versions differ."""
         full, first_look = self.full_values(), self.interactive_values()
         values = {name: value if first_look[name] == value else None for name, value in full.items()}
         return {"quick": None} | {name: values[name] for name in self.shown} | values

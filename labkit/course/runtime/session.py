@@ -30,7 +30,8 @@ from labkit.experiments.server_parameters import ServerParameters
 from labkit.results.store import Run, RunStore, read_run
 
 _RECORDED_RUN_NOTICE = "This lesson reads a recorded run, which has its own parameters."
-_NOISE_TAGS = ("shared CPU", "noisy", "CPU quota")  # tags of warnings caused by the machine
+# These tags mark the warnings that are caused by the machine and not by the experiment.
+_NOISE_TAGS = ("shared CPU", "noisy", "CPU quota")
 _NOT_MEASURED = RunAnswer(None, "The run did not measure this quantity with these parameters.")
 _GUESSES: dict[str, dict[int, str]] = {}
 """Guesses by notebook and question number. They are global so that they survive rerunning the lesson's cell."""
@@ -58,22 +59,26 @@ def build_sections_widget(cells: Sequence[NotebookCell], variables: Mapping[str,
 
     executor = CellExecutor(variables=variables)
 
-    def section(heading: str, section_cells: Sequence[NotebookCell]) -> tuple[Any, Any]:
+    def build_collapsible_section(heading: str, section_cells: Sequence[NotebookCell]) -> tuple[Any, Any]:
         button = ipywidgets.ToggleButton(description=heading.replace("`", ""))
         area = ipywidgets.Output(layout={"display": "none"})
 
-        def pressed(change: Any) -> None:
+        def toggle_section(change: Any) -> None:
             area.layout.display = None if change.new else "none"
             if not area.outputs:
                 area.outputs = (_PLACEHOLDER,)
-                area.outputs = tuple(_execute_section(_prerequisites(cells, section_cells), section_cells, executor))
+                area.outputs = tuple(
+                    _execute_section(_find_prerequisite_statements(cells, section_cells), section_cells, executor)
+                )
 
-        button.observe(pressed, "value")
+        button.observe(toggle_section, "value")
         return button, area
 
     offered = sorted(_split_sections(cells).items(), key=lambda item: item[0] in _SETUP_SECTIONS)
     widgets = [
-        section(heading, section_cells) for heading, section_cells in offered if _is_offered(heading, section_cells)
+        build_collapsible_section(heading, section_cells)
+        for heading, section_cells in offered
+        if _should_offer_section(heading, section_cells)
     ]
     buttons = ipywidgets.HBox([button for button, _ in widgets], layout={"flex_flow": "row wrap"})
     offer = ipywidgets.HTML(f"<b>More</b> tables and figures, if you want them. {render_inline_code(note)}")
@@ -107,31 +112,31 @@ def _split_sections(cells: Sequence[NotebookCell]) -> dict[str, list[NotebookCel
     return sections
 
 
-def _is_offered(heading: str, section: Sequence[NotebookCell]) -> bool:
+def _should_offer_section(heading: str, section: Sequence[NotebookCell]) -> bool:
     has_code = any(cell["cell_type"] == "code" for cell in section)
     return bool(heading) and heading != _SUMMARY_SECTION and (has_code or heading not in _REPORT_ONLY_SECTIONS)
 
 
-def _prerequisites(cells: Sequence[NotebookCell], section: Sequence[NotebookCell]) -> list[NotebookCell]:
+def _find_prerequisite_statements(cells: Sequence[NotebookCell], section: Sequence[NotebookCell]) -> list[NotebookCell]:
     """Return the imports in the cells before a section, and the assignments on which the section depends."""
-    wanted, statements = _names_used(section), []
+    wanted, statements = _collect_used_names(section), []
     for cell in reversed([cell for cell in cells[: cells.index(section[0])] if cell["cell_type"] == "code"]):
         for statement in reversed(ast.parse(cell["source"]).body):
             nodes = list(ast.walk(statement))
             assigned = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
             if assigned & wanted or isinstance(statement, ast.Import | ast.ImportFrom):
                 statements.append(cell | {"source": ast.unparse(statement)})
-                wanted |= _names_used(statements[-1:])
+                wanted |= _collect_used_names(statements[-1:])
     return statements[::-1]
 
 
-def _names_used(cells: Sequence[NotebookCell]) -> set[str]:
+def _collect_used_names(cells: Sequence[NotebookCell]) -> set[str]:
     trees = (ast.parse(cell["source"]) for cell in cells if cell["cell_type"] == "code")
     return {node.id for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Name)}
 
 
 class LessonSession:
-    """A lesson in progress: guess, run, picture, answers, more. `p` has the validated parameters as attributes."""
+    """An open lesson, whose methods the notebook's cells call in order. `p` holds the validated parameters."""
 
     def __init__(self, notebook: str, namespace: Mapping[str, Any]) -> None:
         self._notebook, self._namespace, self._lesson = notebook, namespace, load_lesson(notebook)
@@ -166,7 +171,7 @@ class LessonSession:
         try:
             run = run_by_name.run(self.p)
         except ProviderUnavailable as error:
-            if not self.live or (sample := self._sample) is None:
+            if not self.live or (sample := self._sample_run) is None:
                 raise
             progress.print_notice(f"{error}\n\nSo this lesson goes on with a recorded run, {sample.id}.")
             run = sample
@@ -185,11 +190,11 @@ class LessonSession:
         if "text/html" not in carried:  # the run has no summary
             return run
         finding = self._find_answer(self._lesson.questions[0], run)
-        if finding.value is None and (sample := self._sample_for(run)):
+        if finding.value is None and (sample := self._choose_sample_run(run)):
             change = f'set `run_id = "{sample.id.rpartition("-")[2]}"` in the parameters'
             self._note = f"These sections show your inconclusive run. To see the recorded run instead, {change}."
             short = self.live and self._namespace.get("quick") is not False
-            recorded = _SampleChart(sample, self._build_chart(sample), finding.says, is_short=short)
+            recorded = _SampleRunChart(sample, self._build_chart(sample), finding.says, is_short=short)
             return RunDisplay(run, self._build_chart(run), carried, recorded)
         return RunDisplay(run, self._build_chart(run), carried)
 
@@ -198,14 +203,14 @@ class LessonSession:
         findings = []
         for question in self._lesson.questions:
             finding = self._find_answer(question, *subject)
-            sample = self._sample_for(subject[0]) if finding.value is None and self._lesson.experiment else None
+            sample = self._choose_sample_run(subject[0]) if finding.value is None and self._lesson.experiment else None
             findings.append((finding, self._find_answer(question, sample) if sample else None))
         if not progress.is_interactive_notebook():
-            return self._build_replies(findings)
+            return self._build_guess_results(findings)
         from IPython.display import display
 
         self._displayed_answers = (
-            display(self._build_replies(findings).output().data, raw=True, display_id=True),
+            display(self._build_guess_results(findings).output().data, raw=True, display_id=True),
             findings,
         )
         return None
@@ -216,12 +221,12 @@ class LessonSession:
         Raises RunError if the run meets the `fail_if` condition.
         """
         if not progress.in_report():  # `headless.execute` appends these cells to the notebook instead
-            self._show_more()
+            self._show_extra_sections()
         run = self._namespace.get("run", self._run)
         if isinstance(run, Run) and self.p is not None and self.p.fail_if != "never":
             catalogue.verdicts(run, self.p.fail_if)
 
-    def _show_more(self) -> None:
+    def _show_extra_sections(self) -> None:
         from IPython.display import display
 
         cells, variables = read_cells(outline.extra_sections_template(self._notebook)), dict(self._namespace)
@@ -233,7 +238,7 @@ class LessonSession:
 
     def _build_chart(self, run: Run) -> Chart | None:
         if self._lesson.picture is not None and not run.answer.problems:
-            with contextlib.suppress(LookupError, StopIteration):  # as in `_find_answer`
+            with contextlib.suppress(LookupError, StopIteration):  # The run may lack the arm or mode to plot.
                 return self._lesson.picture(run)
         return catalogue.answer_chart(run)
 
@@ -247,18 +252,18 @@ class LessonSession:
         except LabkitError as error:
             return RunAnswer(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")
 
-    def _sample_for(self, run: Run) -> Run | None:
+    def _choose_sample_run(self, run: Run) -> Run | None:
         """Return the sample run, unless the notebook is not interactive or `run` is that sample."""
-        sample = self._sample if progress.is_interactive_notebook() else None
+        sample = self._sample_run if progress.is_interactive_notebook() else None
         return sample if sample is not None and sample.id != run.id else None
 
     @functools.cached_property
-    def _sample(self) -> Run | None:
+    def _sample_run(self) -> Run | None:
         store = RunStore(paths.sample_runs())
         names = [name for name in store.ids(self._lesson.experiment) if self._lesson.sample in name]
         return read_run(store.root / names[-1]) if names else None
 
-    def _build_replies(self, findings: list[tuple[RunAnswer, RunAnswer | None]]) -> guesses.GuessResults:
+    def _build_guess_results(self, findings: list[tuple[RunAnswer, RunAnswer | None]]) -> guesses.GuessResults:
         replies = []
         for number, (question, pair) in enumerate(zip(self._lesson.questions, findings, strict=True), start=1):
             expected = getattr(self.p, question.parameter) if question.parameter else None
@@ -270,11 +275,11 @@ class LessonSession:
         """Update the displayed answers, since a guess typed while cells run reaches the kernel only afterwards."""
         if self._displayed_answers is not None:
             handle, findings = self._displayed_answers
-            handle.update(self._build_replies(findings).output().data, raw=True)
+            handle.update(self._build_guess_results(findings).output().data, raw=True)
 
 
 def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParameters:
-    """Validate the notebook's parameters, and print the values that the cell leaves open.
+    """Validate the notebook's parameters, and print the values that differ from those in the parameter cell.
 
     An unedited line counts as a default, so other parameters may override it: `rate` overrides `vus`. Raises BadInput
     with all problems.
@@ -303,12 +308,14 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     validated.warn_of_ignored(values.keys(), given.injected)
     if not progress.in_report():
         progress.print_notice(
-            _RECORDED_RUN_NOTICE if recorded else _describe_version(validated, values["quick"], given)
+            _RECORDED_RUN_NOTICE if recorded else _describe_short_or_full_version(validated, values["quick"], given)
         )
     return validated
 
 
-def _describe_version(p: ServerParameters, is_short: object, given: notebook_parameters.CellParameters) -> str:
+def _describe_short_or_full_version(
+    p: ServerParameters, is_short: object, given: notebook_parameters.CellParameters
+) -> str:
     """Describe which version will run, with each value that differs from its line in the parameter cell."""
     values = p.as_dict()
     lines = [name for name in values if name in given.in_cell - given.injected and given.values[name] != values[name]]
@@ -318,7 +325,7 @@ def _describe_version(p: ServerParameters, is_short: object, given: notebook_par
 
 
 @dataclass(frozen=True)
-class _SampleChart:
+class _SampleRunChart:
     """A sample run and its chart, shown after an inconclusive run.
 
     `why` explains why the student's run is inconclusive, and `is_short` whether it was the short version.
@@ -337,7 +344,7 @@ class RunDisplay:
     run: Run
     chart: Chart | None
     carried: Mapping[str, Any]
-    recorded: _SampleChart | None = None
+    recorded: _SampleRunChart | None = None
 
     def outputs(self) -> list[CellOutput]:
         """Return the text and images that a notebook shows."""
@@ -345,7 +352,7 @@ class RunDisplay:
         if self.recorded is None:
             first, rest = summary_output(self.run.answer), own
         else:
-            first, rest = self._explain_inconclusive(self.recorded), [*own, *_sample_outputs(self.recorded)]
+            first, rest = self._explain_inconclusive(self.recorded), [*own, *_build_sample_run_outputs(self.recorded)]
         return [CellOutput({**self.carried, **first.data}), *rest]
 
     def _ipython_display_(self) -> None:
@@ -364,7 +371,7 @@ class RunDisplay:
         )
         return {**self.carried, "text/html": with_style_sheet(html)}
 
-    def _explain_inconclusive(self, recorded: _SampleChart) -> CellOutput:
+    def _explain_inconclusive(self, recorded: _SampleRunChart) -> CellOutput:
         """Explain why the run is inconclusive, and how to get a clearer result."""
         answer = self.run.answer
         sentences = [recorded.why, *(f"{doubt.phrase}." for doubt in answer.doubts if doubt.tag in _NOISE_TAGS)]
@@ -374,7 +381,7 @@ class RunDisplay:
         return html_output(heading, render_inline_code(" ".join(sentences)))
 
 
-def _sample_outputs(recorded: _SampleChart) -> list[CellOutput]:
+def _build_sample_run_outputs(recorded: _SampleRunChart) -> list[CellOutput]:
     answer = recorded.run.answer
     setup = f" ({answer.setup})" if answer.setup else ""
     heading = html_output(tag("strong", f"Recorded{setup}: ") + add_no_break_spaces(answer.heading))

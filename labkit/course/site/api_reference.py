@@ -27,11 +27,11 @@ def render_pages() -> dict[str, str]:
     parts: dict[str, list[str]] = {kind: [] for kind in _SECTIONS}
     error_names = [name for name, kind in vars(errors).items() if isinstance(kind, type) and hasattr(labkit, name)]
     for name in sorted({*dir(labkit), *error_names}, key=str.lower):
-        kind, text = _reference_entry(name, getattr(labkit, name))
+        kind, text = _render_reference_entry(name, getattr(labkit, name))
         parts[kind].append(text)
     for name, experiment in EXPERIMENTS.items():
         parts["Parameters of experiments"].append(
-            f"## {name}\n\n{experiment.question}\n\n{_parameter_table(experiment.parameters)}"
+            f"## {name}\n\n{experiment.question}\n\n{_render_parameter_table(experiment.parameters)}"
         )
     return {
         f"{kind.split()[0].lower()}.md": f"# {kind}\n\n{_SECTIONS[kind]}\n\n" + "\n\n".join(texts)
@@ -39,7 +39,7 @@ def render_pages() -> dict[str, str]:
     }
 
 
-def _reference_entry(name: str, value: Any) -> tuple[str, str]:
+def _render_reference_entry(name: str, value: Any) -> tuple[str, str]:
     """Return the section that a public name belongs in, and the Markdown that documents it."""
     if isinstance(value, ModuleType) and callable(value):  # Sphinx would not find its signature
         arguments = inspect.signature(value)
@@ -47,36 +47,37 @@ def _reference_entry(name: str, value: Any) -> tuple[str, str]:
         head = f".. py:function:: labkit.{name}{inspect.Signature(plain)}"
         return "Functions", f"```{{eval-rst}}\n{head}\n\n{textwrap.indent(inspect.getdoc(value) or '', '   ')}\n```\n"
     if isinstance(value, ModuleType):
-        text = f"## labkit.{name}\n\n{_first_paragraph(value)}\n\n" + "\n".join(
-            _autodoc_directive("function", f"labkit.{name}.{member}") for member in _public_functions(value)
+        text = f"## labkit.{name}\n\n{_get_docstring_summary(value)}\n\n" + "\n".join(
+            _format_autodoc_directive("function", f"labkit.{name}.{member}")
+            for member in _iter_public_function_names(value)
         )
         return "Modules", text
     if not isinstance(value, type):
-        return "Functions", _autodoc_directive("function", f"labkit.{name}")
+        return "Functions", _format_autodoc_directive("function", f"labkit.{name}")
     if issubclass(value, Exception):
-        return "Errors", _autodoc_directive("exception", f"labkit.{name}")
+        return "Errors", _format_autodoc_directive("exception", f"labkit.{name}")
     inherited = [":inherited-members:"] * (value is labkit.Run)  # Run inherits its analysis methods
-    return "Classes", _autodoc_directive("class", f"labkit.{name}", ":members:", *inherited)
+    return "Classes", _format_autodoc_directive("class", f"labkit.{name}", ":members:", *inherited)
 
 
-def _autodoc_directive(kind: str, name: str, *options: str) -> str:
+def _format_autodoc_directive(kind: str, name: str, *options: str) -> str:
     lines = "".join(f"   {option}\n" for option in options)
     return f"```{{eval-rst}}\n.. auto{kind}:: {name}\n{lines}```\n"
 
 
-def _first_paragraph(value: Any) -> str:
+def _get_docstring_summary(value: Any) -> str:
     """Return the first paragraph of the object's own docstring."""
     return (inspect.cleandoc(value.__doc__ or "")).split("\n\n")[0]
 
 
-def _public_functions(module: ModuleType) -> Iterator[str]:
+def _iter_public_function_names(module: ModuleType) -> Iterator[str]:
     """Yield the names of the public functions defined in a module or its submodules."""
     for name, value in sorted(vars(module).items()) if hasattr(module, "__path__") else vars(module).items():
         if inspect.isfunction(value) and value.__module__.startswith(module.__name__) and not name.startswith("_"):
             yield name
 
 
-def _parameter_table(parameters: type[Parameters]) -> str:
+def _render_parameter_table(parameters: type[Parameters]) -> str:
     rows = [
         f"| `{row['name']}` | `{row['default']!r}` | {row['range']} | {row['meaning']} |" for row in parameters.table()
     ]

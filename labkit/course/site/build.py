@@ -27,7 +27,8 @@ from labkit.results.store import Run
 
 _HERE = Path(__file__).parent
 _SPHINX_MARKER = ".buildinfo"  # Sphinx writes this file into every output directory
-_SWAP_LOCK_TIMEOUT_S = 10.0  # the wait for another process that is replacing a site, which takes only a moment
+# Wait this long for another process to finish replacing a site, which normally takes only a moment.
+_SWAP_LOCK_TIMEOUT_S = 10.0
 _ANSI_COLOURS = re.compile(r"\x1b\[[\d;]*m")
 _SPHINX_SETTINGS: dict[str, Any] = {
     "project": "labkit",
@@ -37,7 +38,8 @@ _SPHINX_SETTINGS: dict[str, Any] = {
     "root_doc": "index",
     "html_theme": "furo",
     "html_css_files": ["site.css", "charts.css"],
-    "html_use_index": False,  # too wide for a phone, and the search finds more
+    # The index page is too wide for a phone, and the search finds more.
+    "html_use_index": False,
     "html_show_sourcelink": False,
     "html_copy_source": False,
     "html_show_copyright": False,
@@ -75,7 +77,7 @@ def build(
         source.mkdir()
         extra.mkdir()
         outputs = notebook_cache.execute_all(
-            [*map(_report_job, runs), *(notebook_cache.make_job(*each) for each in course.items() if each[1])]
+            [*map(_make_report_job, runs), *(notebook_cache.make_job(*each) for each in course.items() if each[1])]
         )
         cards = _write_reports(runs, outputs, extra / "runs")
         cards += [gallery.unreadable_card(entry) for entry in collected if isinstance(entry, UnreadableRun)]
@@ -127,7 +129,7 @@ def _swap(new_site: Path, output: Path, old: Path) -> None:
                 old.rename(output)
 
 
-def _report_job(entry: CollectedRun) -> NotebookJob:
+def _make_report_job(entry: CollectedRun) -> NotebookJob:
     return notebook_cache.make_job(catalogue.kind_of_run(entry.run).report_template, {"run_id": entry.run})
 
 
@@ -137,7 +139,7 @@ def _write_reports(
     cards: list[RunCard] = []
     with progress.Progress("writing reports", len(runs), "reports") as bar:
         for entry in runs:
-            cards.append(gallery.build_card(entry, outputs[_report_job(entry)], folder))
+            cards.append(gallery.build_card(entry, outputs[_make_report_job(entry)], folder))
             bar.update(len(cards))
     return cards
 

@@ -16,12 +16,13 @@ from labkit.results.store import Run, open_run, read_run
 
 LOCAL_MACHINE = "this machine"
 SAMPLES = "samples"
-_STANDARD_FOLDERS = {"data", "runs", *catalogue.EXPERIMENTS}  # standard folder names, which identify no machine
+# These folder names occur on every machine, so they cannot serve as a machine's name.
+_STANDARD_FOLDERS = {"data", "runs", *catalogue.EXPERIMENTS}
 
 
 @dataclass(frozen=True)
 class CollectedRun:
-    """A run and the machine to list it under. For a class's runs, the machine is the name of a student's folder."""
+    """A run and the machine name under which the site lists it. For a student's run, this is the student's folder."""
 
     run: Run
     machine: str
@@ -60,14 +61,14 @@ def collect(names: Sequence[str]) -> list[CollectedRun | UnreadableRun]:
             else:
                 run = _require_known_experiment(open_run(name))
                 runs_folder = run.path.resolve().parent
-                entries.append(CollectedRun(run, _machine_name(runs_folder, runs_folder)))
+                entries.append(CollectedRun(run, _infer_machine_name(runs_folder, runs_folder)))
         except LabkitError as error:
             problems.append(error.reason)
         except OSError as error:
             problems.append(f"{name} cannot be read: {error.strerror}")
     if problems:
         raise BadInput(problems, subject="command")
-    return _deduplicate(entries)
+    return _deduplicate_runs(entries)
 
 
 def _try_read_run(path: Path, machine: str) -> CollectedRun | UnreadableRun:
@@ -90,7 +91,7 @@ def _require_known_experiment(run: Run) -> Run:
     return run
 
 
-def _deduplicate(entries: Sequence[CollectedRun | UnreadableRun]) -> list[CollectedRun | UnreadableRun]:
+def _deduplicate_runs(entries: Sequence[CollectedRun | UnreadableRun]) -> list[CollectedRun | UnreadableRun]:
     """Remove runs that were named twice or copied: `scp -r` turns the `latest` symlink into a second copy."""
     directories = {entry.path: entry for entry in entries}
     runs: dict[object, CollectedRun | UnreadableRun] = {}
@@ -111,14 +112,14 @@ def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
 
     def add_unreadable(path: Path, reason: str | None) -> None:
         runs_folder = path.parent if path.parent.name in catalogue.EXPERIMENTS else path
-        entries.append(UnreadableRun(path, _machine_name(folder, runs_folder), str(reason)))
+        entries.append(UnreadableRun(path, _infer_machine_name(folder, runs_folder), str(reason)))
 
     for name, folders, names in os.walk(
         folder, onerror=lambda error: add_unreadable(Path(error.filename), error.strerror)
     ):
         here = Path(name)
         if RECORD in names:
-            entries.append(_try_read_run(here, _machine_name(folder, here.parent)))
+            entries.append(_try_read_run(here, _infer_machine_name(folder, here.parent)))
             folders.clear()
         for link in (here / each for each in folders if (here / each).is_symlink()):
             if not (target := link.resolve()).is_relative_to(folder):
@@ -126,7 +127,7 @@ def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
     return sorted(entries, key=lambda each: each.path.name)
 
 
-def _machine_name(named: Path, runs_folder: Path) -> str:
+def _infer_machine_name(named: Path, runs_folder: Path) -> str:
     """Return the machine name for the runs in `runs_folder`.
 
     The name is that of the first non-standard folder below `named`, or else of the nearest one at or above it.

@@ -49,11 +49,11 @@ def link_reports(source: Path, reports: Mapping[str, str]) -> None:
     for page in source.rglob("*.md"):
         up = "../" * (len(page.relative_to(source).parts) - 1)
 
-        def linked(code: re.Match[str], up: str = up) -> str:
+        def link_if_sample_run(code: re.Match[str], up: str = up) -> str:
             report = next((target for run, target in reports.items() if run in code[1]), None)
             return f'<a href="{up}{report}"><code>{html.escape(code[1])}</code></a>' if report else code[0]
 
-        page.write_text(_INLINE_CODE.sub(linked, page.read_text(encoding="utf-8")), encoding="utf-8")
+        page.write_text(_INLINE_CODE.sub(link_if_sample_run, page.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 def raw_html(content: str) -> str:

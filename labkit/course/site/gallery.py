@@ -105,7 +105,7 @@ def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: st
         "heading": answer.heading,
         "short": answer.short,
         "tag": answer.tag,
-        "headline": _headline_metrics(summary.headline),
+        "headline": _extract_headline_metrics(summary.headline),
         "page": quote(f"runs/{name}"),
         "picture": picture.html() if picture else "",
     }
@@ -125,7 +125,7 @@ def unreadable_card(entry: UnreadableRun) -> RunCard:
     )
 
 
-def _headline_metrics(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _extract_headline_metrics(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Reduce each headline row to a label (workload and arm) and the metrics that the gallery compares."""
     return [
         {"of": f"{row['workload']}, {arm_label(str(row['arm']))}"}

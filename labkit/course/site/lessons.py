@@ -45,7 +45,7 @@ def choose_sample_runs(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]
     """
     parameters = outline.parameter_defaults(notebook)
     if "run_id" not in parameters:
-        return dict(zip(("runs_a", "runs_b"), _most_similar_pair(samples), strict=False))
+        return dict(zip(("runs_a", "runs_b"), _find_most_similar_run_pair(samples), strict=False))
     lesson = load_lesson(notebook.name)
     experiment, samples = lesson.experiment, [run for run in samples if lesson.sample in run.id] or samples
     parameters = catalogue.default_parameters(experiment) | parameters
@@ -57,17 +57,17 @@ def choose_sample_runs(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]
     return {"run_id": nearest} if nearest else {}
 
 
-def _most_similar_pair(samples: Sequence[Run]) -> tuple[Run, ...]:
+def _find_most_similar_run_pair(samples: Sequence[Run]) -> tuple[Run, ...]:
     """Return the two comparable runs that differ in the fewest parameters, older first, or an empty tuple."""
 
-    def comparable(pair: tuple[Run, Run]) -> bool:
+    def is_comparable_pair(pair: tuple[Run, Run]) -> bool:
         try:
             compare.comparable(pair[:1], pair[1:])
         except LabkitError:
             return False
         return True
 
-    pairs = filter(comparable, itertools.combinations(sorted(samples, key=lambda run: run.record.epoch.utc), 2))
+    pairs = filter(is_comparable_pair, itertools.combinations(sorted(samples, key=lambda run: run.record.epoch.utc), 2))
     return min(pairs, key=lambda pair: len(compare.parameters(pair[:1], pair[1:])), default=())
 
 
@@ -83,9 +83,9 @@ def write_page(notebook: Path, page: Path, shown: Sequence[ShownRun]) -> None:
         if "text/html" in data and (chart := strip_style_sheet(data["text/html"])) != data["text/html"]:
             data["text/html"] = _fix_heading_links(chart, headings)
     page.parent.mkdir(parents=True, exist_ok=True)
-    # a new filter per page, because it numbers the figures
-    _exporter().register_filter("embedded", html_embedding.make_svg_embedder())
-    text, _ = _exporter().from_notebook_node(document, resources={"runs": shown})
+    # Create a new filter for each page, because the filter numbers the page's figures.
+    _get_markdown_exporter().register_filter("embedded", html_embedding.make_svg_embedder())
+    text, _ = _get_markdown_exporter().from_notebook_node(document, resources={"runs": shown})
     page.write_text(text, encoding="utf-8")
 
 
@@ -93,15 +93,15 @@ def _fix_heading_links(chart: str, headings: Sequence[str]) -> str:
     """Point a chart's links at Sphinx's heading anchors, and remove links to headings that the page lacks."""
     from docutils.nodes import make_id  # type: ignore[import-untyped]
 
-    def link(match: re.Match[str]) -> str:
+    def rewrite_heading_link(match: re.Match[str]) -> str:
         heading = html.unescape(match[1])
         return f'<a href="#{make_id(heading)}" title="{match[1]}">{match[2]}</a>' if heading in headings else ""
 
-    return re.sub(r'<a href="#[^"]*" title="([^"]*)">(.*?)</a>', link, chart)
+    return re.sub(r'<a href="#[^"]*" title="([^"]*)">(.*?)</a>', rewrite_heading_link, chart)
 
 
 @cache
-def _exporter() -> Any:
+def _get_markdown_exporter() -> Any:
     """Return the shared exporter. Creating one and compiling its template takes longer than exporting a page."""
     filters = {
         "raw_html": doc_pages.raw_html,

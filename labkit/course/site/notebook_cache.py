@@ -36,7 +36,7 @@ def execute_all(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | str]:
 
     Results are cached in `data/site` by digest. Missing ones are executed in parallel, one per core.
     """
-    results: dict[NotebookJob, Path | str] = {job: _cache_path(*job) for job in jobs}
+    results: dict[NotebookJob, Path | str] = {job: _compute_cache_path(*job) for job in jobs}
     missing = {
         job: cache_path
         for job, cache_path in results.items()
@@ -46,7 +46,7 @@ def execute_all(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | str]:
         workers = min(len(missing), os.cpu_count() or 1)
         private_folders.make_private(paths.data() / "site")
         with (
-            _safe_path(),
+            _set_python_safe_path(),
             WorkerPool(workers) as pool,
             progress.Progress("rendering runs", len(missing), "runs") as bar,
         ):
@@ -63,7 +63,7 @@ def execute_all(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | str]:
 
 
 @contextlib.contextmanager
-def _safe_path() -> Iterator[None]:
+def _set_python_safe_path() -> Iterator[None]:
     """Set PYTHONSAFEPATH, so that workers import nothing from the current folder, which may be a student's work."""
     before = os.environ.get("PYTHONSAFEPATH", "")
     os.environ["PYTHONSAFEPATH"] = "1"
@@ -93,7 +93,7 @@ def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Pat
     return ""
 
 
-def _cache_path(notebook: Path, runs: tuple[tuple[str, Path], ...]) -> Path:
+def _compute_cache_path(notebook: Path, runs: tuple[tuple[str, Path], ...]) -> Path:
     """Return the cache path of an executed notebook. The file name is a digest of all its inputs."""
     digest = hashlib.sha256(_source_digest())
     digest.update(notebook.read_bytes())

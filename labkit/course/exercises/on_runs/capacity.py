@@ -44,7 +44,7 @@ def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint
     ]
 
 
-def _dominant_latency_parts(run: Run) -> set[str]:
+def _find_dominant_latency_parts(run: Run) -> set[str]:
     """Return the part that dominates p99 latency at the first rate above capacity, or both if neither clearly does."""
     trials, rate = blocks(run), run.record.found_per_s
     failed = trials[~trials["holds"] & (trials["offered_per_s"] > (rate or 0))]
@@ -78,20 +78,20 @@ def _check_plateau(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _mean_latency_bounds(run: Run) -> tuple[float, float]:
+def _compute_mean_latency_bounds(run: Run) -> tuple[float, float]:
     levels = sweep.stats_by_user_count(run)
     first_arm = levels[levels["arm"] == levels["arm"].iloc[0]]
     return tolerance_bounds(float(first_arm.sort_values("vus")["mean_ms"].iloc[-1]), 0.05)
 
 
-def _rates_worksheet(run: Run) -> Worksheet:
+def _build_rates_worksheet(run: Run) -> Worksheet:
     by_rate = blocks(run).groupby("offered_per_s")["holds"]
     rows = [[f"{rate:,.0f}", f"{len(group)}", f"{group.sum()}"] for rate, group in by_rate]
     caption = f"The limit: a p99 latency of at most {run.parameter('p99_limit_ms', float):g} ms."
     return Worksheet(caption, ["requests/s", "trials", "trials within the limit"], rows)
 
 
-def _latencies_worksheet(run: Run) -> Worksheet:
+def _build_latencies_worksheet(run: Run) -> Worksheet:
     rows = [
         [f"{row.offered_per_s:,.0f}", "yes" if row.holds else "no", f"{row.p99_ms:,.1f}", f"{row.service_p99_ms:,.1f}"]
         for row in iter_rows(blocks(run).sort_values("offered_per_s"))
@@ -100,7 +100,7 @@ def _latencies_worksheet(run: Run) -> Worksheet:
     return Worksheet("One row per trial.", heads, rows, {"PART": _LATENCY_PARTS})
 
 
-def _users_worksheet(run: Run) -> Worksheet:
+def _build_users_worksheet(run: Run) -> Worksheet:
     levels = sweep.stats_by_user_count(run)
     arm = levels["arm"].iloc[0]
     rows = [[f"{row.vus:,.0f}", f"{row.requests_per_s:,.0f}"] for row in iter_rows(filter_rows(levels, arm=arm))]
@@ -115,7 +115,7 @@ EXERCISES = (
         experiment="max-throughput",
         check=_check_sustainable_rate,
         answer=("RATE",),
-        worksheet=_rates_worksheet,
+        worksheet=_build_rates_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
@@ -135,13 +135,13 @@ EXERCISES = (
         check=choice_check(
             "most of the latency comes from the {}",
             lambda _: _LATENCY_PARTS,
-            _dominant_latency_parts,
+            _find_dominant_latency_parts,
             "Compare the time of the query with the whole latency, at the lowest rate that failed.",
         ),
         answer=("PART",),
         caution="The wait starts at a request's scheduled time. On a busy machine the load generator itself may be "
         "late, and then a request waits although a connection is free.",
-        worksheet=_latencies_worksheet,
+        worksheet=_build_latencies_worksheet,
         guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
@@ -161,7 +161,7 @@ EXERCISES = (
         experiment="concurrency-sweep",
         check=_check_plateau,
         answer=("USERS",),
-        worksheet=_users_worksheet,
+        worksheet=_build_users_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
@@ -179,11 +179,11 @@ EXERCISES = (
         experiment="concurrency-sweep",
         check=number_check(
             "the mean latency is {} ms",
-            _mean_latency_bounds,
+            _compute_mean_latency_bounds,
             "Users who never pause are always waiting for a response. Little's law gives the rest.",
         ),
         answer=("MS",),
-        worksheet=_users_worksheet,
+        worksheet=_build_users_worksheet,
         guide=TeachingNotes(
             difficulty="medium",
             minutes=3,

@@ -41,7 +41,7 @@ _PART_LABELS: Mapping[str, str] = {
 
 
 def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
-    """Check the predicted policies for each anomaly on which the run has evidence."""
+    """Grade the student's prediction of which read policies show each anomaly, where the run has evidence."""
     require_parameter_digest(run)
     predictions = guesses(run)
     if not predictions:
@@ -92,7 +92,7 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _latency_breakdown(run: Run) -> pd.DataFrame:
+def _read_latency_breakdown(run: Run) -> pd.DataFrame:
     """Return the latency breakdown of the first workload on the first arm."""
     shares = attribution.latency_breakdown(run)
     if shares.empty:
@@ -100,9 +100,9 @@ def _latency_breakdown(run: Run) -> pd.DataFrame:
     return filter_rows(shares, workload=shares["workload"].iloc[0], arm=shares["arm"].iloc[0])
 
 
-def _largest_parts(run: Run) -> set[str]:
+def _find_largest_latency_parts(run: Run) -> set[str]:
     """Return the largest part of the latency, and any part whose confidence interval overlaps that part's."""
-    breakdown = _latency_breakdown(run)
+    breakdown = _read_latency_breakdown(run)
     largest = breakdown.iloc[int(breakdown["share"].argmax())]
     return {
         _PART_LABELS[row.part]
@@ -111,27 +111,27 @@ def _largest_parts(run: Run) -> set[str]:
     }
 
 
-def _route_names(run: Run) -> list[str]:
+def _list_route_names(run: Run) -> list[str]:
     return [str(route) for route in route_tradeoffs(run)["route"]]
 
 
-def _most_available_routes(run: Run) -> set[str]:
-    """Return the routes with the least time of failing or hanging reads, within the resolution of 0.1 s."""
+def _find_most_available_routes(run: Run) -> set[str]:
+    """Return the routes on which reads failed or hung for the shortest time. Times within 0.1 s count as equal."""
     results = route_tradeoffs(run).dropna(subset=["bad_s"])
     if results.empty:
         raise missing_data_error(run, "what happens during failures", "with `trials` above 0 does")
     return set(results.loc[results["bad_s"] <= results["bad_s"].min() + 0.1, "route"])
 
 
-def _pool_worksheet(run: Run) -> Worksheet:
+def _build_pool_size_worksheet(run: Run) -> Worksheet:
     per_s = pool_size.rates_by_round(run)
     rows = [[f"{size}", *(f"{rate:,.0f}" for rate in per_s[size])] for size in per_s.columns]
     heads = ["connections", *(f"round {number + 1}" for number in range(len(per_s)))]
     return Worksheet("Requests per second.", heads, rows)
 
 
-def _latency_worksheet(run: Run) -> Worksheet:
-    breakdown = _latency_breakdown(run)
+def _build_latency_worksheet(run: Run) -> Worksheet:
+    breakdown = _read_latency_breakdown(run)
     rows = [
         [_PART_LABELS[part], f"{ms:,.2f}"] for part, ms in zip(breakdown["part"], breakdown["ms"].cumsum(), strict=True)
     ]
@@ -139,11 +139,11 @@ def _latency_worksheet(run: Run) -> Worksheet:
     return Worksheet(caption, ["part", "ends at"], rows, {"PART": list(_PART_LABELS.values())})
 
 
-def _routes_worksheet(run: Run) -> Worksheet:
+def _build_routes_worksheet(run: Run) -> Worksheet:
     results = route_tradeoffs(run).dropna(subset=["bad_s"])
     rows = [[str(row.route), f"{row.cpu_us:,.0f}", f"{row.bad_s:.1f}"] for row in iter_rows(results)]
     heads = ["route", "CPU per request, µs", "seconds with reads that fail or hang"]
-    return Worksheet("Normal operation, and one failure of each kind.", heads, rows, {"ROUTE": _route_names(run)})
+    return Worksheet("Normal operation, and one failure of each kind.", heads, rows, {"ROUTE": _list_route_names(run)})
 
 
 EXERCISES = (
@@ -182,7 +182,7 @@ EXERCISES = (
         experiment="service",
         check=_check_pool_size,
         answer=("CONNECTIONS",),
-        worksheet=_pool_worksheet,
+        worksheet=_build_pool_size_worksheet,
         guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
@@ -203,12 +203,12 @@ EXERCISES = (
         check=choice_check(
             "most of the latency comes from the {}",
             lambda _: _PART_LABELS.values(),
-            _largest_parts,
+            _find_largest_latency_parts,
             "The parts are consecutive: each begins when the previous one ends.",
         ),
         answer=("PART",),
         caution="A long wait shows where requests queue, not what is slow: faster queries shorten the wait too.",
-        worksheet=_latency_worksheet,
+        worksheet=_build_latency_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
@@ -227,12 +227,12 @@ EXERCISES = (
         experiment="routing",
         check=choice_check(
             "{} has the least time with failing reads",
-            _route_names,
-            _most_available_routes,
+            _list_route_names,
+            _find_most_available_routes,
             "The route that costs least in normal operation need not be the one that fails least.",
         ),
         answer=("ROUTE",),
-        worksheet=_routes_worksheet,
+        worksheet=_build_routes_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,

@@ -34,14 +34,14 @@ _PHASES = ("notice", "choose", "promote", "reconnect")
 _PHASE_END_COLUMNS = ["detected_ms", "elected_ms", "promoted_ms", "written_ms"]
 
 
-def _outage_ms(run: Run) -> tuple[float, float]:
+def _read_outage_bounds_ms(run: Run) -> tuple[float, float]:
     block = next((block for block in run.blocks if isinstance(block, TrialBlock)), None)
     if block is None or block.rto_ms is None:
         raise missing_data_error(run, "an outage that was measured")
     return block.rto_ms, block.rto_ms
 
 
-def _sync_commit_ratio(run: Run) -> tuple[float, float]:
+def _read_sync_latency_ratio_bounds(run: Run) -> tuple[float, float]:
     """Return bounds on the commit latency at the first synchronous level, as a multiple of a local commit's."""
     times = quorum_commit.slowdown_limits(run)
     if times is None:
@@ -49,7 +49,7 @@ def _sync_commit_ratio(run: Run) -> tuple[float, float]:
     return times
 
 
-def _rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
+def _count_rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
     other = failover.audits(run).get("other")
     lost = other.counts["lost"] if other is not None else None
     if not lost:
@@ -59,7 +59,7 @@ def _rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
 
 
 @dataclass(frozen=True)
-class _SettingResult:
+class _ReplicationSettingResult:
     """Results for one replication mode and commit level over all faults: audited trials, losses, median latency."""
 
     name: str
@@ -81,16 +81,18 @@ class _SettingResult:
         )
 
 
-def _results_by_setting(run: Run) -> dict[str, _SettingResult]:
+def _summarize_by_replication_setting(run: Run) -> dict[str, _ReplicationSettingResult]:
     settings = {}
     for (mode, level), group in cells(run).groupby(["mode", "level"], sort=False):
         name, commit_ms = f"{mode}/{level}", float(group["commit_p50_ms"].median())
-        settings[name] = _SettingResult(name, int(group["judged"].sum()), int(group["losing"].sum()), commit_ms)
+        settings[name] = _ReplicationSettingResult(
+            name, int(group["judged"].sum()), int(group["losing"].sum()), commit_ms
+        )
     return settings
 
 
 def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-    settings = _results_by_setting(run)
+    settings = _summarize_by_replication_setting(run)
     setting = settings[require_choice(settings, answer[0])]
     safe = [other.commit_ms for other in settings.values() if other.safe]
     if not safe:
@@ -109,7 +111,7 @@ def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[RubricP
 
 def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     """Check the student's 95 % upper confidence bound on the share of failovers that lose rows."""
-    settings = _results_by_setting(run)
+    settings = _summarize_by_replication_setting(run)
     setting, percent = settings[require_choice(settings, answer[0])], parse_number(answer[1])
     low, high = tolerance_bounds(100 * proportion_upper_bound(setting.losing, setting.judged), 0.15)
     return [
@@ -124,7 +126,7 @@ def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _recovered_outages(run: Run) -> pd.DataFrame:
+def _select_recovered_outages(run: Run) -> pd.DataFrame:
     """Return the results for faults that stopped writes, where writes later resumed."""
     results = managed.cells(run)
     recovered: pd.DataFrame = results[results["stopped"] & np.isfinite(results["written_ms"])]
@@ -134,8 +136,8 @@ def _recovered_outages(run: Run) -> pd.DataFrame:
 
 
 def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-    """Check the named phase against the median durations over all timings, modes and faults that stopped writes."""
-    recovered = _recovered_outages(run)
+    """Check that the student named the failover phase with the longest median duration over all write outages."""
+    recovered = _select_recovered_outages(run)
     manager, phase = (
         require_choice(list(dict.fromkeys(recovered["manager"])), answer[0]),
         require_choice(_PHASES, answer[1]),
@@ -155,7 +157,7 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _audit_worksheet(run: Run) -> Worksheet:
+def _build_audit_worksheet(run: Run) -> Worksheet:
     other = failover.audits(run).get("other")
     if other is None:
         raise missing_data_error(run, "which rows the other replica had", "with two replicas does")
@@ -164,8 +166,8 @@ def _audit_worksheet(run: Run) -> Worksheet:
     return Worksheet("Rows, looked up key by key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]])
 
 
-def _settings_worksheet(run: Run) -> Worksheet:
-    settings = _results_by_setting(run)
+def _build_settings_worksheet(run: Run) -> Worksheet:
+    settings = _summarize_by_replication_setting(run)
     rows = [
         [setting.name, f"{setting.judged}", f"{setting.losing}", f"{setting.commit_ms:.3f}"]
         for setting in settings.values()
@@ -174,8 +176,8 @@ def _settings_worksheet(run: Run) -> Worksheet:
     return Worksheet("All faults together.", heads, rows, {"MODE/LEVEL": list(settings)})
 
 
-def _phases_worksheet(run: Run) -> Worksheet:
-    recovered = _recovered_outages(run).dropna(subset=_PHASE_END_COLUMNS)
+def _build_phases_worksheet(run: Run) -> Worksheet:
+    recovered = _select_recovered_outages(run).dropna(subset=_PHASE_END_COLUMNS)
     rows = [
         [row["manager"], row["fault"], *(f"{row[end]:,.0f}" for end in _PHASE_END_COLUMNS)]
         for _, row in recovered.iterrows()
@@ -192,7 +194,9 @@ EXERCISES = (
         task="The primary is killed once more. How many milliseconds will the write outage last? Predict it "
         "before the run, as `expect_outage_ms`; within a factor of two is right.",
         experiment="failover",
-        check=prediction_check("expect_outage_ms", "ms", _outage_ms, "Which step of a failover takes the longest?"),
+        check=prediction_check(
+            "expect_outage_ms", "ms", _read_outage_bounds_ms, "Which step of a failover takes the longest?"
+        ),
         blanks=(ParameterField("expect_outage_ms", "I expect an outage of (ms)"),),
         guide=TeachingNotes(
             difficulty="easy",
@@ -216,7 +220,7 @@ EXERCISES = (
         check=prediction_check(
             "expect_times",
             "times",
-            _sync_commit_ratio,
+            _read_sync_latency_ratio_bounds,
             "Which steps does a synchronous commit wait for before it is acknowledged?",
             above=1.0,
         ),
@@ -243,12 +247,12 @@ EXERCISES = (
         experiment="failover",
         check=number_check(
             "{} rows would have been lost",
-            _rows_missing_on_other_replica,
+            _count_rows_missing_on_other_replica,
             "Every row that was acknowledged was looked up on both replicas.",
         ),
         answer=("ROWS",),
         parameters=("fault=kill-one-behind",),
-        worksheet=_audit_worksheet,
+        worksheet=_build_audit_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=3,
@@ -270,7 +274,7 @@ EXERCISES = (
         caution="A few trials without a loss are no guarantee. `local` can lose rows in any failover, and "
         "`remote_write` if the replica's machine crashes too. If commits wait for all replicas, no commit returns "
         "while one is down.",
-        worksheet=_settings_worksheet,
+        worksheet=_build_settings_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=3,
@@ -291,7 +295,7 @@ EXERCISES = (
         check=_check_loss_bound,
         answer=("MODE/LEVEL", "PERCENT"),
         caution="This bound is for this mix of faults. For one fault, count only its trials.",
-        worksheet=_settings_worksheet,
+        worksheet=_build_settings_worksheet,
         guide=TeachingNotes(
             difficulty="hard",
             minutes=6,
@@ -315,7 +319,7 @@ EXERCISES = (
         answer=("MANAGER", "PHASE"),
         caution="Results vary by fault and timing: an unresponsive host is detected later than one that refuses "
         "connections. The last phase includes the wait for a synchronous replica, and the writers' own `timeout_s`.",
-        worksheet=_phases_worksheet,
+        worksheet=_build_phases_worksheet,
         guide=TeachingNotes(
             difficulty="medium",
             minutes=4,

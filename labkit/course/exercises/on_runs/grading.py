@@ -12,7 +12,7 @@ from labkit.errors import BadInput, RunError
 from labkit.results.store import Run, RunStore
 
 PREDICTION_FACTOR = 2.0
-"""A prediction may be off by this factor. A student who knows where the time goes will be closer than that."""
+"""A prediction counts as correct if it is within this factor of the measured value."""
 
 Check = Callable[[Run, Sequence[str]], list[RubricPoint]]
 
@@ -63,9 +63,10 @@ class RunExercise:
     answer: tuple[str, ...] = ()
     parameters: tuple[str, ...] = ()
     caution: str = ""
-    lesson: str = ""  # the exercise's notebook, if it is not the experiment's notebook
+    # `lesson` names the exercise's notebook. If it is empty, the experiment's notebook is used.
+    lesson: str = ""
     repeats: bool = False
-    """True if the lesson has just answered the same question. The lesson's other exercise is then listed first."""
+    """True if the exercise repeats a question that its lesson has answered. Such an exercise is listed last."""
 
     def grade_own_runs(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[RubricPoint]]:
         """Choose one of the student's runs, and return it with the graded points.
@@ -75,7 +76,8 @@ class RunExercise:
         """
         graded: list[tuple[Run, list[RubricPoint]]] = []
         errors: list[RunError] = []
-        for name in store.ids(self.experiment)[::-1] or [store.latest(self.experiment).id]:  # raises if no run exists
+        # `store.latest` raises RunError if no run exists.
+        for name in store.ids(self.experiment)[::-1] or [store.latest(self.experiment).id]:
             try:
                 run = store.open(name)
                 require_parameter_digest(run)
@@ -97,7 +99,7 @@ def number_check(template: str, measured: Callable[[Run], tuple[float, float]], 
     `template` is the feedback text, with {} in place of the number.
     """
 
-    def check(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+    def grade_answer(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
         given = parse_number(answer[0])
         low, high = measured(run)
         return [
@@ -109,7 +111,7 @@ def number_check(template: str, measured: Callable[[Run], tuple[float, float]], 
             )
         ]
 
-    return check
+    return grade_answer
 
 
 def choice_check(
@@ -120,7 +122,7 @@ def choice_check(
     `template` is the feedback text, with {} in place of the answer.
     """
 
-    def check(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+    def grade_answer(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
         return [
             RubricPoint(
                 template.format(require_choice(words(run), answer[0])),
@@ -130,7 +132,7 @@ def choice_check(
             )
         ]
 
-    return check
+    return grade_answer
 
 
 def prediction_check(
@@ -142,7 +144,7 @@ def prediction_check(
     after a wrong prediction.
     """
 
-    def check(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+    def grade_answer(run: Run, _: Sequence[str]) -> list[RubricPoint]:
         require_parameter_digest(run)
         low, high = measured(run)
         if high <= above:
@@ -171,7 +173,7 @@ def prediction_check(
             ),
         ]
 
-    return check
+    return grade_answer
 
 
 def require_parameter_digest(run: Run) -> None:

@@ -34,7 +34,7 @@ _SCRIPT = ParameterField(
 )
 
 
-def _check_single_change(_: Run, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_single_parameter_change(_: Run, answer: Sequence[str]) -> list[RubricPoint]:
     a, b = compare.sides(*answer)
     changed = [name for name in compare.parameters(a, b)["parameter"] if name not in _IGNORED_PARAMETERS]
     rates = compare.runs(a, b, ["requests_per_s"])
@@ -68,7 +68,7 @@ def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     return [
         RubricPoint(
             "the workload is your own script",
-            bool(_script_names(run)),
+            bool(_list_own_script_names(run)),
             "Set `workload` to a file with the statements to measure; see docs/own_queries.md for an example.",
             "the workload of this run is not your own script",
         ),
@@ -78,7 +78,7 @@ def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
             "Statements that write stay on the primary, so replicas cannot be compared with it.",
             "this run does not compare the primary with replicas",
         ),
-        _no_errors_point(run),
+        _grade_no_failed_requests(run),
         RubricPoint(
             "differences have confidence intervals",
             bool(compare.arms(run, ["requests_per_s"])["relative_low"].notna().any()),
@@ -88,34 +88,36 @@ def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _script_names(run: Run) -> list[str]:
+def _list_own_script_names(run: Run) -> list[str]:
     """Return the file names of the student's own scripts in the run's `workload` parameter."""
-    # Only labkit's built-in workloads seed the users table, so a dataset identifies them.
+    # If the run recorded a dataset, its workloads are built-in ones: only those seed the users table.
     measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
     requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
     return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]
 
 
-def _recorded_scripts(run: Run) -> str:
+def _read_recorded_scripts(run: Run) -> str:
     """Return the recorded text of the student's scripts, or "" if there are none. Raises RunError, RunDamaged."""
-    return "\n".join(read_script(run, name) for name in _script_names(run))
+    return "\n".join(read_script(run, name) for name in _list_own_script_names(run))
 
 
-def _check_expectations(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+def _check_script_has_expect_comment(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     return [
         RubricPoint(
             "the script checks its query results",
             any(
-                match_comment(line.rpartition("--")[2]) for line in _recorded_scripts(run).splitlines() if "--" in line
+                match_comment(line.rpartition("--")[2])
+                for line in _read_recorded_scripts(run).splitlines()
+                if "--" in line
             ),
             "Put an `-- expect` comment after a statement to specify its result; see docs/own_queries.md.",
             "no script of this run checks its query results",
         ),
-        _no_errors_point(run),
+        _grade_no_failed_requests(run),
     ]
 
 
-def _no_errors_point(run: Run) -> RubricPoint:
+def _grade_no_failed_requests(run: Run) -> RubricPoint:
     hint = "Some requests failed; the report says with which SQLSTATE."
     return RubricPoint(
         "every request succeeded",
@@ -147,7 +149,7 @@ def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _recent_runs_worksheet(run: Run) -> Worksheet:
+def _build_recent_runs_worksheet(run: Run) -> Worksheet:
     """Tabulate this run and its predecessors, each with the parameters in which it differs from this run."""
     store, rows = RunStore(run.path.parents[1]), []
     for name in [name for name in store.ids(run.experiment) if name <= run.id][-_MAX_LISTED_RUNS:]:
@@ -170,9 +172,9 @@ EXERCISES = (
         task="Show that one parameter makes a difference. Run read-scaling three times with a change and three times "
         "without, alternating. Then list the baseline runs (A) and the candidate runs (B), separated by commas.",
         experiment="read-scaling",
-        check=_check_single_change,
+        check=_check_single_parameter_change,
         answer=("RUNS_A", "RUNS_B"),
-        worksheet=_recent_runs_worksheet,
+        worksheet=_build_recent_runs_worksheet,
         blanks=(ParameterField("", "Change for the next run (name=value, or nothing)"),),
         shorter=(*_SHORT_RUN, "workloads=get-user"),
         of_several_runs=True,
@@ -216,7 +218,7 @@ EXERCISES = (
         task="A query that finds nothing is fast, and proves nothing. Write a script that reads an order, and have "
         "every result checked: a comment such as `-- expect rows=3` after a statement specifies the correct result.",
         experiment="read-scaling",
-        check=_check_expectations,
+        check=_check_script_has_expect_comment,
         blanks=(_TABLES, _SCRIPT),
         shorter=_SHORT_RUN,
         guide=TeachingNotes(
@@ -241,7 +243,7 @@ EXERCISES = (
         experiment="read-scaling",
         check=_check_repeated_run,
         answer=("PERCENT",),
-        worksheet=_recent_runs_worksheet,
+        worksheet=_build_recent_runs_worksheet,
         shorter=(*_SHORT_RUN, "workloads=get-user"),
         of_several_runs=True,
         guide=TeachingNotes(

@@ -28,7 +28,7 @@ _DIRECTIONS = ("more", "fewer", "unknown")
 _BUDGETS = ("shared", "limited", "both", "neither")
 
 
-def _throughput_direction(run: Run) -> set[str]:
+def _classify_throughput_change(run: Run) -> set[str]:
     """Return the accepted answers for the first workload. `unknown` is also accepted for a disturbed run."""
     comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
     if comparisons.empty:
@@ -38,7 +38,7 @@ def _throughput_direction(run: Run) -> set[str]:
     return {direction, "unknown"} if frames.disturbances(run) else {direction}
 
 
-def _pool_wait_bounds(run: Run) -> tuple[float, float]:
+def _compute_pool_wait_bounds(run: Run) -> tuple[float, float]:
     utilisation = filter_rows(frames.utilisation(run), arm=PRIMARY_ONLY)
     if utilisation.empty:
         raise missing_data_error(run, "how long requests waited", "on the primary alone does")
@@ -46,7 +46,7 @@ def _pool_wait_bounds(run: Run) -> tuple[float, float]:
     return share - 3, share + 3
 
 
-def _helpful_budget(run: Run) -> set[str]:
+def _find_cpu_budget_with_speedup(run: Run) -> set[str]:
     """Return the CPU budget under which the largest cluster was significantly faster than the primary alone."""
     speedups = cpu_budget.speedup(run)
     largest = speedups[speedups["nodes"] == speedups["nodes"].max()]
@@ -59,18 +59,18 @@ def _helpful_budget(run: Run) -> set[str]:
     return {"both"} if len(helped) == 2 else helped or {"neither"}
 
 
-def _speedup_bounds(run: Run) -> tuple[float, float]:
+def _compute_speedup_bounds(run: Run) -> tuple[float, float]:
     speedups = cpu_budget.speedup(run).dropna(subset=["node_cpus"])
     if speedups.empty:
         raise missing_data_error(run, "what nodes with a CPU budget of their own do", "under the budget `limited` does")
     return tolerance_bounds(float(speedups.sort_values("nodes")["ratio"].iloc[-1]), 0.1)
 
 
-def _pooled_p99_bounds(run: Run) -> tuple[float, float]:
+def _compute_overall_p99_bounds(run: Run) -> tuple[float, float]:
     return tolerance_bounds(float(honesty.compare_averaged_p99(run, OPEN)["pooled_ms"].iloc[0]), 0.02)
 
 
-def _count_false_alarms(run: Run) -> tuple[float, float]:
+def _count_false_positives(run: Run) -> tuple[float, float]:
     comparisons = honesty.self_comparisons(run)
     if comparisons.empty:
         raise missing_data_error(run, "a comparison of a server with itself")
@@ -86,8 +86,8 @@ def _format_interval(low: float, high: float) -> str:
     return "none" if pd.isna(low) else f"{_format_change(low)} … {_format_change(high)}"
 
 
-def _change_worksheet(run: Run) -> Worksheet:
-    """Tabulate the same estimates as the lesson's chart, since plain means would not match the reported change."""
+def _build_throughput_change_worksheet(run: Run) -> Worksheet:
+    """Tabulate the throughput change with the chart's estimates. Plain means would not match the reported change."""
     rows = [
         [
             row.label,
@@ -102,7 +102,7 @@ def _change_worksheet(run: Run) -> Worksheet:
     return Worksheet("Requests per second.", heads, rows, {"ANSWER": _DIRECTIONS})
 
 
-def _pool_worksheet(run: Run) -> Worksheet:
+def _build_pool_usage_worksheet(run: Run) -> Worksheet:
     headline = filter_rows(frames.headline(run), arm=PRIMARY_ONLY).iloc[:1]
     busy = filter_rows(frames.utilisation(run), arm=PRIMARY_ONLY)["pool_busy"].iloc[:1]
     counts = [f"{run.parameter(name, int):,}" for name in ("vus", "connections")]
@@ -110,7 +110,7 @@ def _pool_worksheet(run: Run) -> Worksheet:
     return Worksheet("The primary alone.", ["load", "users", "connections", "connections in use"], rows)
 
 
-def _budgets_worksheet(run: Run) -> Worksheet:
+def _build_cpu_budgets_worksheet(run: Run) -> Worksheet:
     rows = [
         [
             "shared" if pd.isna(row.node_cpus) else "limited",
@@ -124,13 +124,13 @@ def _budgets_worksheet(run: Run) -> Worksheet:
     return Worksheet(caption, ["budget", "nodes", "ratio", "95 % confidence interval"], rows, {"BUDGET": _BUDGETS})
 
 
-def _limited_cpu_worksheet(run: Run) -> Worksheet:
+def _build_limited_cpu_worksheet(run: Run) -> Worksheet:
     limited = cpu_budget.speedup(run).dropna(subset=["node_cpus"])
     rows = [[row.arm, f"{row.nodes}", f"{row.requests_per_s:,.0f}"] for row in iter_rows(limited)]
     return Worksheet("Each node has a CPU budget of its own.", ["arm", "nodes", "requests/s"], rows)
 
 
-def _percentiles_worksheet(run: Run) -> Worksheet:
+def _build_percentiles_worksheet(run: Run) -> Worksheet:
     spans = honesty.compare_averaged_p99(run, OPEN)
     rows = [
         [OPEN, f"the mean of the p99s of each {row.span_s:g} s", f"{row.averaged_ms:,.2f}"] for row in iter_rows(spans)
@@ -141,7 +141,7 @@ def _percentiles_worksheet(run: Run) -> Worksheet:
     return Worksheet("Different ways to compute the p99 latency of this load.", ["load", "computed from", "ms"], rows)
 
 
-def _self_comparisons_worksheet(run: Run) -> Worksheet:
+def _build_self_comparisons_worksheet(run: Run) -> Worksheet:
     rows = [
         [f"{number}", _format_change(row.relative), _format_interval(row.relative_low, row.relative_high)]
         for number, row in enumerate(iter_rows(honesty.self_comparisons(run)), 1)
@@ -158,11 +158,11 @@ EXERCISES = (
         check=choice_check(
             "the answer is `{}`",
             lambda _: _DIRECTIONS,
-            _throughput_direction,
+            _classify_throughput_change,
             "The change has a confidence interval. What does it mean if zero lies inside it, or outside?",
         ),
         answer=("ANSWER",),
-        worksheet=_change_worksheet,
+        worksheet=_build_throughput_change_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
@@ -182,11 +182,11 @@ EXERCISES = (
         experiment="read-scaling",
         check=number_check(
             "a request waits for {} % of its latency",
-            _pool_wait_bounds,
+            _compute_pool_wait_bounds,
             "As many requests are in flight as there are users, and as many queries as there are connections.",
         ),
         answer=("PERCENT",),
-        worksheet=_pool_worksheet,
+        worksheet=_build_pool_usage_worksheet,
         guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
@@ -208,11 +208,11 @@ EXERCISES = (
         check=choice_check(
             "the answer is `{}`",
             lambda _: _BUDGETS,
-            _helpful_budget,
+            _find_cpu_budget_with_speedup,
             "Look at the ratio to the primary alone under each budget. Is all of its confidence interval above 1?",
         ),
         answer=("BUDGET",),
-        worksheet=_budgets_worksheet,
+        worksheet=_build_cpu_budgets_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
@@ -231,11 +231,11 @@ EXERCISES = (
         experiment="cpu-budget",
         check=number_check(
             "the largest cluster served {} times as many requests",
-            _speedup_bounds,
+            _compute_speedup_bounds,
             "Compare the two arms under the budget `limited`, not with what they do when they share the machine.",
         ),
         answer=("TIMES",),
-        worksheet=_limited_cpu_worksheet,
+        worksheet=_build_limited_cpu_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
@@ -255,11 +255,11 @@ EXERCISES = (
         experiment="measuring-honestly",
         check=number_check(
             "the p99 latency is {} ms",
-            _pooled_p99_bounds,
+            _compute_overall_p99_bounds,
             "The overall p99 is not the mean of per-interval p99s, and latency counts from when a request was due.",
         ),
         answer=("MS",),
-        worksheet=_percentiles_worksheet,
+        worksheet=_build_percentiles_worksheet,
         guide=TeachingNotes(
             difficulty="medium",
             minutes=3,
@@ -279,11 +279,11 @@ EXERCISES = (
         experiment="measuring-honestly",
         check=number_check(
             "{} comparisons found a difference",
-            _count_false_alarms,
+            _count_false_positives,
             "A comparison finds a difference if zero lies outside its confidence interval.",
         ),
         answer=("COMPARISONS",),
-        worksheet=_self_comparisons_worksheet,
+        worksheet=_build_self_comparisons_worksheet,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,

@@ -58,7 +58,7 @@ def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[Rubric
 
 
 def _drop_slot(cluster: Cluster) -> None:
-    """Drop a stopped replica's slot, as an administrator might who sees it retaining WAL."""
+    """Stop a random replica, drop its replication slot on the primary, and start the replica again."""
     replica = secrets.choice(cluster.replicas())
     replica.control.stop()
     with cluster.primary().session() as primary:
@@ -71,18 +71,18 @@ def _drop_slot(cluster: Cluster) -> None:
 _COUNT_ACTIVE_SLOTS = "SELECT count(*) FROM pg_replication_slots WHERE active AND NOT temporary"
 
 
-def _check_slots(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
+def _check_replicas_stream_with_slots(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
     primary = cluster.primary()
     replicas = [node for node in cluster.nodes if node is not primary]
     streaming = [node.name for node in replicas if node.control.running() and is_streaming_from(node, primary)]
     with primary.session() as connection:
 
-        def through_slots() -> bool:
+        def all_replicas_use_slots() -> bool:
             used = connection.execute(_COUNT_ACTIVE_SLOTS).fetchone()
             return used is not None and used[0] >= len(replicas)
 
         # After primary_slot_name is set, the replica streams without the slot for a moment.
-        uses_slots = becomes_true(through_slots, RELOAD_DELAY_S)
+        uses_slots = becomes_true(all_replicas_use_slots, RELOAD_DELAY_S)
     return [
         RubricPoint(
             "every replica streams from the primary",
@@ -128,7 +128,7 @@ BRING_A_REPLICA_BACK = Exercise(
     task="A replica was down, and somebody tidied up on the primary meanwhile. The replica runs again and serves "
     "reads, but it does not follow the primary any more. Make it follow again, as safely as before.",
     prepare=_drop_slot,
-    check=_check_slots,
+    check=_check_replicas_stream_with_slots,
     caution="The slot of a replica that never comes back keeps WAL until the primary's disk is full, unless "
     "max_slot_wal_keep_size sets a limit.",
     first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",

@@ -46,7 +46,7 @@ def _fail_over(cluster: Cluster) -> None:
     other.repoint(promoted)
 
 
-def _check_primary(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_primary_answer(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]:
     named, rows = parse_node_and_rows(cluster, answer)
     primary = cluster.primary()
     return [
@@ -71,11 +71,11 @@ def _check_reader_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
     replicas = cluster.replicas()
     ports = {node.port for node in replicas}
     _reached_port(cluster, conninfo)
-    reached = _reached_ports(cluster, conninfo)
+    reached = _sample_reached_ports(cluster, conninfo)
     answered = []
     for node in replicas:
         with frozen_server(node):
-            answered.append(_reached_ports(cluster, conninfo) == ports - {node.port})
+            answered.append(_sample_reached_ports(cluster, conninfo) == ports - {node.port})
         if not answered[-1]:
             break
     return [
@@ -104,14 +104,14 @@ def _check_writer_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
     ports = str(keywords.get("port") or "").split(",")
     servers = list(zip(hosts, ports * len(hosts) if len(ports) == 1 else ports, strict=True))
 
-    def with_servers(servers: Iterable[tuple[str, str]]) -> str:
+    def replace_conninfo_hosts(servers: Iterable[tuple[str, str]]) -> str:
         """Return the student's connection string with its hosts and ports replaced by `servers`."""
         hosts, ports = map(",".join, zip(*servers, strict=True))
         return make_conninfo("", **keywords | {"host": hosts, "port": ports})
 
-    reached.add(_reached_port(cluster, with_servers(reversed(servers))))
-    refused = [not _can_connect(cluster, with_servers([(node.host, str(node.port))])) for node in replicas]
-    primary_last = with_servers(sorted(servers, key=lambda server: server[1] == str(primary)))
+    reached.add(_reached_port(cluster, replace_conninfo_hosts(reversed(servers))))
+    refused = [not _can_connect(cluster, replace_conninfo_hosts([(node.host, str(node.port))])) for node in replicas]
+    primary_last = replace_conninfo_hosts(sorted(servers, key=lambda server: server[1] == str(primary)))
     connected = []
     for node in replicas:
         with frozen_server(node):
@@ -165,7 +165,7 @@ def _reached_port(cluster: Cluster, conninfo: str) -> int:
     return int(process.stdout)
 
 
-def _reached_ports(cluster: Cluster, conninfo: str) -> set[int]:
+def _sample_reached_ports(cluster: Cluster, conninfo: str) -> set[int]:
     """Open `CONNECTION_ATTEMPTS` connections and return the ports reached, with 0 for a failure or timeout."""
     with ThreadPoolExecutor(CONNECTION_ATTEMPTS) as pool:
         processes = list(pool.map(lambda _: _query_port(cluster, conninfo), range(CONNECTION_ATTEMPTS)))
@@ -189,7 +189,8 @@ def _query_port(cluster: Cluster, conninfo: str) -> subprocess.CompletedProcess[
         "PGPASSWORD": credentials["password"],
         "PGDATABASE": credentials["dbname"],
     }
-    variables["PGREQUIREAUTH"] = SCRAM  # another program on a dead server's port could ask for a cleartext password
+    # Require SCRAM: another program on a dead server's port could ask for a cleartext password.
+    variables["PGREQUIREAUTH"] = SCRAM
     try:
         return subprocess.run(
             [binaries.find_psql_at_least(16), "--dbname", conninfo, "-XAtwc", "SELECT inet_server_port()"],
@@ -208,7 +209,7 @@ FIND_PRIMARY = Exercise(
     task="In the night the primary was lost, and somebody promoted a replica. Which server accepts writes now, and how "
     "many rows does its table `exercise` have?",
     prepare=_fail_over,
-    check=_check_primary,
+    check=_check_primary_answer,
     answer=("NODE", "ROWS"),
     first_sql="SELECT count(*) FROM exercise;",
     guide=TeachingNotes(

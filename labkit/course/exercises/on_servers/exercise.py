@@ -36,7 +36,7 @@ SELECT FROM pg_stat_wal_receiver
 WHERE status = 'streaming' AND sender_port = %s AND received_tli = %s AND flushed_lsn >= %s::pg_lsn
 """
 _FAST_RETRY = {"wal_retrieve_retry_interval": "1s"}
-"""With the default of 5 s, a repair could be checked before the replica has tried to reconnect."""
+"""Make replicas reconnect quickly. With the default of 5 s, grading could run before a repaired replica retries."""
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ _UNFINISHED = "that was cut off while it was set up"
 def start_remedy(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
     """Build the remedy that starts an exercise on `cluster`, or on the default cluster.
 
-    `exercise` may be any non-empty result of `current_exercise`, including the marker of an interrupted setup.
+    `exercise` may be any non-empty result of `read_current_exercise`, including the marker of an interrupted setup.
     """
     named = "EXERCISE" if exercise == _UNFINISHED else exercise
     options: dict[str, str | bool] = {"name": cluster, "discard": discard}
@@ -96,19 +96,19 @@ def start_remedy(exercise: str, cluster: str = "", *, discard: bool = False) -> 
 
 def record_exercise(cluster: Cluster, exercise: str) -> None:
     """Record which exercise the cluster is prepared for. The file is deleted with the cluster's data."""
-    _solved_marker(cluster).unlink(missing_ok=True)
-    files.write_atomically(_exercise_file(cluster), exercise)
+    _solved_marker_path(cluster).unlink(missing_ok=True)
+    files.write_atomically(_exercise_name_path(cluster), exercise)
 
 
 def mark_solved(cluster: Cluster) -> None:
     """Mark the cluster's exercise as solved, which allows the next exercise to delete the cluster."""
-    _solved_marker(cluster).touch()
+    _solved_marker_path(cluster).touch()
 
 
 def unsolved_exercise(cluster: Cluster) -> str:
     """Return the name of the cluster's exercise if it is ready and still unsolved, or "" otherwise."""
     begun = current_exercise(cluster)
-    return "" if begun in ("", _UNFINISHED) or _solved_marker(cluster).exists() else begun
+    return "" if begun in ("", _UNFINISHED) or _solved_marker_path(cluster).exists() else begun
 
 
 def current_exercise(cluster: Cluster) -> str:
@@ -116,7 +116,7 @@ def current_exercise(cluster: Cluster) -> str:
     if cluster.provider != EMBEDDED.name:
         return ""
     try:
-        return _exercise_file(cluster).read_text(encoding="utf-8")
+        return _exercise_name_path(cluster).read_text(encoding="utf-8")
     except FileNotFoundError:
         return ""
 
@@ -129,12 +129,12 @@ def refuse_during_exercise(cluster: Cluster) -> None:
         raise BadInput(f"cluster {cluster.name} is the exercise {task}, which is done by hand", remedy=remedies)
 
 
-def _exercise_file(cluster: Cluster) -> Path:
+def _exercise_name_path(cluster: Cluster) -> Path:
     return state.folder(paths.clusters(), cluster.name) / "exercise"
 
 
-def _solved_marker(cluster: Cluster) -> Path:
-    return _exercise_file(cluster).with_suffix(".solved")
+def _solved_marker_path(cluster: Cluster) -> Path:
+    return _exercise_name_path(cluster).with_suffix(".solved")
 
 
 class ExerciseRows:
@@ -200,13 +200,14 @@ def count_rows(node: Node) -> int:
 
 
 def is_streaming_from(node: Node, primary: Node) -> bool:
-    """Return whether a replica streams current WAL from `primary`, waiting briefly if it is configured to.
+    """Return whether a replica streams current WAL from `primary`. Wait briefly if primary_conninfo points there.
 
     The status in pg_stat_wal_receiver is not enough: it also reads `streaming` while the primary rejects the replica.
     """
     with node.session() as connection:
         conninfo = conninfo_to_dict(sql.settings(connection, ["primary_conninfo"])["primary_conninfo"])
-        if str(primary.port) not in str(conninfo.get("port")).split(","):  # it may name several servers
+        # primary_conninfo may list several servers.
+        if str(primary.port) not in str(conninfo.get("port")).split(","):
             return False
         with primary.session() as source:
             expected = (primary.port, sql.newest_timeline(source), lsn_text(sql.flush_wal(source)))

@@ -101,7 +101,7 @@ def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
         single_primary,
         RubricPoint(
             "every replica could be promoted",
-            not any(_preflight_problems(node) for node in cluster.replicas()),
+            not any(_list_preflight_problems(node) for node in cluster.replicas()),
             "Compare the data directories of the two replicas: at the end of a promotion the server deletes a file, "
             "and crashes if it cannot.",
             "the promotion of a replica would still fail",
@@ -109,7 +109,7 @@ def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _preflight_problems(node: Node) -> list[str]:
+def _list_preflight_problems(node: Node) -> list[str]:
     """Return the problems that the promotion preflight check finds on a replica."""
     try:
         with node.session() as connection:

@@ -46,7 +46,8 @@ def run_psql(node: Node, typed: str, patience_s: float = PSQL_TIMEOUT_S) -> str:
         return "The server is not running."
     keywords = conninfo_to_dict(node.own_conninfo(application_name="psql"))
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
-    environment |= {"PGPASSWORD": str(keywords.pop("password")), "PGCLIENTENCODING": "UTF8"}  # hidden from `ps`
+    # Pass the password in the environment, where `ps` does not show it.
+    environment |= {"PGPASSWORD": str(keywords.pop("password")), "PGCLIENTENCODING": "UTF8"}
     # Without FETCH_COUNT, psql would buffer all rows of a huge result.
     options = ["-Xw", "--set=ON_ERROR_STOP=1", "--set=FETCH_COUNT=1000", "--dbname", make_conninfo("", **keywords)]
     with tempfile.TemporaryFile() as lines:
@@ -66,18 +67,19 @@ def run_psql(node: Node, typed: str, patience_s: float = PSQL_TIMEOUT_S) -> str:
 def _read_output(process: subprocess.Popen[bytes], timeout_s: float) -> str:
     finished, timed_out = threading.Event(), threading.Event()
 
-    def send(number: signal.Signals) -> None:
-        with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has ended
+    def signal_psql(number: signal.Signals) -> None:
+        # macOS raises PermissionError if the process group has already exited.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, number)
 
-    def watch() -> None:
+    def cancel_on_timeout() -> None:
         if not finished.wait(timeout_s):
             timed_out.set()
-            send(signal.SIGINT)
+            signal_psql(signal.SIGINT)
             finished.wait(_CANCEL_GRACE_S)
-        send(signal.SIGKILL)
+        signal_psql(signal.SIGKILL)
 
-    watcher = threading.Thread(target=watch)
+    watcher = threading.Thread(target=cancel_on_timeout)
     watcher.start()
     assert process.stdout is not None
     try:

@@ -32,8 +32,8 @@ def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint
     primary = cluster.primary()
     replicas = _start_replicas(cluster, primary)
     commits_continue = all(_can_commit_without(replica, primary) for replica in replicas)
-    with _replicas_stopped(replicas, primary):
-        waits = _commit_blocks_after_reload(primary, 0)
+    with _stop_replicas_temporarily(replicas, primary):
+        waits = _is_commit_blocked_after_reload(primary, 0)
     return [
         RubricPoint(
             "while either replica hangs, commits are acknowledged",
@@ -53,7 +53,7 @@ def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint
 
 def _can_commit_without(replica: Node, primary: Node) -> bool:
     with frozen_server(replica):
-        return not _commit_blocks(primary, BLOCKED_AFTER_S)
+        return not _is_commit_blocked(primary, BLOCKED_AFTER_S)
 
 
 def _check_remote_apply(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
@@ -61,8 +61,8 @@ def _check_remote_apply(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]
     primary = cluster.primary()
     waits = []
     for replica in _start_replicas(cluster, primary):
-        with _replay_paused(replica):
-            waits.append(_commit_blocks_after_reload(primary, 0.5))
+        with _pause_replay_temporarily(replica):
+            waits.append(_is_commit_blocked_after_reload(primary, 0.5))
         if not waits[-1]:
             break
     return [
@@ -75,7 +75,7 @@ def _check_remote_apply(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]
         ),
         RubricPoint(
             "with all replicas up, commits are acknowledged",
-            not _commit_blocks(primary, BLOCKED_AFTER_S),
+            not _is_commit_blocked(primary, BLOCKED_AFTER_S),
             "A commit waited for a replica that is not connected, or not replaying. Which replicas are in "
             "`synchronous_standby_names`, and which are streaming?",
             "commits wait although all replicas are up",
@@ -84,7 +84,7 @@ def _check_remote_apply(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]
 
 
 @contextlib.contextmanager
-def _replay_paused(replica: Node) -> Iterator[None]:
+def _pause_replay_temporarily(replica: Node) -> Iterator[None]:
     with replica.session() as connection:
         connection.execute("SELECT pg_wal_replay_pause()")
         try:
@@ -103,11 +103,11 @@ def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[RubricPoin
     primary, replicas = cluster.primary(), cluster.replicas()
     for replica in replicas:
         is_streaming_from(replica, primary)  # give a newly repointed replica time to connect
-    waits = _commit_blocks(primary, BLOCKED_AFTER_S)
+    waits = _is_commit_blocked(primary, BLOCKED_AFTER_S)
     alone = False
     if not waits:
-        with _replicas_stopped(replicas, primary):
-            alone = not _commit_blocks_after_reload(primary, 0)
+        with _stop_replicas_temporarily(replicas, primary):
+            alone = not _is_commit_blocked_after_reload(primary, 0)
     return [
         RubricPoint(
             "commits are acknowledged",
@@ -125,15 +125,15 @@ def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[RubricPoin
     ]
 
 
-def _commit_blocks_after_reload(primary: Node, min_wait_s: float) -> bool:
+def _is_commit_blocked_after_reload(primary: Node, min_wait_s: float) -> bool:
     """Return whether a commit blocks, retrying while a recent reload may not have reached every server process."""
     with primary.session() as connection:
         row = connection.execute("SELECT extract(epoch FROM clock_timestamp() - pg_conf_load_time())").fetchone()
     assert row is not None
-    return becomes_true(lambda: _commit_blocks(primary, min_wait_s), max(0.0, RELOAD_DELAY_S - float(row[0])))
+    return becomes_true(lambda: _is_commit_blocked(primary, min_wait_s), max(0.0, RELOAD_DELAY_S - float(row[0])))
 
 
-def _commit_blocks(primary: Node, min_wait_s: float) -> bool:
+def _is_commit_blocked(primary: Node, min_wait_s: float) -> bool:
     """Commit, and return whether pg_stat_activity still shows the wait event SyncRep after `min_wait_s`."""
     connection = primary.connect()
     try:
@@ -141,7 +141,7 @@ def _commit_blocks(primary: Node, min_wait_s: float) -> bool:
         sent, pid = time.monotonic(), connection.info.backend_pid
         with primary.session() as other:
 
-            def outcome() -> str:
+            def poll_commit_state() -> str:
                 if sql.wait_for_response(connection, 0.05):
                     return "acknowledged"
                 query = "SELECT wait_event FROM pg_stat_activity WHERE pid = %s"
@@ -150,14 +150,15 @@ def _commit_blocks(primary: Node, min_wait_s: float) -> bool:
                 return "waits" if is_overdue and row and row[0] == "SyncRep" else ""
 
             return (
-                wait_until(outcome, COMMIT_TIMEOUT_S, "a commit to end, or to wait for a replica", primary) == "waits"
+                wait_until(poll_commit_state, COMMIT_TIMEOUT_S, "a commit to end, or to wait for a replica", primary)
+                == "waits"
             )
     finally:
         connection.close()
 
 
 @contextlib.contextmanager
-def _replicas_stopped(replicas: Sequence[Node], primary: Node) -> Iterator[None]:
+def _stop_replicas_temporarily(replicas: Sequence[Node], primary: Node) -> Iterator[None]:
     try:
         for replica in replicas:
             replica.control.stop()
@@ -182,7 +183,8 @@ def _start_replica(replica: Node, primary: Node) -> None:
         return
     replica.control.start()
     replica.wait_ready(20)
-    is_streaming_from(replica, primary)  # only to wait: the next commit reveals a failure
+    # Wait for streaming to start. The result is ignored, because the next commit reveals a failure.
+    is_streaming_from(replica, primary)
 
 
 SURVIVE_A_REPLICA = Exercise(

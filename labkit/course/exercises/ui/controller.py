@@ -99,14 +99,15 @@ class CardController:
             else _STATUS_BY_VERB[click.verb]
         )
         try:
-            self._dispatch(page, click)
+            self._dispatch_click(page, click)
         except (LabkitError, OSError) as error:
-            page.problem = _as_sentence(str(error))
+            page.problem = _format_as_sentence(str(error))
         except Exception as error:
-            page.problem = f"This is a bug in labkit: {error!r}"  # no cell shows a thread's traceback
+            # Show the error in the card, because a notebook does not display a thread's traceback.
+            page.problem = f"This is a bug in labkit: {error!r}"
             raise
 
-    def _dispatch(self, page: _ExerciseState, click: Click) -> None:
+    def _dispatch_click(self, page: _ExerciseState, click: Click) -> None:
         match click.verb, page.work:
             case "open", RunWorkspace() as work:
                 work.find_run()
@@ -116,10 +117,10 @@ class CardController:
                 page.points = ()
                 work.record_run(
                     click.filled,
-                    lambda line: self._set_status(f"{_STATUS_BY_VERB['make']}. {_as_sentence(line, end='')}"),
+                    lambda line: self._set_status(f"{_STATUS_BY_VERB['make']}. {_format_as_sentence(line, end='')}"),
                 )
                 if not work.task.answer:
-                    self._check(page, {})
+                    self._grade_and_log_answer(page, {})
             case "start", ClusterWorkspace() as work:
                 page.points = ()
                 work.start()
@@ -130,19 +131,21 @@ class CardController:
             case "log", ClusterWorkspace() as work:
                 work.read_log(click.target)
             case "check", _:
-                self._check(page, click.filled)
+                self._grade_and_log_answer(page, click.filled)
 
-    def _check(self, page: _ExerciseState, filled: Mapping[str, str]) -> None:
+    def _grade_and_log_answer(self, page: _ExerciseState, filled: Mapping[str, str]) -> None:
         task, page.points, page.wants_hint = page.work.task, (), False
         answer = [filled.get(name, "").strip() for name in task.answer]
-        if missing := [_field_label(name).lower() for name, word in zip(task.answer, answer, strict=True) if not word]:
+        if missing := [
+            _format_field_label(name).lower() for name, word in zip(task.answer, answer, strict=True) if not word
+        ]:
             raise BadInput(f"give your answer first: {' and '.join(missing)}")
         attempt, page.points = page.work.check(answer)
         try:
             paths.data().mkdir(parents=True, exist_ok=True)
             submissions.append_submission(task.name, attempt, solved=page.is_right)
-        except (OSError, BadInput) as error:  # the grade is still shown
-            page.problem = _as_sentence(f"your progress could not be saved: {error}")
+        except (OSError, BadInput) as error:  # Show the grade even if it cannot be saved.
+            page.problem = _format_as_sentence(f"your progress could not be saved: {error}")
 
     def _set_status(self, status: str) -> None:
         with self._view_lock:
@@ -156,7 +159,7 @@ class CardController:
         servers = work.servers() if isinstance(work, ClusterWorkspace) else []
         worksheet = work.worksheet if isinstance(work, RunWorkspace) else None
         choices = worksheet.choices if worksheet else {"NODE": [server.name for server in servers]}
-        offers = self._available_actions(work)
+        offers = self._list_available_actions(work)
         missed = [point.hint for point in page.points if not point.right]
         return CardView(
             tally=f"{registry.format_progress(solved)} solved in all lessons",
@@ -169,8 +172,10 @@ class CardController:
             first_sql=task.first_sql if isinstance(task, Exercise) else "",
             printed=work.printed if isinstance(work, ClusterWorkspace) and servers else [],
             worksheet=worksheet,
-            blanks=[_parameter_field(blank) for blank in work.task.blanks] if isinstance(work, RunWorkspace) else [],
-            answers=[_answer_field(name, choices.get(name, ())) for name in task.answer if "check" in offers],
+            blanks=[_build_parameter_field(blank) for blank in work.task.blanks]
+            if isinstance(work, RunWorkspace)
+            else [],
+            answers=[_build_answer_field(name, choices.get(name, ())) for name in task.answer if "check" in offers],
             waiting=self._status,
             is_busy=self._running_verb not in ("", "open"),
             problem=page.problem,
@@ -181,7 +186,7 @@ class CardController:
             else None,
         )
 
-    def _available_actions(self, work: ClusterWorkspace | RunWorkspace) -> dict[str, str]:
+    def _list_available_actions(self, work: ClusterWorkspace | RunWorkspace) -> dict[str, str]:
         """Return the available actions with their button labels."""
         if isinstance(work, ClusterWorkspace):
             begun = {"check": "Check", "start": "Start again", "end": "Delete the servers"}
@@ -212,24 +217,24 @@ def _describe_workspace(work: ClusterWorkspace | RunWorkspace) -> str:
     return "This task needs a short run, which takes a minute or two."
 
 
-def _as_sentence(text: str, end: str = ".") -> str:
+def _format_as_sentence(text: str, end: str = ".") -> str:
     """Format a message as a sentence, but do not capitalise a leading identifier."""
     text = escape_controls(text).rstrip()
     is_name = any(character.isdigit() or character == "_" for character in text.partition(" ")[0])
     return (text if is_name else text[:1].upper() + text[1:]) + end * (text[-1:] not in ".?" and "\n" not in text)
 
 
-def _field_label(name: str) -> str:
+def _format_field_label(name: str) -> str:
     return _LABELS.get(name) or name.replace("_", " ").capitalize()
 
 
-def _answer_field(name: str, choices: Sequence[str]) -> InputField:
+def _build_answer_field(name: str, choices: Sequence[str]) -> InputField:
     return InputField(
-        name, _field_label(name), "one" if choices else "wide" if name in _WIDE_FIELDS else "line", choices
+        name, _format_field_label(name), "one" if choices else "wide" if name in _WIDE_FIELDS else "line", choices
     )
 
 
-def _parameter_field(blank: ParameterField) -> InputField:
+def _build_parameter_field(blank: ParameterField) -> InputField:
     kind = "several" if blank.choices else "text" if blank.file else "line"
     return InputField(blank.parameter, blank.label, kind, blank.choices, blank.first)
 

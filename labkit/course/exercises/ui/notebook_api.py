@@ -28,7 +28,9 @@ def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exerci
     notebook = "" if lesson is None else numbers.get(str(lesson).partition("_")[0].zfill(2), "")
     problems = []
     if lesson is not None and not (str(lesson) and registry.lesson_exercises(notebook)):
-        problems.append(f"lesson: {lesson!r} has no exercises; lessons with exercises: {', '.join(_lesson_numbers())}")
+        problems.append(
+            f"lesson: {lesson!r} has no exercises; lessons with exercises: {', '.join(_list_lessons_with_exercises())}"
+        )
     if not isinstance(run, Run | None):
         problems.append(f"run: this is a {type(run).__name__}, not a run; omit it, or pass the lesson's run")
     if problems:
@@ -36,7 +38,7 @@ def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exerci
     return ExercisesDisplay(notebook, run)
 
 
-def _lesson_numbers() -> list[str]:
+def _list_lessons_with_exercises() -> list[str]:
     return list(dict.fromkeys(task.lesson.partition("_")[0] for task in registry.all_exercises().values()))
 
 
@@ -60,14 +62,14 @@ class ExercisesDisplay:
         if not progress.is_interactive_notebook():
             return shown
         if not self._notebook:
-            return shown | {"text/html": _progress_html()}
+            return shown | {"text/html": _render_progress_html()}
         from labkit.course.exercises.ui.card import ExerciseCard
 
         bundle, _metadata = ExerciseCard(self._notebook, self._run)._repr_mimebundle_()
         return dict(bundle) | shown
 
 
-def _progress_html() -> str:
+def _render_progress_html() -> str:
     solved = submissions.solved_exercises()
     lessons = [
         tag("a", notebook.partition("_")[0], href=notebook, title=outline.lesson_question(notebook))

@@ -20,7 +20,7 @@ Task: TypeAlias = "Exercise | RunExercise"
 
 @cache
 def all_exercises() -> Mapping[str, Task]:
-    """Return all exercises by name, ordered by lesson and difficulty. Those with `repeats` come last in a lesson."""
+    """Return all exercises by name, ordered by lesson and difficulty. Those that repeat a lesson question come last."""
     from labkit.course.exercises.on_runs import RUN_EXERCISES  # imported here because it loads pandas
 
     def sort_key(task: Task) -> tuple[str, bool, int, int]:
@@ -47,7 +47,7 @@ def lesson_exercises(notebook: str) -> list[Task]:
 
 
 def next_unsolved(task: Task, solved: Collection[str]) -> Task | None:
-    """Return the next unsolved exercise: from the same lesson, else from a later one, else from an earlier one."""
+    """Return the next unsolved exercise. Search the same lesson first, then later lessons, then earlier ones."""
     unsolved = [other for other in all_exercises().values() if other.name != task.name and other.name not in solved]
     return min(unsolved, key=lambda other: (other.lesson < task.lesson, other.lesson), default=None)
 

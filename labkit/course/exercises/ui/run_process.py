@@ -25,7 +25,7 @@ _RESULT_PREFIX = "labkit-ended "
 
 @contextlib.contextmanager
 def run_parameters(task: RunExercise, filled: Mapping[str, str]) -> Iterator[dict[str, object]]:
-    """Yield the run's parameters, given the student's input. Files among them exist only within the block.
+    """Yield the run's parameters, built from the student's input. Temporary SQL files are deleted on exit.
 
     Raises BadInput.
     """
@@ -102,14 +102,14 @@ class RunProcess:
                 os.write(descriptor, b"\n")
 
 
-def _main(experiment: str, values: str) -> None:
-    def end_with_parent() -> None:
+def _run_in_child_process(experiment: str, values: str) -> None:
+    def terminate_when_parent_exits() -> None:
         os.read(0, 1)
         os.kill(os.getpid(), signal.SIGTERM)
 
     outcome: object
     with interrupts.raise_on_sigterm():
-        threading.Thread(target=end_with_parent, daemon=True).start()
+        threading.Thread(target=terminate_when_parent_exits, daemon=True).start()
         try:
             outcome = str(run_by_name.run(experiment, **json.loads(values)).path)
         except LabkitError as error:
@@ -118,4 +118,4 @@ def _main(experiment: str, values: str) -> None:
 
 
 if __name__ == "__main__":
-    _main(*sys.argv[1:])
+    _run_in_child_process(*sys.argv[1:])

@@ -50,7 +50,7 @@ def append_submission(exercise: str, attempt: Submission, *, solved: bool) -> No
 
 
 def last_submission(exercise: str) -> Submission | None:
-    """Return the exercise's latest submission that can be regraded. Raises OSError, BadInput."""
+    """Return the exercise's latest submission that can be graded again. Raises OSError, BadInput."""
     for line in _read_newest_first():
         match line:
             case {"exercise": of, "answer": list(words), "cluster": str(name), "run": str() | None as run}:

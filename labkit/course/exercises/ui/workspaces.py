@@ -1,4 +1,4 @@
-"""The resources with which a student works on one exercise in a notebook: a temporary cluster or a recorded run."""
+"""Workspaces for notebook exercises. Each holds the temporary cluster or recorded run that one exercise uses."""
 
 from __future__ import annotations
 
@@ -77,20 +77,20 @@ class ClusterWorkspace:
         if not typed.strip():
             raise BadInput("type a statement first")
         with self._lock:
-            running = [node for node in self._cluster().nodes if node.control.running()]
-            nodes = [self._cluster().node(server)] if server else running
+            running = [node for node in self._require_cluster().nodes if node.control.running()]
+            nodes = [self._require_cluster().node(server)] if server else running
             self.printed = [ConsoleOutput(node.name, psql_console.run_psql(node, typed)) for node in nodes]
 
     def read_log(self, server: str) -> None:
         self.printed = [
-            ConsoleOutput(f"the log of {server}", self._cluster().node(server).control.log_tail(_LOG_LINES))
+            ConsoleOutput(f"the log of {server}", self._require_cluster().node(server).control.log_tail(_LOG_LINES))
         ]
 
     def check(self, answer: Sequence[str]) -> tuple[Submission, list[RubricPoint]]:
         with self._lock:
-            return Submission(answer, cluster=None), self.task.check(self._cluster(), answer)
+            return Submission(answer, cluster=None), self.task.check(self._require_cluster(), answer)
 
-    def _cluster(self) -> Cluster:
+    def _require_cluster(self) -> Cluster:
         if (active := ClusterWorkspace._active) is None or active.name != self.task.name:
             raise BadInput("the servers of this exercise are gone; start it again")
         return active.cluster
@@ -127,11 +127,14 @@ class RunWorkspace:
             with contextlib.suppress(RunError):
                 self.use_run(self._lesson_run)
                 return
-        if own := self._newest_suitable(RunStore(paths.runs())):
+        if own := self._find_newest_suitable_run(RunStore(paths.runs())):
             self.use_run(own)
         elif not self.task.of_several_runs:
-            reason = self.unsuitable_reason  # keep the reason for the student's run, not a sample's
-            self.sample = self._newest_suitable(RunStore(paths.sample_runs()), load_lesson(self.task.lesson).sample)
+            # Keep the reason why the student's run is unsuitable; searching the samples could replace it.
+            reason = self.unsuitable_reason
+            self.sample = self._find_newest_suitable_run(
+                RunStore(paths.sample_runs()), load_lesson(self.task.lesson).sample
+            )
             self.unsuitable_reason = reason
 
     def use_run(self, run: Run) -> None:
@@ -158,7 +161,7 @@ class RunWorkspace:
             raise BadInput("there is no run of yours to check; make one first")
         return Submission(answer, run=str(run.path)), points
 
-    def _newest_suitable(self, store: RunStore, preferred: str = "") -> Run | None:
+    def _find_newest_suitable_run(self, store: RunStore, preferred: str = "") -> Run | None:
         """Return the newest suitable run in the store, preferring those with `preferred` in their name."""
         for name in sorted(store.ids(self.task.experiment), key=lambda name: preferred in name)[::-1]:
             with contextlib.suppress(RunError):
@@ -173,7 +176,8 @@ class RunWorkspace:
         if task.worksheet is None:
             return None
         try:
-            if not task.of_several_runs:  # any answer will do, since a check validates the run first
+            # A dummy answer is enough, because every check validates the run before the answer.
+            if not task.of_several_runs:
                 with contextlib.suppress(BadInput):
                     task.check(run, ["1"] * len(task.answer))
             worksheet = task.worksheet(run)

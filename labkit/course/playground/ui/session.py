@@ -45,7 +45,7 @@ class IdleTimer:
 
 
 class PlaygroundSession:
-    """One playground from start-up to shutdown. Call `play` in the main thread; the rest works from any thread.
+    """One playground from start-up to shutdown. Call `run` in the main thread; other methods work in any thread.
 
     `ended` is empty while the playground runs, and then gives the reason why it stopped.
     """
@@ -119,7 +119,7 @@ class FrameFeed:
 
 
 def downsample_frames(frames: Sequence[Frame]) -> list[Frame]:
-    """Downsample a long history for a reloaded page. Keep the last frame, and each with an event or a new status."""
+    """Downsample a long history for a reloaded page. Always keep the last frame, events and status changes."""
     step = 1 + len(frames) // _MAX_HISTORY_FRAMES
     return [
         frame
@@ -141,7 +141,8 @@ def handle_exit_signals() -> Iterator[None]:
 
     def on_sigint(number: int, frame: FrameType | None) -> None:
         del frame
-        signal.signal(number, lambda *_: None)  # not SIG_IGN, which child processes would inherit
+        # Use a no-op handler, because child processes would inherit SIG_IGN.
+        signal.signal(number, lambda *_: None)
         raise KeyboardInterrupt
 
     handlers = ((signal.SIGHUP, signal.SIG_DFL, on_sighup), (signal.SIGINT, signal.default_int_handler, on_sigint))

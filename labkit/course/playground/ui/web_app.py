@@ -42,31 +42,35 @@ _PAGE = Markup("""<!DOCTYPE html>
 def make_app(session: PlaygroundSession, lessons: LessonPages) -> Starlette:
     """Build the Starlette application. It checks no token, so wrap it with `TokenAuth.protect`."""
 
-    async def index(_: Request) -> Response:
+    async def serve_index_page(_: Request) -> Response:
         return render_page()
 
-    async def events(request: Request) -> Response:
+    async def serve_frame_events(request: Request) -> Response:
         last_id = request.headers.get("last-event-id", "")
         feed = FrameFeed(session, int(last_id) if re.fullmatch(r"[0-9]{1,12}", last_id) else 0)
         return StreamingResponse(_stream_events(session, feed), media_type="text/event-stream")
 
-    async def act(request: Request) -> Response:
+    async def handle_click(request: Request) -> Response:
         click = await _read_click(request)
         if click is None:
             return PlainTextResponse('A click must be JSON: {"verb": …, "argument": …}.', 400, {"connection": "close"})
         # Return a refusal with status 200, because a browser would log any other status as a page error.
         return PlainTextResponse(session.act(click.get("verb"), click.get("argument")))
 
-    async def lesson(request: Request) -> Response:
+    async def serve_lesson_page(request: Request) -> Response:
         notebook = request.path_params["notebook"]
         if notebook not in outline.LESSONS:
             return PlainTextResponse("There is no such lesson.", 404)
         if rendered := lessons.page(notebook):
             return HTMLResponse(rendered)
-        return _lesson_placeholder(notebook, is_rendering=rendered is None)
+        return _render_lesson_placeholder(notebook, is_rendering=rendered is None)
 
-    routes = [Route("/", index), Route("/events", events), Route("/lessons/{notebook}", lesson)]
-    return Starlette(routes=[*routes, Route("/act", act, methods=["POST"])])
+    routes = [
+        Route("/", serve_index_page),
+        Route("/events", serve_frame_events),
+        Route("/lessons/{notebook}", serve_lesson_page),
+    ]
+    return Starlette(routes=[*routes, Route("/act", handle_click, methods=["POST"])])
 
 
 def render_page() -> HTMLResponse:
@@ -74,15 +78,15 @@ def render_page() -> HTMLResponse:
     script = animation.build_script() + Path(__file__).with_name("page.js").read_text(encoding="utf-8")
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     body = Markup("<main></main><noscript><p>The playground needs JavaScript.</p></noscript><script>{}</script>")
-    return _html_response(
+    return _build_html_response(
         "labkit playground", body.format(Markup(script)), f"script-src 'sha256-{digest}'; connect-src 'self'"
     )
 
 
-def _lesson_placeholder(notebook: str, *, is_rendering: bool) -> HTMLResponse:
+def _render_lesson_placeholder(notebook: str, *, is_rendering: bool) -> HTMLResponse:
     body = Markup("<p><b>{}</b></p>{}<p>To do this lesson, run <code>labkit lab</code> and open {}.</p>")
     notice = Markup("<p>Rendering a recorded run, which takes a few seconds …</p>") if is_rendering else ""
-    response = _html_response(
+    response = _build_html_response(
         outline.lesson_question(notebook), body.format(outline.lesson_question(notebook), notice, notebook)
     )
     if is_rendering:
@@ -90,7 +94,7 @@ def _lesson_placeholder(notebook: str, *, is_rendering: bool) -> HTMLResponse:
     return response
 
 
-def _html_response(title: str, body: Markup, allowed: str = "") -> HTMLResponse:
+def _build_html_response(title: str, body: Markup, allowed: str = "") -> HTMLResponse:
     policy = "default-src 'none'; img-src data:; style-src 'unsafe-inline'; form-action 'none'; base-uri 'none'"
     headers = {"content-security-policy": "; ".join(filter(None, [policy, allowed]))}
     return HTMLResponse(_PAGE.format(title=title, body=body), headers=headers)
@@ -105,7 +109,8 @@ async def _stream_events(session: PlaygroundSession, feed: FrameFeed) -> AsyncIt
             yield f"id: {feed.since}\ndata: {frames}\n\n"
             sent_at = time.monotonic()
         elif time.monotonic() - sent_at > _KEEPALIVE_S:
-            yield ":\n\n"  # a keepalive: only a write detects a closed connection
+            # Send a keepalive comment, because only a write detects a closed connection.
+            yield ":\n\n"
             sent_at = time.monotonic()
         await asyncio.sleep(POLL_INTERVAL_S)
     yield f"event: ended\ndata: {json.dumps(session.ended)}\n\n"

@@ -74,22 +74,22 @@ class TokenAuth:
     def protect(self, app: ASGIApp) -> ASGIApp:
         """Wrap an ASGI application so that it serves only authorized requests and sends security headers."""
 
-        async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
-            async def with_headers(message: Message) -> None:
+        async def serve_if_authorized(scope: Scope, receive: Receive, send: Send) -> None:
+            async def send_with_security_headers(message: Message) -> None:
                 if message["type"] == "http.response.start":
                     message["headers"] = [*message["headers"], *_SECURITY_HEADERS]
                 await send(message)
 
-            await (self._intercept(Request(scope)) or app)(scope, receive, with_headers)
+            await (self._reject_or_redirect(Request(scope)) or app)(scope, receive, send_with_security_headers)
 
-        return guarded
+        return serve_if_authorized
 
-    def _intercept(self, request: Request) -> Response | None:
+    def _reject_or_redirect(self, request: Request) -> Response | None:
         """Return a 403 response, or a redirect for a valid ticket. Return None if the request is authorized."""
         # Guard against DNS rebinding: another site's name may resolve to 127.0.0.1, but appears in the Host header.
         host = request.headers.get("host", "")
         if host not in self._hosts or request.headers.get("origin", f"http://{host}") != f"http://{host}":
-            return _forbidden(f"This playground is served only at {HOST}:{self.port}.")
+            return _build_forbidden_response(f"This playground is served only at {HOST}:{self.port}.")
         if _matches_secret(request.query_params.get("token", ""), self.token):
             return None
         ticket = request.query_params.get("ticket", "")
@@ -100,7 +100,7 @@ class TokenAuth:
         ):
             self._ticket = ""
             return RedirectResponse(f"/?token={self.token}", 303)
-        return _forbidden("Open the full address that the playground printed, including its token.")
+        return _build_forbidden_response("Open the full address that the playground printed, including its token.")
 
     def _is_same_user(self, request: Request) -> bool:
         if sys.platform != "linux":
@@ -114,7 +114,7 @@ def _matches_secret(given: str, secret: str) -> bool:
     return bool(secret) and secrets.compare_digest(given.encode(errors="replace"), secret.encode())
 
 
-def _forbidden(message: str) -> Response:
+def _build_forbidden_response(message: str) -> Response:
     return PlainTextResponse(f"{message}\n", 403, {"connection": "close"})
 
 
@@ -169,9 +169,9 @@ class TimeoutH11Protocol(H11Protocol):
 
 
 def serve(plan: PlaygroundOptions, *, browser: bool, say: Callable[[str], object]) -> None:
-    """Run the playground and serve its page until it ends, also by Ctrl-C. Raises LabkitError.
+    """Run the playground and serve its page until the playground ends or Ctrl-C is pressed. Raises LabkitError.
 
-    Call this within `interrupts.sigterm()`.
+    Call this within `interrupts.raise_on_sigterm()`.
     """
     if plan.manager:
         managers.get_manager(plan.manager).check()
@@ -181,7 +181,7 @@ def serve(plan: PlaygroundOptions, *, browser: bool, say: Callable[[str], object
         with contextlib.suppress(OSError):  # the terminal may be gone
             say(f"{session.ended} Deleting its servers." if session.stage else "The playground has not started.")
 
-    with handle_exit_signals(), contextlib.suppress(KeyboardInterrupt), _listen(plan.port or 0) as listener:
+    with handle_exit_signals(), contextlib.suppress(KeyboardInterrupt), _listen_on_loopback(plan.port or 0) as listener:
         auth = TokenAuth(listener.getsockname()[1])
         with contextlib.closing(lessons), _serve_in_thread(auth.protect(make_app(session, lessons)), listener):
             say(f"The playground is at {auth.address}")
@@ -197,7 +197,7 @@ def _has_display() -> bool:
     return sys.platform == "darwin" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
 
 
-def _listen(port: int) -> socket.socket:
+def _listen_on_loopback(port: int) -> socket.socket:
     try:
         return socket.create_server((HOST, port))
     except OSError as error:
@@ -213,7 +213,8 @@ def _serve_in_thread(app: ASGIApp, listener: socket.socket) -> Iterator[None]:
         http=TimeoutH11Protocol,
         ws="none",
         lifespan="off",
-        access_log=False,  # every line would contain the token
+        # Every line of the access log would contain the token.
+        access_log=False,
         log_config=None,
         log_level="error",  # uvicorn logs a warning for every bad request
         proxy_headers=False,

@@ -54,7 +54,7 @@ class CellPlayground:
         self._lessons = [lesson for lesson in outline.LESSONS if Path(lesson).is_file()]
         self._first_pong_at: dict[str, float] = {}
         self._replacements = 0
-        self._widget = self._new_widget()
+        self._widget = self._create_widget()
         self._stop_reason, self._write_lock, self._input_cleanup = "", threading.Lock(), contextlib.ExitStack()
         self._log = tempfile.TemporaryFile()  # noqa: SIM115
         self._process = subprocess.Popen(
@@ -70,7 +70,7 @@ class CellPlayground:
         self._input_cleanup.callback(self._input.close)
         self._input_cleanup.enter_context(files.drop_on_fork(self._input.fileno()))
         settings = plan.settings()
-        self._write({"switches": dict(settings.switches), "quests": settings.quests, "manager": plan.manager})
+        self._send_to_backend({"switches": dict(settings.switches), "quests": settings.quests, "manager": plan.manager})
         self._forwarder = threading.Thread(target=self._forward_output, name="labkit-playground", daemon=True)
         self._forwarder.start()
         self._displayed = display(self._widget, display_id=True)
@@ -79,28 +79,29 @@ class CellPlayground:
             links = "".join(f'<a class="labkit-lesson" href="{each}" title="{each}"></a>' for each in self._lessons)
             display({"text/html": f"<span hidden>{links}</span>"}, raw=True)
 
-    def _new_widget(self) -> PlaygroundWidget:
+    def _create_widget(self) -> PlaygroundWidget:
         widget = PlaygroundWidget(lessons=self._lessons)
-        widget.on_msg(lambda _widget, content, _buffers: self._receive(content))
+        widget.on_msg(lambda _widget, content, _buffers: self._handle_view_message(content))
         return widget
 
-    def _receive(self, message: object) -> None:
+    def _handle_view_message(self, message: object) -> None:
         """Pass a view's message on to the process, or answer its ping.
 
         If a busy browser takes over 2 s to load a widget, anywidget drops all messages to that widget for good. Its
         view then keeps pinging although it was answered, and a new widget takes its place.
         """
         if not isinstance(message, dict) or message.get("kind") != "ping":
-            self._write(message)
+            self._send_to_backend(message)
             return
         first = self._first_pong_at.setdefault(str(message.get("view")), time.monotonic())
         if time.monotonic() - first < _REPLACE_AFTER_S or self._replacements >= _MAX_REPLACEMENTS:
             self._widget.send({"kind": "pong"})
             return
         self._replacements += 1
-        old, self._widget = self._widget, self._new_widget()
+        old, self._widget = self._widget, self._create_widget()
         self._widget.still, self._widget.ended = old.still, old.ended
-        self._displayed.update({"text/plain": ""}, raw=True)  # or JupyterLab would keep the old view
+        # Clear the output first, or JupyterLab would keep the old view.
+        self._displayed.update({"text/plain": ""}, raw=True)
         self._displayed.update(self._widget)
 
     def end(self, reason: str) -> None:
@@ -109,7 +110,7 @@ class CellPlayground:
         self._close_input()
         self._forwarder.join(_SHUTDOWN_TIMEOUT_S)
 
-    def _write(self, message: object) -> None:
+    def _send_to_backend(self, message: object) -> None:
         with self._write_lock, contextlib.suppress(BrokenPipeError):
             if isinstance(message, dict) and not self._input.closed:
                 self._input.write(f"{json.dumps(message)}\n".encode())
@@ -128,7 +129,7 @@ class CellPlayground:
                     break
                 message = json.loads(line)
                 if message["kind"] == "ended":
-                    self._show_end(message["words"], message["still"])
+                    self._show_stop_reason(message["words"], message["still"])
                 else:
                     self._widget.send(message)
             self._process.wait()
@@ -136,8 +137,10 @@ class CellPlayground:
             if not self._widget.ended:
                 self._log.seek(0)
                 last = self._log.read().decode(errors="replace").strip().rpartition("\n")[2]
-                self._show_end(f"The playground has failed: {last or 'its process was killed'}.", self._widget.still)
+                self._show_stop_reason(
+                    f"The playground has failed: {last or 'its process was killed'}.", self._widget.still
+                )
 
-    def _show_end(self, reason: str, still: str) -> None:
+    def _show_stop_reason(self, reason: str, still: str) -> None:
         self._widget.still = still
         self._widget.ended = f"{self._stop_reason or reason.rstrip('.') + '.'} {_RESTART_HINT}"

@@ -54,7 +54,7 @@ def _read_messages(session: PlaygroundSession, incoming: BinaryIO, messages: que
 
 
 def _write_messages(session: PlaygroundSession, messages: queue.SimpleQueue[_Message], outgoing: BinaryIO) -> None:
-    def send(**message: object) -> None:
+    def send_to_widget(**message: object) -> None:
         outgoing.write(f"{json.dumps(message)}\n".encode())
         outgoing.flush()
 
@@ -66,13 +66,17 @@ def _write_messages(session: PlaygroundSession, messages: queue.SimpleQueue[_Mes
                 session.audience.reset()
                 if message.get("kind") == "act":
                     refusal = session.act(message.get("verb"), message.get("argument"))
-                    send(kind="answer", click=message.get("click"), refusal=refusal)
+                    send_to_widget(kind="answer", click=message.get("click"), refusal=refusal)
                 elif message.get("kind") == "watch":
-                    send(kind="frames", view=message.get("view"), frames=FrameFeed(session).take_json() or "[]")
+                    send_to_widget(
+                        kind="frames", view=message.get("view"), frames=FrameFeed(session).take_json() or "[]"
+                    )
             if (frames := feed.take_json()) or time.monotonic() - sent_at > _KEEPALIVE_S:
-                send(kind="frames", frames=frames or "[]")
+                send_to_widget(kind="frames", frames=frames or "[]")
                 sent_at = time.monotonic()
-        send(kind="ended", words=session.ended, still=to_json([feed.last] if feed.last and feed.last.servers else []))
+        send_to_widget(
+            kind="ended", words=session.ended, still=to_json([feed.last] if feed.last and feed.last.servers else [])
+        )
 
 
 if __name__ == "__main__":
