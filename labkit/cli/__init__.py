@@ -3,7 +3,7 @@
 Commands only parse arguments and print results; the work is done in the other packages. `help_text.GROUPS` lists every
 command and its module.
 
-Exit codes: 0 done and valid, 1 a verdict failed, 2 bad usage or could not run, 130 Ctrl-C, 143 SIGTERM.
+Exit codes: 0 done and valid, 1 a check failed, 2 bad usage or could not run, 130 Ctrl-C, 143 SIGTERM.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class _RootGroup(click.Group):
     """The root command group. Prints labkit's expected errors as one message on stderr and sets their exit code."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run as a standalone program, with less frequent garbage collection.
+        """Run the command line as a standalone program, with less frequent garbage collection.
 
         Most objects come from imports and are never freed. Scanning them repeatedly, and once more at exit, took a
         fifth of the time of a short command.

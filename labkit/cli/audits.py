@@ -48,7 +48,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     trials = [b for b in run.blocks if isinstance(b, TrialBlock | ManagedBlock)]
     selected = {b.block: b for b in trials if block is None or b.block == block}
     if block is not None and not selected:
-        raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_span([b.block for b in trials])}")
+        raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_range([b.block for b in trials])}")
     damaged = run.damaged()
     if not ledger.has_writes(run):
         if damaged:
@@ -61,7 +61,12 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     if as_json:
         content = [
             {"block": n, "passed": passed[n], "verdict": a.verdict, "reason": a.reason, "counts": a.counts}
-            | {"keys": {name: _key_ranges(getattr(a, name)) if a.was_read else None for name in audit.DEFECT_CLASSES}}
+            | {
+                "keys": {
+                    name: _group_keys_into_ranges(getattr(a, name)) if a.was_read else None
+                    for name in audit.DEFECT_CLASSES
+                }
+            }
             for n, a in audits.items()
         ]
         print_result(as_json, content)
@@ -70,13 +75,14 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
         for number, result in audits.items():
             remark = " (this mode and level may lose rows)" if number in loss_allowed else ""
             verdict_text = _describe_verdict(result.verdict, result.reason, result.counts)
-            click.echo(f"trial {number}{_cell_suffix(run, selected.get(number))}: {verdict_text}{remark}")
+            click.echo(f"trial {number}{_format_cell_suffix(run, selected.get(number))}: {verdict_text}{remark}")
             if len(audits) == 1:
                 for name, count in result.counts.items():
                     click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_integer(count):>12}")
                 for name in audit.DEFECT_CLASSES:
-                    _print_keys(name, getattr(result, name))
-        with contextlib.suppress(RunUnreadable):  # already reported in the trial's verdict
+                    _print_key_ranges(name, getattr(result, name))
+        # The trial's verdict has already reported an unreadable run.
+        with contextlib.suppress(RunUnreadable):
             open_ended = audit.count_in_flight(run)
         if open_ended:
             click.echo(
@@ -97,7 +103,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
         context.exit(1)
 
 
-def _key_ranges(keys: audit.Keys) -> list[tuple[int, int]]:
+def _group_keys_into_ranges(keys: audit.Keys) -> list[tuple[int, int]]:
     """Return (first, last) for each run of consecutive values in the sorted `keys`."""
     gaps = np.flatnonzero(np.diff(keys) != 1)
     return list(
@@ -105,8 +111,8 @@ def _key_ranges(keys: audit.Keys) -> list[tuple[int, int]]:
     )
 
 
-def _print_keys(name: str, keys: audit.Keys) -> None:
-    ranges = _key_ranges(keys)
+def _print_key_ranges(name: str, keys: audit.Keys) -> None:
+    ranges = _group_keys_into_ranges(keys)
     for first, last in ranges[:_MAX_RANGES]:
         click.echo(f"  {name}: {first}" + f" to {last}" * (last > first))
     if rest := sum(last - first + 1 for first, last in ranges[_MAX_RANGES:]):
@@ -119,7 +125,7 @@ def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
     chosen = [block for block in blocks if number in (None, block.block)]
     if not chosen:
         raise BadInput(
-            f"--block: {run.id} has no block {number}; there are {_format_span([each.block for each in blocks])}"
+            f"--block: {run.id} has no block {number}; there are {_format_range([each.block for each in blocks])}"
         )
     anomalies = {block.block: consistency.recheck_block(run, block).found for block in chosen}
     mismatched, lines = [block for block in chosen if anomalies[block.block] != block.found], []
@@ -152,7 +158,7 @@ def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | 
     return ", ".join([f"{counted(lost, 'acknowledged row is', 'acknowledged rows are')} lost", *others])
 
 
-def _cell_suffix(run: Run, trial: TrialBlock | ManagedBlock | None) -> str:
+def _format_cell_suffix(run: Run, trial: TrialBlock | ManagedBlock | None) -> str:
     """Return the name of the trial's matrix cell after a space, or "" if the experiment has no matrix."""
     if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
@@ -165,9 +171,9 @@ def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedBloc
     lines = ["verdicts from when it was recorded (run.json), not checked again:"] if trials else []
     for b in trials:
         verdict_text = _describe_verdict(b.verdict, b.reason, b.counts.as_json() if b.counts else {})
-        lines.append(f"trial {b.block}{_cell_suffix(run, b)}: {verdict_text}")
+        lines.append(f"trial {b.block}{_format_cell_suffix(run, b)}: {verdict_text}")
     print_result(as_json, rows, *lines)
 
 
-def _format_span(numbers: list[int]) -> str:
+def _format_range(numbers: list[int]) -> str:
     return f"{min(numbers)} to {max(numbers)}" if numbers else "none"

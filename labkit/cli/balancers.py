@@ -18,7 +18,8 @@ from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 _POLL_INTERVAL_S = 0.5
-_SHOWN_KEYS = ("host", "port", "dbname", "user", "application_name")  # Pgpool-II identifies writers by the last
+# Pgpool-II recognizes a writing client by its application_name.
+_SHOWN_KEYS = ("host", "port", "dbname", "user", "application_name")
 
 
 @click.command("balancer")
@@ -56,7 +57,7 @@ def balancer_command(
                 f"{running.name} {running.version} serves cluster {name}; Ctrl-C stops it. Its log is {running.log}"
             )
             for purpose, get_conninfo in (("reads ", running.read), ("writes", running.write)):
-                click.echo(f"  {purpose}  {_psql_command(get_conninfo, running.folder, owns_servers)}")
+                click.echo(f"  {purpose}  {_build_psql_command(get_conninfo, running.folder, owns_servers)}")
             while True:
                 running.check_running()
                 time.sleep(_POLL_INTERVAL_S)
@@ -64,7 +65,7 @@ def balancer_command(
         click.echo("the balancer has ended")
 
 
-def _psql_command(get_conninfo: Callable[[], str], folder: Path, owns_servers: bool) -> str:
+def _build_psql_command(get_conninfo: Callable[[], str], folder: Path, owns_servers: bool) -> str:
     """Return a psql command line for the balancer, or the reason why there is none.
 
     The password goes into a passfile that only its owner can read.

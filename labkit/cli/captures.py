@@ -52,7 +52,7 @@ def capture_command(
 
     The scripts hold values of your tables or of your log. Only you may read the folder.
     """
-    from labkit.loadgen.capture import workload_builder  # imported late: loads sqlglot
+    from labkit.loadgen.capture import workload_builder  # imported late, because it loads sqlglot
     from labkit.loadgen.workloads.script.script_files import WEIGHTS_FILE
 
     request = workload_builder.CaptureRequest(output, logs, seconds, database, encoding, most, values)
@@ -69,50 +69,51 @@ def capture_command(
         ending = ["Nothing was written. No server was specified, so none would be queried."]
     else:
         workload_builder.write_workload(workload, output)
-        ending = [*_next_steps(workload, output, workload_builder.LEFT_OUT_FILE, WEIGHTS_FILE)]
+        ending = [*_format_next_steps(workload, output, workload_builder.LEFT_OUT_FILE, WEIGHTS_FILE)]
     result = dataclasses.asdict(workload) | {"folder": None if dry_run else str(output)}
     for script in result["scripts"]:
-        del script["text"]  # contains user data, which must stay in the private folder
-    print_result(as_json, result, *_summary_lines(workload), "", *ending)
+        # The script's text contains user data, which must stay in the private folder.
+        del script["text"]
+    print_result(as_json, result, *_format_capture_summary(workload), "", *ending)
 
 
-def _format_share(part: float, total: float) -> str:
+def _format_percentage(part: float, total: float) -> str:
     return f"{100 * part / total:.1f} %" if total else "–"
 
 
-def _summary_lines(workload: CapturedWorkload) -> Iterator[str]:
+def _format_capture_summary(workload: CapturedWorkload) -> Iterator[str]:
     from labkit.loadgen.capture.log_reader import summarize_entry_counts
 
-    def shares(calls: float, time_ms: float) -> str:
-        return f"{_format_share(calls, workload.calls):>8} {_format_share(time_ms, workload.time_ms):>8}"
+    def format_shares(calls: float, time_ms: float) -> str:
+        return f"{_format_percentage(calls, workload.calls):>8} {_format_percentage(time_ms, workload.time_ms):>8}"
 
     kept = sum(script.calls for script in workload.scripts)
     reads = sum(script.calls for script in workload.scripts if not script.writes)
     yield f"From {workload.source}: {count(workload.calls, 'call')}."
     scripts = count(len(workload.scripts), "script")
-    captured = f"{count(kept, 'call')} ({_format_share(kept, workload.calls)})"
-    yield f"Kept {captured} in {scripts}; {_format_share(reads, kept)} of them are read-only."
+    captured = f"{count(kept, 'call')} ({_format_percentage(kept, workload.calls)})"
+    yield f"Kept {captured} in {scripts}; {_format_percentage(reads, kept)} of them are read-only."
     yield from [summarize_entry_counts(workload.log_entries)] if workload.log_entries else ()
     yield f"\n{'calls':>8} {'time':>8}"
     width = max(len(script.name) for script in workload.scripts[:_MAX_SCRIPTS_SHOWN])
     for script in workload.scripts[:_MAX_SCRIPTS_SHOWN]:
         access = "write" if script.writes else "read"
-        line = f"{shares(script.calls, script.time_ms)}  {access:<5}  {script.name:<{width}}  {script.statement}"
+        line = f"{format_shares(script.calls, script.time_ms)}  {access:<5}  {script.name:<{width}}  {script.statement}"
         yield line if len(line) <= _LINE_WIDTH else f"{line[: _LINE_WIDTH - 1]}…"
     if rest := workload.scripts[_MAX_SCRIPTS_SHOWN:]:
         calls, time_ms = sum(each.calls for each in rest), sum(each.time_ms for each in rest)
-        yield f"{shares(calls, time_ms)}  {count(len(rest), 'more script')}"
+        yield f"{format_shares(calls, time_ms)}  {count(len(rest), 'more script')}"
     if workload.left_out:
         yield "\nLeft out:"
     for each in workload.left_out:
-        yield f"{shares(each.calls, each.time_ms)}  {each.why}"
+        yield f"{format_shares(each.calls, each.time_ms)}  {each.why}"
     notes = [*workload.notes]
     if guessed := sum(bool(script.guesses) for script in workload.scripts):
         notes.append(f"{count(guessed, 'script has', 'scripts have')} guessed values: look for `-- Guessed`.")
     yield from ["", *notes] if notes else ()
 
 
-def _next_steps(workload: CapturedWorkload, folder: Path, left_out: str, weights: str) -> Iterator[str]:
+def _format_next_steps(workload: CapturedWorkload, folder: Path, left_out: str, weights: str) -> Iterator[str]:
     name = shlex.quote(str(folder))
     yield f"The scripts in {name} hold your users' data. Only you may read them; runs of them keep a copy."
     yield f"more     {shlex.quote(str(folder / left_out))}"

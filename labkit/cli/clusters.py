@@ -106,7 +106,8 @@ def up(
     sets the data folder.
     """
     if provider_name == EMBEDDED.name and manager_record.read(name):
-        with reserve_cluster(EMBEDDED.name, name):  # fail if in use: `up` would undo an experiment's faults
+        # Fail if an experiment is using the cluster, because `up` would undo its injected faults.
+        with reserve_cluster(EMBEDDED.name, name):
             pass
     if replicas is None:
         replicas = ClusterSpec(name).replicas
@@ -127,7 +128,7 @@ def up(
         stores=stores,
     )
     described = [describe_cluster(cluster)]
-    print_result(as_json, described, *_status_lines(described))
+    print_result(as_json, described, *_format_cluster_status(described))
 
 
 @click.command()
@@ -145,9 +146,13 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
     described = []
     for listed_name in names if name is None else [name]:
         cluster = up_down.find(listed_name, provider=provider_name)
-        described.append(describe_cluster(cluster) if cluster else _describe_incomplete(listed_name, provider_name))
+        described.append(
+            describe_cluster(cluster) if cluster else _describe_incomplete_cluster(listed_name, provider_name)
+        )
     hint = error_text.format_remedies([Remedy("up", "finds or creates one", provider=provider_name)])
-    print_result(as_json, described, *(_status_lines(described) if described else [f"there is no cluster; {hint}"]))
+    print_result(
+        as_json, described, *(_format_cluster_status(described) if described else [f"there is no cluster; {hint}"])
+    )
 
 
 @click.command()
@@ -179,7 +184,7 @@ def down(
         raise BadInput("--older-than filters several clusters; add --of-runs or --all")
     source = get_provider(provider_name)
     existing = [
-        cluster_id for cluster_id in source.names() if _matches_filters(cluster_id, source.declared, of_runs, age)
+        cluster_id for cluster_id in source.names() if _matches_down_filters(cluster_id, source.declared, of_runs, age)
     ]
     results = []
     failures: dict[str, ClusterError] = {}
@@ -200,7 +205,7 @@ def down(
         raise ClusterError(f"{count(len(failures), 'cluster')} of {len(existing)} left as before:{reasons}")
 
 
-def _matches_filters(name: str, declared: ProviderDeclaration, of_runs: bool, age: dt.timedelta | None) -> bool:
+def _matches_down_filters(name: str, declared: ProviderDeclaration, of_runs: bool, age: dt.timedelta | None) -> bool:
     """Return whether a cluster passes the filters --of-runs and --older-than."""
     if not of_runs and age is None:
         return True
@@ -241,7 +246,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
             lags = {lag.name: lag for lag in cluster.lag()}
             problems += [] if interrupted_failover else cluster.detached_replicas().values()
             primary = next(node for node in cluster.nodes if node.name not in lags)
-            problems += _hanging_commits(cluster, primary)
+            problems += _check_for_blocked_commits(cluster, primary)
             with primary.session() as connection:
                 slots = sql.inactive_slots(connection)
         except ClusterError as error:
@@ -258,7 +263,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     if interrupted_failover:
         problems.append(interrupted_failover)
     if problems and (task := current_exercise(cluster)):
-        problems = [_exercise_problem(cluster, task)]
+        problems = [_build_exercise_notice(cluster, task)]
     nodes = [_describe_node(node, lags.get(node.name)) for node in cluster.nodes]
     manager = None
     if isinstance(cluster, ManagedCluster):
@@ -279,7 +284,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def _hanging_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
+def _check_for_blocked_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
     """Return an error, in a list, if commits wait for synchronous replicas that are not connected."""
     try:
         stall_diagnosis.check_sync_replicas(primary, deadline_s=0.0)
@@ -294,7 +299,7 @@ def _hanging_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
     return []
 
 
-def _exercise_problem(cluster: Cluster, task: str) -> ClusterError:
+def _build_exercise_notice(cluster: Cluster, task: str) -> ClusterError:
     """Return the problem to show for an exercise's cluster, without revealing the fault that the student must find."""
     if any(node.control.running() for node in cluster.nodes):
         return ClusterError(f"the exercise {task}: find out what is wrong here, and fix it")
@@ -326,7 +331,7 @@ def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
     }
 
 
-def _describe_incomplete(name: str, provider_name: str) -> dict[str, Any]:
+def _describe_incomplete_cluster(name: str, provider_name: str) -> dict[str, Any]:
     remedies = [Remedy(verb, effect, name=name, provider=provider_name) for verb, effect in _INCOMPLETE_REMEDIES]
     problem = _format_problems([ClusterError("creation is in progress or was interrupted", remedy=remedies)])
     unknown = dict.fromkeys(("version", "binaries", "manager"))
@@ -341,7 +346,7 @@ def _format_problems(problems: Sequence[LabkitError]) -> str | None:
     return ";\n".join(map(error_text.format_error, problems)) or None
 
 
-def _status_lines(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
+def _format_cluster_status(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
     for cluster in clusters:
         yield f"{cluster['name']}  ({cluster['provider']}, PostgreSQL {cluster['version'] or 'unknown'})"
         if cluster["binaries"]:
@@ -351,14 +356,14 @@ def _status_lines(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
         if cluster["problem"]:
             yield textwrap.indent(f"! {cluster['problem']}", "  ")
         if cluster["nodes"]:
-            yield from _node_table_lines(cluster["nodes"], manager_status.member_states(cluster["manager"]))
+            yield from _format_node_table(cluster["nodes"], manager_status.member_states(cluster["manager"]))
         for slot in cluster["inactive_slots"]:
             retains = f"retains {count(slot['retained_wal_bytes'] or 0, 'byte')} of WAL on the primary"
             state = "has lost the WAL that it needs" if slot["wal_status"] == "lost" else retains
             yield f"  the inactive {slot['type']} slot {slot['name']} {state}"
 
 
-def _node_table_lines(nodes: Sequence[dict[str, Any]], manager_states: Mapping[str, str]) -> Iterator[str]:
+def _format_node_table(nodes: Sequence[dict[str, Any]], manager_states: Mapping[str, str]) -> Iterator[str]:
     yield (
         f"  {'node':<5} {'role':<10} {'port':>5} {'pid':>8}  {'LSN':<12} {'lag bytes':>10} {'lag s':>8}  replication"
         + ("   by its manager" if manager_states else "")

@@ -25,7 +25,7 @@ def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) 
     Experiments do this themselves. If the table already holds the same users, nothing changes; otherwise it is
     replaced.
     """
-    from labkit.loadgen import dataset  # imported late: loads numpy
+    from labkit.loadgen import dataset  # imported late, because it loads numpy
 
     spec = dataset.DatasetSpec(users, locale)
     with exclusive_cluster(name, provider_name) as cluster:

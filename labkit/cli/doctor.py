@@ -227,7 +227,8 @@ def _check_open_files() -> CheckResult:
 
 def _check_cores() -> CheckResult:
     count = psutil.cpu_count() or 1
-    with contextlib.suppress(AttributeError):  # not on macOS
+    # macOS has no os.sched_getaffinity.
+    with contextlib.suppress(AttributeError):
         count = len(os.sched_getaffinity(0))
     if (given := resource_limits.current_limits().cores) and given < count:
         found = f"{given:g} of {count} cores are available to you, shared by the load generator and the servers"

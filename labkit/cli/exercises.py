@@ -68,7 +68,7 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
     if isinstance(task, Exercise):
         click.echo(f"\nLook around:  labkit status{where}    labkit psql pg2{where}    labkit logs pg2{where}")
     else:
-        from labkit.experiments.catalogue import EXPERIMENTS  # imported late: loads pandas
+        from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
 
         # The last lesson compares runs of other experiments, so point to the experiment's own notebook.
         notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
@@ -76,7 +76,7 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
         click.echo(f"\nMake a run:   labkit run {task.experiment}{arguments}, or its notebook, {notebook}")
     name_option = where if isinstance(task, Exercise) and name != DEFAULT_CLUSTER else ""
     click.echo(f"If stuck:     labkit exercise {task.name} --hint")
-    click.echo(f"When done:    {_check_command_line(task)}{name_option}")
+    click.echo(f"When done:    {_format_check_command(task)}{name_option}")
 
 
 def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
@@ -115,9 +115,9 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
         submission = _last_submission(task, submission) if again else submission
         subject, points = _check_submission(task, submission)
     solved = all(point.right for point in points)
-    lines = [*_point_lines(points), f"{'Solved' if solved else 'Not yet'}, says {subject}."]
+    lines = [*_format_rubric_feedback(points), f"{'Solved' if solved else 'Not yet'}, says {subject}."]
     if solved and not as_json:
-        lines += _solution_lines(task)
+        lines += _format_model_solution(task)
     if solved and isinstance(task, Exercise):
         lines.append(f"The servers are still running; `labkit down --name {submission.cluster} --purge` removes them.")
     rows = [{"what": each.what, "right": each.right, "hint": None if each.right else each.hint} for each in points]
@@ -150,7 +150,7 @@ def _check_submission(task: registry.Task, submission: Submission) -> tuple[str,
     """Check a submission. Return the name of the cluster or run that was checked, and the result of each point."""
     answer, name, run_name = submission.answer, submission.cluster or DEFAULT_CLUSTER, submission.run
     if len(answer) != len(task.answer):
-        raise BadInput(f"{task.name} is checked with `{_check_command_line(task)}`")
+        raise BadInput(f"{task.name} is checked with `{_format_check_command(task)}`")
     if isinstance(task, Exercise):
         cluster = up_down.find(name)
         if cluster is None:
@@ -186,7 +186,8 @@ def _save_submission(task: registry.Task, submission: Submission, points: Sequen
         return
     try:
         submissions.append_submission(task.name, submission, solved=all(point.right for point in points))
-    except (OSError, BadInput) as error:  # the check's result is still valid
+    except (OSError, BadInput) as error:
+        # A failure to save does not affect the result of the check.
         click.echo(f"this answer could not be saved for --again: {error}", err=True)
 
 
@@ -204,14 +205,14 @@ def _last_submission(task: registry.Task, current: Submission) -> Submission:
     raise BadInput(f"{task.name} was not checked yet: {submissions.log_path()} has no answer to check again")
 
 
-def _point_lines(points: Sequence[RubricPoint]) -> Iterator[str]:
+def _format_rubric_feedback(points: Sequence[RubricPoint]) -> Iterator[str]:
     for point in points:
         yield point.feedback
         if not point.right:
             yield textwrap.indent(textwrap.fill(f"Hint: {point.hint}", 92), " " * 9)
 
 
-def _solution_lines(task: registry.Task) -> Iterator[str]:
+def _format_model_solution(task: registry.Task) -> Iterator[str]:
     """Yield the text shown after a solved exercise: explanation, model solution and the next exercise."""
     yield f"\n{textwrap.fill(task.guide.explanation, 100)}"
     if task.caution:
@@ -224,6 +225,6 @@ def _solution_lines(task: registry.Task) -> Iterator[str]:
     yield f"{registry.format_progress(solved)} solved.{then}"
 
 
-def _check_command_line(task: registry.Task) -> str:
+def _format_check_command(task: registry.Task) -> str:
     words = (f"'{word}'" if word in _QUOTED_ANSWERS else word for word in task.answer)
     return " ".join(["labkit check", task.name, *words])

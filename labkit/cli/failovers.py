@@ -53,7 +53,7 @@ def failover(
 def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) -> None:
     took_ms: dict[str, object] = {}
 
-    def log(kind: str, **details: object) -> None:
+    def report_step_duration(kind: str, **details: object) -> None:
         if "took_ms" not in details:
             return
         took_ms[kind] = details["took_ms"]
@@ -63,7 +63,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
             for line in lines[1:]:
                 click.echo(f"{'':<24}{line}")
 
-    with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=log)) as steps:
+    with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=report_step_duration)) as steps:
         old_primary = steps.old
         if steps.serves_again():
             steps.give_up()
@@ -71,7 +71,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
             followers = "the replicas that respond" if unresponsive else "its replicas"
             messages = [f"{old_primary.name} responds as primary again: the failover is aborted, {followers} follow it"]
             messages += [
-                f"{name} does not respond, and commits that need it wait; {_rejoin_hint(cluster, name)}"
+                f"{name} does not respond, and commits that need it wait; {_format_rejoin_hint(cluster, name)}"
                 for name in unresponsive
             ]
             print_result(
@@ -105,7 +105,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
         return
     for survivor in decision.survivors:
         if not survivor.answers:
-            click.echo(f"{survivor.name} does not respond; {_rejoin_hint(cluster, survivor.name)}")
+            click.echo(f"{survivor.name} does not respond; {_format_rejoin_hint(cluster, survivor.name)}")
     for node, reason in left_behind.items():
         click.echo(f"{node} does not follow {new.name}: {reason}")
     if decision.loss:
@@ -123,7 +123,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
     click.echo(f"{new.name} is the primary; {error_text.format_remedies([rejoin_remedy])}")
 
 
-def _rejoin_hint(cluster: Cluster, node: str) -> str:
+def _format_rejoin_hint(cluster: Cluster, node: str) -> str:
     return error_text.format_remedies([cluster.remedy("rejoin", "brings it back", node=node)])
 
 
@@ -175,7 +175,7 @@ def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json:
         if roles[node] == "primary" and list(roles.values()).count("primary") == 1:
             raise BadInput(f"{node} is the primary", remedy=text_remedy("specify the former primary"))
         with journal.failover_lock(cluster):
-            _rejoin_unmanaged(cluster, old, rejoining.find_source_primary(cluster, old), keep, as_json)
+            _rejoin_without_manager(cluster, old, rejoining.find_source_primary(cluster, old), keep, as_json)
 
 
 def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> None:
@@ -192,7 +192,7 @@ def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> Non
     print_result(as_json, {"node": node, "primary": primary, "manager": cluster.manager}, message, indent=None)
 
 
-def _is_following(old: Node, new: Node, source: sql.Connection) -> bool:
+def _is_following_new_primary(old: Node, new: Node, source: sql.Connection) -> bool:
     with contextlib.suppress(ClusterError), old.session() as connection:  # usually the old primary is down
         old.wait_following(new, connection, 1.0, source)
         return True
@@ -208,11 +208,11 @@ def confirm_discarding_commits(old: Node, new: Node, commits: int | None, keep: 
         click.confirm(f"Continue? `labkit rejoin {old.name} --keep DIR` keeps a copy of its data", abort=True, err=True)
 
 
-def _rejoin_unmanaged(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: bool) -> None:
+def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: bool) -> None:
     node = old.name
     with new.session() as connection:
         before = sync_replication.read_setting(connection)
-        if not journal.read_rejoin(cluster, node).begun and _is_following(old, new, connection):
+        if not journal.read_rejoin(cluster, node).begun and _is_following_new_primary(old, new, connection):
             remedy = cluster.remedy("rebuild", "copies its data again anyway", node=node)
             raise BadInput(f"{node} follows {new.name} already", remedy=remedy)
     sync_setting = rejoining.sync_setting_before_failover(cluster, old, new)

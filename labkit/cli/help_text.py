@@ -67,7 +67,7 @@ def write_commands(formatter: click.HelpFormatter) -> None:
 
 def write_experiments(formatter: click.HelpFormatter, words: Sequence[str]) -> None:
     """Write the parameters of the experiment named in `words`, or list all experiments if none is named."""
-    from labkit.experiments.catalogue import EXPERIMENTS  # imported late: loads pandas
+    from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
 
     experiment = next((EXPERIMENTS[word] for word in words if word in EXPERIMENTS), None)
     if experiment is None:
@@ -82,10 +82,10 @@ def write_experiments(formatter: click.HelpFormatter, words: Sequence[str]) -> N
         formatter.write_text("-p quick=true runs the short version; other parameters override it.")
     rows = sorted(experiment.parameters.table(), key=lambda row: row["name"] not in experiment.key_parameters)
     with formatter.section("Parameters and their defaults (set one with -p NAME=VALUE)"):
-        formatter.write_dl([_parameter_help(row) for row in rows], col_max=26)
+        formatter.write_dl([_format_parameter_help(row) for row in rows], col_max=26)
 
 
-def _parameter_help(row: Mapping[str, Any]) -> tuple[str, str]:
+def _format_parameter_help(row: Mapping[str, Any]) -> tuple[str, str]:
     default = row["default"]
     literal = str(default).lower() if isinstance(default, bool) else shlex.quote(str(default))
     return f"{row['name']}={literal}", f"{row['meaning']}  [{row['range']}]" if row["range"] else row["meaning"]

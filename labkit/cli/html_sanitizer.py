@@ -47,5 +47,5 @@ def clean_html(element: object) -> str:
 
 
 def _is_safe_link_attribute(_tag: str, name: str, value: str) -> bool:
-    """Allow web, mail and relative addresses. `&` could begin an escaped colon."""
+    """Allow web, mail and relative links. A relative link may not contain `&`, which could encode a colon."""
     return name in _GLOBAL_ATTRIBUTES or (name == "href" and re.match(r"https?:|mailto:|[^:&]*$", value) is not None)

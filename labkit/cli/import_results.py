@@ -83,12 +83,12 @@ def import_command(
     and the original report.
     """
     if tool == "k6" and not any(map(_is_k6_log, files)):
-        _reject_options(
+        _reject_inapplicable_options(
             lambda name: name not in (*_SUMMARY_OPTIONS, "as_json"), "applies to request logs, not to a summary"
         )
-        _show_summaries(files, workload, run_names, as_json=as_json)
+        _print_k6_summaries(files, workload, run_names, as_json=as_json)
         return
-    _reject_options(lambda name: name in _SUMMARY_OPTIONS, "applies to a k6 summary, not to request logs")
+    _reject_inapplicable_options(lambda name: name in _SUMMARY_OPTIONS, "applies to a k6 summary, not to request logs")
     if problems := [*expectations.problems, *labels.find_problems(label, note)]:
         raise BadInput(problems, subject="command")
     with labels.label_new_runs(label, note):
@@ -122,7 +122,7 @@ def _is_k6_log(argument: str) -> bool:
     return side is not None or ".csv" in file.suffixes or "*" in name or file.is_dir()
 
 
-def _reject_options(misplaced: Callable[[str], bool], why: str) -> None:
+def _reject_inapplicable_options(misplaced: Callable[[str], bool], why: str) -> None:
     """Raise BadInput for each option on the command line for which `misplaced` is true."""
     context = click.get_current_context()
     options = [each for each in context.command.params if isinstance(each, click.Option) and misplaced(each.name or "")]
@@ -131,7 +131,7 @@ def _reject_options(misplaced: Callable[[str], bool], why: str) -> None:
         raise BadInput([f"{each.opts[0]} {why}" for each in given])
 
 
-def _show_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
+def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
     tests = {escape_controls(str(Path(file))): k6_summary.read(paths.resolve_in_project(Path(file))) for file in files}
     runs = [*map(open_run, run_names)] or list(filter(None, [k6_comparison.newest_comparable_run(workload)]))
     if error := next(filter(None, map(completeness.no_results_error, runs)), None):

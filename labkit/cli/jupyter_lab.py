@@ -51,7 +51,7 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
     os.environ["LABKIT_DATA"] = str(
         work_folder / "data" if chosen and "LABKIT_DATA" not in os.environ else paths.data()
     )
-    # So that `labkit` is a command in JupyterLab's terminals and cells.
+    # Extend PATH, so that `labkit` is a command in JupyterLab's terminals and cells.
     os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
     if chosen:
         click.echo(f"In another terminal, first: export LABKIT_DATA={shlex.quote(os.environ['LABKIT_DATA'])}")
@@ -63,7 +63,8 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
     # If its output is not a terminal, Jupyter would start login shells, whose PATH lacks `labkit`.
     options.append(f"--ServerApp.terminado_settings={{'shell_command': [{os.environ.get('SHELL', 'sh')!r}]}}")
     if os.geteuid() == 0:
-        options.append("--allow-root")  # Jupyter refuses otherwise; the servers run as an unprivileged user anyway
+        # Jupyter needs this flag to run as root. The PostgreSQL servers still run as an unprivileged user.
+        options.append("--allow-root")
     os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *options, *words[1 if chosen else 0 :]])
 
 

@@ -32,7 +32,7 @@ Row = dict[str, Any]
 """A run's entry in the list, as JSON values. Always includes `state`."""
 
 
-class _RowCache:
+class _RunListCache:
     """Cache of the rows of finished runs. Without it, listing the sample runs alone takes seconds.
 
     A context manager that loads and saves cache/answers.json in the data folder; the file may be deleted at any time.
@@ -43,7 +43,7 @@ class _RowCache:
     def __init__(self, read: Callable[[str, Path], Row]) -> None:
         self._read = read
         self._file = paths.data() / "cache" / "answers.json"
-        self._source_hash = _source_hash()
+        self._source_hash = _hash_labkit_source()
         self._rows: dict[tuple[str, str], tuple[str, Row]] = {}
         self._changed = False
 
@@ -55,11 +55,12 @@ class _RowCache:
 
     def get(self, form: str, path: Path) -> Row:
         """Return the row of the run at `path` in the given form, from the cache if it is up to date."""
-        key, stamp = (form, str(path)), f"{self._source_hash} {_folder_fingerprint(path)}"
+        key, stamp = (form, str(path)), f"{self._source_hash} {_compute_folder_fingerprint(path)}"
         if key in self._rows and self._rows[key][0] == stamp:
             return self._rows[key][1]
         row = self._read(form, path)
-        if row["state"] in ("complete", "failed"):  # other states can change without any file changing
+        # Cache only finished runs: any other state can change although no file does.
+        if row["state"] in ("complete", "failed"):
             self._rows[key], self._changed = (stamp, row), True
         return row
 
@@ -73,13 +74,13 @@ class _RowCache:
             files.write_atomically(self._file, json.dumps(kept), durable=False)
 
 
-def _source_hash() -> str:
-    """Hash labkit's source files. Their mtimes will not do: a checkout or reinstall changes those but no result."""
+def _hash_labkit_source() -> str:
+    """Hash the contents of labkit's source files. Modification times would change with every checkout or reinstall."""
     sources = sorted(Path(labkit.__file__).parent.rglob("*.py"))
     return hashlib.sha256(b"\0".join(file.read_bytes() for file in sources)).hexdigest()
 
 
-def _folder_fingerprint(folder: Path) -> str:
+def _compute_folder_fingerprint(folder: Path) -> str:
     """Return a fingerprint that changes when anything below `folder` is changed, added or removed."""
     times = []
     for parent, subfolders, names in os.walk(folder):
@@ -89,7 +90,7 @@ def _folder_fingerprint(folder: Path) -> str:
     return f"{len(times)}:{sum(times)}"
 
 
-class _TableLine(NamedTuple):
+class _RunTableLine(NamedTuple):
     name: str
     experiment: str
     when: dt.datetime | None
@@ -111,19 +112,19 @@ def runs_command(last: int, as_json: bool) -> None:
     """
     own = layout.list_runs(paths.runs())
     if as_json:
-        with _RowCache(_read_row) as cache:
+        with _RunListCache(_read_run_row) as cache:
             rows = [cache.get("json", path) for path in own[-last:]]
         click.echo(json.dumps(rows, ensure_ascii=False, indent=1))
         return
     all_runs = [*reversed(own), *reversed(layout.list_runs(paths.sample_runs()))]
     name = short_run_names.make_run_namer()
     chosen, listed = all_runs[: last or None], []
-    with _RowCache(_read_row) as cache, Progress("reading", len(chosen), "runs") as bar:
+    with _RunListCache(_read_run_row) as cache, Progress("reading", len(chosen), "runs") as bar:
         for path in chosen:
-            listed.append(_table_line(path, name(path), cache.get("words", path)))
+            listed.append(_build_run_table_line(path, name(path), cache.get("words", path)))
             bar.update(len(listed))
     if listed:
-        lines = _format_table(listed, max(TERMINAL_WIDTH, shutil.get_terminal_size().columns))
+        lines = _format_run_table(listed, max(TERMINAL_WIDTH, shutil.get_terminal_size().columns))
         if len(listed) > len(own):
             lines[1 + len(own) : 1 + len(own)] = [""] * bool(own) + ["Samples that come with labkit:"]
         rest = f"   All: labkit runs -n {len(all_runs)}" * (len(listed) < len(all_runs))
@@ -134,22 +135,22 @@ def runs_command(last: int, as_json: bool) -> None:
         click.echo(f"You have no runs yet; {error_text.format_remedies([remedy])}.")
 
 
-def _read_row(form: str, path: Path) -> Row:
+def _read_run_row(form: str, path: Path) -> Row:
     from labkit.cli import run_list_rows  # imported late: cached rows need no pydantic, numpy or pyarrow
 
     return run_list_rows.json_row(path) if form == "json" else run_list_rows.table_row(path)
 
 
-def _table_line(path: Path, name: str, row: Row) -> _TableLine:
+def _build_run_table_line(path: Path, name: str, row: Row) -> _RunTableLine:
     when = None
     with contextlib.suppress(ValueError):
         when = dt.datetime.fromisoformat(row["when"]).astimezone()
     texts = (name, path.parent.name, row["result"], row["note"], row["label"])
     name, kind, result, note, label = (escape_controls(text, keep="") for text in texts)
-    return _TableLine(name, kind, when, result, note, label)
+    return _RunTableLine(name, kind, when, result, note, label)
 
 
-def _format_table(lines: Sequence[_TableLine], width: int) -> list[str]:
+def _format_run_table(lines: Sequence[_RunTableLine], width: int) -> list[str]:
     """Lay out the table in `width` columns. To fit, shorten times and experiment names first, then the results."""
     names = min(_MAX_NAME_WIDTH, max(len(line.name) for line in lines))
     kinds = max(len("EXPERIMENT"), *(len(line.experiment) for line in lines))

@@ -42,7 +42,7 @@ def describe_manager(
     }
     agents = {f"{cluster.title} of {node}": agent for node, agent in cluster.agents.items()}
     agents |= {agent.name: agent for agent in cluster.stores}
-    states = {who: _agent_problem(agent) for who, agent in agents.items()}
+    states = {who: _describe_agent_problem(agent) for who, agent in agents.items()}
     if not any(roles.values()) and set(states.values()) <= {"has ended"}:
         return status, []  # the whole cluster is stopped
     problems: list[LabkitError] = []
@@ -65,7 +65,7 @@ def describe_manager(
     return status, problems
 
 
-def _agent_problem(agent: Agent) -> str:
+def _describe_agent_problem(agent: Agent) -> str:
     """Return "has ended" or "is paused" for an agent process that is not working, and "" otherwise."""
     process = agent.process()
     if process is None:

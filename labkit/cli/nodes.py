@@ -39,14 +39,15 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
     Each gets a fresh copy of the primary's data and a new slot. Use this for a replica that lost its slot, or for an
     old primary after a failover.
     """
-    rebuilder = _rebuilding_provider(provider_name)
+    rebuilder = _require_provider_with_rebuild(provider_name)
     with exclusive_cluster(name, provider_name) as cluster:
-        _check_unmanaged(cluster, cluster.remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE"))
+        _check_has_no_manager(cluster, cluster.remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE"))
         refuse_during_exercise(cluster)
         primary = cluster.source_for(node) if node else cluster.primary()
         for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
             target = cluster.node(replica_name)
-            rejoining.check_can_rebuild(target, primary)  # before it is stopped
+            # Check that a rebuild is possible before the node is stopped.
+            rejoining.check_can_rebuild(target, primary)
             if (discarded := rejoining.count_discarded_commits(cluster, target, primary)) != 0:
                 confirm_discarding_commits(target, primary, discarded)
             with rejoining.restoring_sync_afterwards(cluster, target, primary):
@@ -62,7 +63,7 @@ def stop(name: str, provider_name: str) -> None:
     The primary keeps the WAL they will need. `labkit up` starts them again.
     """
     with exclusive_cluster(name, provider_name) as cluster:
-        _check_unmanaged(cluster, cluster.remedy("down", "stops all nodes"))
+        _check_has_no_manager(cluster, cluster.remedy("down", "stops all nodes"))
         primary = cluster.primary()
         for node in cluster.nodes:
             if node is not primary and node.control.running():
@@ -78,9 +79,9 @@ def clean(purge: bool, name: str, provider_name: str) -> None:
 
     Their data and their slots are deleted. `labkit up` makes new replicas.
     """
-    rebuilder = _rebuilding_provider(provider_name)
+    rebuilder = _require_provider_with_rebuild(provider_name)
     with exclusive_cluster(name, provider_name) as cluster:
-        _check_unmanaged(cluster, cluster.remedy("down", "removes all nodes", purge=True))
+        _check_has_no_manager(cluster, cluster.remedy("down", "removes all nodes", purge=True))
         refuse_during_exercise(cluster)
         primary = cluster.primary()
         others = ", ".join(node.name for node in cluster.nodes if node is not primary) or "no node"
@@ -129,13 +130,13 @@ def psql(context: click.Context, node: str, arguments: tuple[str, ...], name: st
     context.exit(subprocess.call([program, "--dbname", make_conninfo("", **keywords), *arguments], env=environment))
 
 
-def _check_unmanaged(cluster: Cluster, remedy: Remedy) -> None:
+def _check_has_no_manager(cluster: Cluster, remedy: Remedy) -> None:
     """Raise ClusterError if the cluster has a manager, which would restart or rebuild the replicas by itself."""
     if isinstance(cluster, ManagedCluster):
         raise ClusterError(f"{cluster.title} manages the replicas of cluster {cluster.name}", remedy=remedy)
 
 
-def _rebuilding_provider(provider_name: str) -> SupportsReplicaRebuild:
+def _require_provider_with_rebuild(provider_name: str) -> SupportsReplicaRebuild:
     source = get_provider(provider_name)
     if not isinstance(source, SupportsReplicaRebuild):
         raise BadInput(f"provider {provider_name} does not own its servers: replicas cannot be added or removed")

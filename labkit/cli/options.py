@@ -31,7 +31,7 @@ def print_result(as_json: bool, content: object, *lines: str, indent: int | None
         click.echo(line)
 
 
-class _OutputFile(click.Path):
+class _OutputFilePathType(click.Path):
     """An output file path. Rejected before the command starts if it is a folder or its parent does not exist."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class _OutputFile(click.Path):
 
 def output_option(help: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return the option `-o FILE` with the given help text."""
-    return click.option("-o", "--output", type=_OutputFile(), help=help)
+    return click.option("-o", "--output", type=_OutputFilePathType(), help=help)
 
 
 def older_than_option(help: str, *, required: bool = False) -> Callable[[Callable[..., None]], Callable[..., None]]:

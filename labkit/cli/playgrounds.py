@@ -9,7 +9,7 @@ import click
 from labkit.course.playground.settings import DEFAULT_QUESTS, MANAGERS, QUESTS, SWITCHES, PlaygroundOptions
 
 
-def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
+def _add_playground_switch_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add an option for each playground switch.
 
     `click.Choice` is not used, because it would report only one invalid value at a time.
@@ -39,7 +39,7 @@ def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
     metavar="NAME",
     help=f"Show this quest; may be repeated. One of {', '.join(QUESTS)}.  [default: {', '.join(DEFAULT_QUESTS)}]",
 )
-@_switch_options
+@_add_playground_switch_options
 def playground(
     port: int | None, no_browser: bool, manager: str | None, quests: tuple[str, ...], **switches: str | None
 ) -> None:
@@ -53,6 +53,6 @@ def playground(
     """
     given = {name: value for name, value in switches.items() if value is not None}
     plan = PlaygroundOptions(given, ",".join(quests) or None, manager, port)
-    from labkit.course.playground.ui.web_server import serve  # imported late: loads psycopg and uvicorn
+    from labkit.course.playground.ui.web_server import serve  # imported late, because it loads psycopg and uvicorn
 
     serve(plan, browser=not no_browser, say=click.echo)

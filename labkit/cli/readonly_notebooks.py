@@ -17,11 +17,11 @@ class ReadOnlyOriginalsManager(AsyncLargeFileManager):  # type: ignore[misc]
 
     def is_writable(self, path: str) -> bool:
         """Return False for an original notebook, so that JupyterLab disables saving and autosave."""
-        return not self._is_original(path) and bool(super().is_writable(path))
+        return not self._is_original_notebook(path) and bool(super().is_writable(path))
 
     async def save(self, model: dict[str, Any], path: str = "") -> dict[str, Any]:
         """Save a file. Raises HTTPError 403 for an original notebook."""
-        if self._is_original(path):
+        if self._is_original_notebook(path):
             raise HTTPError(
                 403, f"{path} is an original: batch runs and reports use it. Work in {paths.USER_NOTEBOOKS}/ instead."
             )
@@ -31,12 +31,16 @@ class ReadOnlyOriginalsManager(AsyncLargeFileManager):  # type: ignore[misc]
     async def get(self, path: str, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Return a file or folder listing. Notebook names of earlier releases are not listed, but still open."""
         model: dict[str, Any] = await super().get(path, *args, **kwargs)
-        if model["type"] == "directory" and model["content"] and self._resolve(path) == paths.notebooks().resolve():
+        if (
+            model["type"] == "directory"
+            and model["content"]
+            and self._resolve_path(path) == paths.notebooks().resolve()
+        ):
             model["content"] = [entry for entry in model["content"] if entry["name"] in (*outline.LESSONS, paths.LABS)]
         return model
 
-    def _is_original(self, path: str) -> bool:
-        return paths.notebooks().resolve() in self._resolve(path).parents
+    def _is_original_notebook(self, path: str) -> bool:
+        return paths.notebooks().resolve() in self._resolve_path(path).parents
 
-    def _resolve(self, path: str) -> Path:
+    def _resolve_path(self, path: str) -> Path:
         return Path(self.root_dir, path.strip("/")).resolve()

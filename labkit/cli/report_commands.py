@@ -106,7 +106,7 @@ def compare_command(
     if a and b:
         expectations.validate(b, a)
     if any(run.experiment not in compare.COMPARABLE or run.experiment != [*a, *b][0].experiment for run in (*a, *b)):
-        _print_separate_results(a, b)
+        _print_each_run_result(a, b)
     if a and b and b[0].experiment not in compare.COMPARABLE and (verdicts := expectations.evaluate(b, a)) is not None:
         print_result(as_json, {"thresholds": verdicts.as_json()}, str(verdicts))
     else:
@@ -147,7 +147,7 @@ def _print_comparison(
         summary_output.print_summary(answer, footer | report, verdicts)
 
 
-def _print_separate_results(a: list[Run], b: list[Run]) -> None:
+def _print_each_run_result(a: list[Run], b: list[Run]) -> None:
     """Print the result of each run when the runs cannot be compared. Uses stderr, like the error that follows."""
     name = make_run_namer()
     for key, side in compare.called(a, b):

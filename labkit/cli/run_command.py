@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class _RunCommand(click.Command):
-    """A command whose help depends on the experiment. Saves the raw arguments: click shows help before parsing them."""
+    """A command whose help depends on the experiment. It saves the arguments: click prints help before parsing them."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[__name__] = list(args)
@@ -82,7 +82,7 @@ def run(
         click.echo(f"Preparing to run {experiment}.", err=True)
     spec, parameters = _validate_arguments(experiment, file, pairs, label, note, expectations)
     if dry_run:
-        click.echo(_dry_run(spec, parameters))
+        click.echo(_dry_run_user_scripts(spec, parameters))
         return
     if not no_report:
         click.echo(_describe_duration(spec, parameters), err=True)
@@ -100,7 +100,8 @@ def run(
         click.echo(f"{interrupts.describe(error)}; {kept}", err=True)
         click.get_current_context().exit(interrupts.exit_code(error))
     summary_output.print_run_result(recorded, page, as_json=as_json, full=full, judged=verdicts)
-    catalogue.verdicts(recorded, parameters.fail_if)  # raises for a disturbed run, if that was asked
+    # Raise an error if other programs disturbed the run and the parameter `fail_if` asks for that.
+    catalogue.verdicts(recorded, parameters.fail_if)
 
 
 def _evaluate_thresholds(recorded: Run, expectations: threshold_options.ThresholdOptions) -> ThresholdReport | None:
@@ -125,7 +126,8 @@ def _run_experiment(parameters: Parameters) -> Run:
         # Python would exit with 1, which here means that the run finished but is not valid.
         raise RunError(f"the experiment failed unexpectedly:\n{traceback.format_exc().rstrip()}") from error
     if not parameters.as_dict().get("run_id"):
-        recorded.keep_summary(catalogue.build_summary(recorded))  # so that `labkit runs` need not read the requests
+        # Store the summary, so that `labkit runs` need not read every request.
+        recorded.keep_summary(catalogue.build_summary(recorded))
     return recorded
 
 
@@ -145,7 +147,7 @@ def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
     return f"{steps}\nWith the defaults this takes {usual}; your parameters may change that."
 
 
-def _dry_run(experiment: Experiment, parameters: Parameters) -> str:
+def _dry_run_user_scripts(experiment: Experiment, parameters: Parameters) -> str:
     from labkit.experiments import user_scripts  # imported late: loads the database drivers
     from labkit.experiments.load_parameters import ScriptParameters
 
@@ -167,12 +169,12 @@ def _validate_arguments(
 
     problems = labels.find_problems(label, note)
     values: dict[str, Any] = {}
-    with _collect_problems(problems):
+    with _collect_input_problems(problems):
         values |= read_yaml(paths.resolve_in_project(file)) if file else {}
-    with _collect_problems(problems):
+    with _collect_input_problems(problems):
         parse_assignments(pairs)
     values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)  # check the well-formed pairs anyway
-    with _collect_problems(problems):
+    with _collect_input_problems(problems):
         experiment = catalogue.get_experiment(name)
         parameters = experiment.parameters.build(quick_preset.apply_preset(experiment.parameters, values))
         if expectations.thresholds:
@@ -186,7 +188,7 @@ def _validate_arguments(
 
 
 @contextlib.contextmanager
-def _collect_problems(problems: list[str]) -> Iterator[None]:
+def _collect_input_problems(problems: list[str]) -> Iterator[None]:
     try:
         yield
     except BadInput as error:

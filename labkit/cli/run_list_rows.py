@@ -27,7 +27,7 @@ def table_row(path: Path) -> dict[str, Any]:
             result, note = f"{count(len(run.blocks), 'block')} finished so far", "running"
         elif state != "complete":
             result, note = completeness.explain_incomplete(run), state
-        elif answer := _load_answer(run):
+        elif answer := _load_or_compute_answer(run):
             result, note = answer.short, answer.tag
         else:
             result, note = "nothing was measured", "not valid"
@@ -60,11 +60,11 @@ def json_row(path: Path) -> dict[str, Any]:
         row |= {"label": run.label, "note": run.record.note}
         row["parameters"] = {name: run.parameters.get(name) for name in experiment.key_parameters}
         if run.status in _MEASURED_STATUSES:
-            stored = _stored_summary(run)
+            stored = _read_stored_summary(run)
             row["headline"] = (
                 stored.headline if stored is not None else to_json_records(experiment.findings.headline(run))
             )
-            row["answer"] = answer.model_dump(mode="json") if (answer := _load_answer(run)) else None
+            row["answer"] = answer.model_dump(mode="json") if (answer := _load_or_compute_answer(run)) else None
             row["problems"] = list(answer.problems) if answer else ["nothing was measured"]
             row["valid"] = run.state == "complete" and not row["problems"]
         row["disturbed"] = was_disturbed(run)
@@ -75,16 +75,17 @@ def json_row(path: Path) -> dict[str, Any]:
     return row
 
 
-def _stored_summary(run: Run) -> Summary | None:
+def _read_stored_summary(run: Run) -> Summary | None:
     """Return the run's stored summary, or None if there is none or the run's status has changed since."""
     stored = run.summary()
     return stored if stored is not None and stored.status == run.status else None
 
 
-def _load_answer(run: Run) -> Answer | None:
-    """Return the stored Answer, or else compute it, which reads every request again. Raises LabkitError."""
-    if (stored := _stored_summary(run)) is not None and stored.answer is not None:
+def _load_or_compute_answer(run: Run) -> Answer | None:
+    """Return the run's stored Answer, or else compute one from all recorded requests. Raises LabkitError."""
+    if (stored := _read_stored_summary(run)) is not None and stored.answer is not None:
         return stored.answer
-    from labkit.experiments import catalogue  # with pandas
+    # Imported late, because it loads pandas.
+    from labkit.experiments import catalogue
 
     return None if completeness.no_results_error(run) else catalogue.build_answer(run)

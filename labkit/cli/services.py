@@ -18,7 +18,8 @@ from labkit.loadgen.routing import resolve_arm
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS
 
 _ARMS = {arm.name: arm for arm in (REPLICAS, PRIMARY_ONLY, ALL_NODES)}
-_SEED_USERS = 10_000  # rows to seed if the table is missing; takes about a second
+# A missing users table is seeded with this many rows, which takes about a second.
+_SEED_USERS = 10_000
 
 
 @click.command()
@@ -59,7 +60,7 @@ def service(
     connections. /docs describes them, /metrics is for Prometheus. If there is no users table, one
     with 10,000 rows is created.
     """
-    from labkit.experiments.load_parameters import SPARE_CONNECTIONS  # imported late: loads numpy
+    from labkit.experiments.load_parameters import SPARE_CONNECTIONS  # imported late, because it loads numpy
     from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
     from labkit.loadgen.service.spec import NO_AUTH_WARNING
 
@@ -77,7 +78,7 @@ def service(
                 f"{SPARE_CONNECTIONS} are reserved for other clients",
                 remedy=Remedy("again", connections=(allowed - SPARE_CONNECTIONS) * len(nodes)),
             )
-    user, search = _example_requests(cluster, nodes[0][0])
+    user, search = _prepare_example_requests(cluster, nodes[0][0])
     served = tuple(ServedNode(node.name, node.own_conninfo("app"), share) for node, share in nodes)
     spec = ServiceSpec(served, policy, host, port, max_lag_bytes=max_lag_bytes)
     try:
@@ -93,12 +94,12 @@ def service(
         click.echo("the service has ended")
 
 
-def _example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
+def _prepare_example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
     """Return a user's id and a query string that finds the user. Seeds a missing table. Raises ClusterError."""
     with node.session() as connection:
         table_exists = connection.execute("SELECT to_regclass('users') IS NOT NULL").fetchone()
     if table_exists != (True,):
-        from labkit.loadgen import dataset  # imported late: loads numpy
+        from labkit.loadgen import dataset  # imported late, because it loads numpy
 
         dataset.seed(cluster, dataset.DatasetSpec(_SEED_USERS))
         click.echo(f"cluster {cluster.name} had no users; it has {count(_SEED_USERS, 'user')} now")

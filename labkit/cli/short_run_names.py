@@ -21,7 +21,7 @@ def make_run_namer() -> Callable[[Path], str]:
     all_runs = [*layout.list_runs(paths.runs()), *layout.list_runs(paths.sample_runs())]
     known = [(f"{path.parent.name}/{path.name}", path.resolve()) for path in all_runs]
 
-    def name(path: Path) -> str:
+    def find_shortest_run_name(path: Path) -> str:
         for part in (path.name.rpartition("-")[2], path.name):
             if [directory for run_id, directory in known if part in run_id] == [path.resolve()] and not Path(
                 part
@@ -29,4 +29,4 @@ def make_run_namer() -> Callable[[Path], str]:
                 return part
         return shlex.quote(shortest_path(path))
 
-    return name
+    return find_shortest_run_name

@@ -51,9 +51,9 @@ def print_run_result(
 
 def print_summary(answer: Answer, footer: Mapping[str, str], judged: ThresholdReport | None = None) -> None:
     """Print the short summary and its footer. Paths are never truncated: a long one shortens the summary instead."""
-    below = _footer_lines(footer)
+    below = _format_footer(footer)
     room = MAX_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in below)
-    above = plain_text.render_summary(answer, most=room - 1, bold=_bold)
+    above = plain_text.render_summary(answer, most=room - 1, bold=_make_bold)
     if judged is not None:
         above += f"\n\n{judged}\n"
     elif above.count("\n") + 1 < room:
@@ -68,12 +68,14 @@ def print_full_summary(
     parts = [wide_tables.fit_to_width(table) for table in tables if not table.empty] + [str(judged)] * (
         judged is not None
     )
-    click.echo("\n\n".join([plain_text.render_full(answer, bold=_bold), *parts, "\n".join(_footer_lines(footer))]))
+    click.echo(
+        "\n\n".join([plain_text.render_full(answer, bold=_make_bold), *parts, "\n".join(_format_footer(footer))])
+    )
 
 
-def _footer_lines(footer: Mapping[str, str]) -> list[str]:
+def _format_footer(footer: Mapping[str, str]) -> list[str]:
     return [f"{name:<7} {value}" for name, value in footer.items()]
 
 
-def _bold(line: str) -> str:
+def _make_bold(line: str) -> str:
     return click.style(line, bold=True)  # click.echo strips the style if the output is not a terminal

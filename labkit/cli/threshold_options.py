@@ -71,22 +71,24 @@ def add_threshold_options(command: Callable[..., None]) -> Callable[..., None]:
     @click.option("--strict", is_flag=True, help="Also exit with 1 if a threshold is inconclusive.")
     @click.option("--junit", type=click.Path(dir_okay=False, path_type=Path), help="Write the verdicts as JUnit XML.")
     @functools.wraps(command)
-    def with_expectations(*, expect: tuple[str, ...], strict: bool, junit: Path | None, **others: Any) -> None:
+    def call_with_threshold_options(
+        *, expect: tuple[str, ...], strict: bool, junit: Path | None, **others: Any
+    ) -> None:
         thresholds, problems = parser.parse_thresholds(expect)
         if not expect:
             problems += [
                 f"{name} needs --expect" for name, given in (("--strict", strict), ("--junit", junit)) if given
             ]
-        if junit and (why := _unwritable_reason(junit)):
+        if junit and (why := _explain_unwritable_junit_file(junit)):
             problems.append(f"--junit: {why}")
         elif junit:
             junit.unlink(missing_ok=True)  # if the command fails, CI must not read a stale file
         command(expectations=ThresholdOptions(thresholds, problems, strict, junit), **others)
 
-    return with_expectations
+    return call_with_threshold_options
 
 
-def _unwritable_reason(file: Path) -> str:
+def _explain_unwritable_junit_file(file: Path) -> str:
     """Return why the JUnit file cannot be written, or "".
 
     Missing folders are no problem, since they will be created. An existing file must be empty or a JUnit file.

@@ -1,4 +1,4 @@
-"""Clusters leased to a run: healthy when it starts and stopped when it ends, even if the previous run crashed."""
+"""Leasing of clusters to runs. A leased cluster starts healthy, even after a crashed run, and is stopped afterwards."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _USE_ANOTHER_CLUSTER = "choose another cluster with the parameter `cluster`"
 
 @contextlib.contextmanager
 def reserve_clusters(provider: ProviderName, *names: str) -> Iterator[None]:
-    """Reserve clusters for one experiment. Raises ClusterError if another still holds one after $LABKIT_WAIT_S."""
+    """Reserve clusters for one experiment. Raises ClusterError if a cluster is still in use after $LABKIT_WAIT_S."""
     with contextlib.ExitStack() as held:
         for name in names:
             held.enter_context(
@@ -63,7 +63,7 @@ def lease_cluster(
         else:
             cleanup.enter_context(ensure_teardown_if_killed(provider, run, name, purge=False))
             cleanup.callback(interrupts.defer_sigterm()(source.down), name)
-        cluster = _start_healthy(provider, spec, run)
+        cluster = _start_healthy_cluster(provider, spec, run)
         if stays or by_hand:
             remove_markers(provider, name, "own")
         write_marker(provider, name, "unfinished", run)
@@ -75,7 +75,7 @@ def lease_cluster(
     remove_markers(provider, name, "unfinished")
 
 
-def _start_healthy(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
+def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
     """Start the cluster, and recreate it first if a run left it in an unknown state and only runs have used it.
 
     A failed run may have left two primaries, a delayed replica or a half-finished pg_rewind.
@@ -104,7 +104,7 @@ def _start_healthy(provider: ProviderName, spec: ClusterSpec, run: str) -> Clust
             f"Cluster {name} is recreated: it has more replicas than this run needs, and only labkit runs have used it."
         )
         source.down(name, purge=True)
-        return _start_healthy(provider, spec, run)
+        return _start_healthy_cluster(provider, spec, run)
     except LabkitError:
         if is_new:  # the provider has removed the half-created cluster
             remove_markers(provider, name, "own", "unfinished")
@@ -135,14 +135,15 @@ def disposable_clusters(provider: ProviderName, run: str, *names: str) -> Iterat
                 write_marker(provider, name, "unfinished", run)
             yield
         finally:
-            with interrupts.defer_sigterm(), contextlib.ExitStack() as teardown:  # an error must not skip the others
+            # An error while deleting one cluster must not prevent the deletion of the others.
+            with interrupts.defer_sigterm(), contextlib.ExitStack() as teardown:
                 for name in names:
                     teardown.callback(remove_markers, provider, name, "own", "unfinished")
                     teardown.callback(source.down, name, purge=True)
 
 
 def unique_name() -> str:
-    """Return a name for `reserve_temporary`: the process id, plus a random part because containers can share ids."""
+    """Return a name for `reserve_temporary`: the process id, plus a random part, as ids repeat across containers."""
     return f"{reservation.TEMPORARY_PREFIX}{os.getpid()}-{secrets.token_hex(3)}"
 
 

@@ -95,7 +95,7 @@ def up(
 
         return external.ExternalCluster(external.attach_cluster(name))
     servers = state.read(paths.clusters(), name)
-    spec = _current_spec(name, manager_record, servers)
+    spec = _build_current_cluster_spec(name, manager_record, servers)
     if preset is not None:
         spec = replace(spec, preset=preset, timings={})
     if timings is not None:
@@ -105,7 +105,8 @@ def up(
     if settings is not None:
         spec = replace(spec, settings=dict(settings))
     for agent in background_agents.find_agents(servers.servers) if servers else []:
-        agent.resume()  # a paused agent counts as running, and would be waited for
+        # Resume paused agents: they count as running, so `up` would wait for them instead of starting them.
+        agent.resume()
     # Installing a manager restarts the servers, so no experiment may be using them. An existing manager needs no lock.
     with contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name):
         hand_over_to_user(EMBEDDED.name, name)
@@ -114,7 +115,9 @@ def up(
         )
 
 
-def _current_spec(name: str, manager_record: ManagerRecord | None, servers: ClusterState | None) -> ManagedSpec:
+def _build_current_cluster_spec(
+    name: str, manager_record: ManagerRecord | None, servers: ClusterState | None
+) -> ManagedSpec:
     """Return the current specification of a cluster, with the default preset if it has no manager."""
     spec = ManagedSpec(name, settings=servers.settings if servers else {}, preset=DEFAULT_PRESET)
     if manager_record is None:

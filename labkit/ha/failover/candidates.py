@@ -95,7 +95,7 @@ class PrimaryEvidence:
         timeline: its newest timeline, or None if that is unknown.
         is_end: whether its last known LSN is the end of its WAL, not just a lower bound.
         lacks: returns the WAL and commits that the primary has and a given replica lacks.
-        rivals: nodes with commits of a second primary that no failover or rejoin has abandoned yet.
+        rivals: nodes that hold commits from a split brain, which no failover or rejoin has discarded yet.
         why_unproven: returns why the quorum may not cover a given loss, or "" if it does.
     """
 
@@ -125,7 +125,9 @@ def choose_candidate(
     best = rules.best_candidate(survivors)
     chosen = best if to is None else rules.best_candidate(s for s in survivors if s.name == to)
     if chosen is None:
-        impossible, remedies = _explain_no_candidate(survivors) if best is None else _explain_ineligible(str(to), best)
+        impossible, remedies = (
+            _explain_no_candidate(survivors) if best is None else _explain_ineligible_replica(str(to), best)
+        )
         return Decision(None, tuple(survivors), choices, (), impossible, remedies, primary_lsn)
     promised = known.promised or (replication,)
     behind = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
@@ -145,7 +147,8 @@ def choose_candidate(
     refusals = timeline_problems or rules.data_loss_refusals(
         chosen, survivors, promised, primary_lsn if known.is_end else None, loss
     )
-    if unproven and not known.is_end:  # as with asynchronous replication, only a loss of known size is accepted
+    # Treat an unproven quorum like asynchronous replication: refuse unless the size of the loss is known.
+    if unproven and not known.is_end:
         refusals.append(
             Rule.NO_DATA_LOSS.cite(f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read")
         )
@@ -182,7 +185,7 @@ def choose_candidate(
 
 
 def keep_earlier_choice(decision: Decision, name: str) -> Decision:
-    """Keep the earlier choice `name` if the new choice is better only in how much WAL it has replayed."""
+    """Keep the previously chosen replica `name` if the new choice differs only in having replayed more WAL."""
     earlier, chosen = next((s for s in decision.survivors if s.name == name), None), decision.chosen
     if (
         earlier
@@ -224,12 +227,12 @@ def _explain_no_candidate(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[s
     return (Rule.ELIGIBILITY.cite(f"no replica is eligible ({reasons})"),), tuple(suggestions)
 
 
-def _explain_ineligible(name: str, best: SurveyedReplica) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
+def _explain_ineligible_replica(name: str, best: SurveyedReplica) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
     reason = f"{name} is not eligible: it does not respond, its replay is paused, or its priority is 0"
     return (Rule.ELIGIBILITY.cite(reason),), (text_remedy(f"choose {best.name}"),)
 
 
-def _labkit_choice(
+def _choose_by_builtin_rule(
     survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
 ) -> str | None:
     del primary_lsn, replication
@@ -237,7 +240,7 @@ def _labkit_choice(
     return chosen.name if chosen else None
 
 
-def _patroni_choice(
+def _choose_by_patroni_rule(
     survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
 ) -> str | None:
     promotable = [s for s in survivors if s.priority > 0]
@@ -250,10 +253,10 @@ def _patroni_choice(
         eligible = [s for s in eligible if s in listed[: replication.k]]
     if replication.mode == "ANY" and sum(not s.answers for s in promotable) >= replication.k:
         return None
-    return _highest_ranked(eligible, lambda s: (s.has, s.priority))
+    return _pick_highest_ranked_replica(eligible, lambda s: (s.has, s.priority))
 
 
-def _pg_auto_failover_choice(
+def _choose_by_pg_auto_failover_rule(
     survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
 ) -> str | None:
     responsive = [s for s in survivors if s.answers]
@@ -262,28 +265,30 @@ def _pg_auto_failover_choice(
     furthest = max((s.has for s in responsive), default=0)
     if primary_lsn is not None and primary_lsn - furthest > PG_AUTO_FAILOVER_MAX_LAG_BYTES:
         return None
-    return _highest_ranked([s for s in responsive if s.priority > 0], lambda s: (s.priority, s.has))
+    return _pick_highest_ranked_replica([s for s in responsive if s.priority > 0], lambda s: (s.priority, s.has))
 
 
-def _repmgr_choice(
+def _choose_by_repmgr_rule(
     survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
 ) -> str | None:
     del primary_lsn, replication
     responsive = [s for s in survivors if s.answers]
     if len(responsive) <= len(survivors) / 2:
         return None
-    return _highest_ranked([s for s in responsive if s.priority > 0], lambda s: (s.received or 0, s.priority))
+    return _pick_highest_ranked_replica(
+        [s for s in responsive if s.priority > 0], lambda s: (s.received or 0, s.priority)
+    )
 
 
 MANAGER_RULES: dict[str, Callable[[Sequence[SurveyedReplica], int | None, Replication], str | None]] = {
-    "labkit": _labkit_choice,
-    "Patroni": _patroni_choice,
-    "pg_auto_failover": _pg_auto_failover_choice,
-    "repmgr": _repmgr_choice,
+    "labkit": _choose_by_builtin_rule,
+    "Patroni": _choose_by_patroni_rule,
+    "pg_auto_failover": _choose_by_pg_auto_failover_rule,
+    "repmgr": _choose_by_repmgr_rule,
 }
 
 
-def _highest_ranked(
+def _pick_highest_ranked_replica(
     survivors: Sequence[SurveyedReplica], rank: Callable[[SurveyedReplica], tuple[int, ...]]
 ) -> str | None:
     """Return the name of the highest-ranked replica. The first name wins a tie, as the lowest node id would."""

@@ -22,8 +22,8 @@ def find_diverged(
 ) -> set[str]:
     """Return the names of the nodes that have diverged from `primary`. Nodes without a session are read from disk.
 
-    A primary that has no session and is not known to be the `last` one may have had a successor. The other nodes are
-    then compared with that successor.
+    If `primary` has no session, another node may have been promoted after it, unless `last` is set. The other nodes
+    are then compared with that newer primary.
     """
     histories = {
         node.name: timeline_history.read_from_server(sessions[node.name])
@@ -37,10 +37,10 @@ def find_diverged(
     others = {name: other for name, other in histories.items() if other is not None}
     successors = set()
     if primary.name not in sessions and not last:
-        successors = {name for name, other in others.items() if _descends_from(other, reference)} - recorded
+        successors = {name for name, other in others.items() if _is_descendant_timeline(other, reference)} - recorded
     if unresponsive := sorted(successors - sessions.keys()):
         primary = cluster.node(
-            max(unresponsive, key=lambda name: (others[name].timeline, _has_primary_data(cluster.node(name))))
+            max(unresponsive, key=lambda name: (others[name].timeline, _would_start_as_primary(cluster.node(name))))
         )
         reference = others.pop(primary.name)
     diverged = {name for name, other in others.items() if reference.conflicts_with(other)}
@@ -50,15 +50,15 @@ def find_diverged(
     unsure = {name for name, other in others.items() if reference.conflicts_with(other) is None}
     if primary.name in recorded:  # a diverged node was promoted by hand, so the other nodes are now the diverged ones
         recorded = unsure - recorded
-    # A timeline has only one primary. Any node that streamed from a second one has a replication slot there.
+    # A second primary on the same timeline has diverged, and so have its replicas, which its slots identify.
     for name in others.keys() - recorded:
         node, half_copied = cluster.node(name), journal.read_rejoin(cluster, name).begun
-        if others[name].timeline == reference.timeline and not half_copied and _has_primary_data(node):
+        if others[name].timeline == reference.timeline and not half_copied and _would_start_as_primary(node):
             diverged |= {name} | unsure.intersection(offline_state.read_slot_names(node))
     return diverged | recorded
 
 
-def _descends_from(other: TimelineHistory, reference: TimelineHistory) -> bool:
+def _is_descendant_timeline(other: TimelineHistory, reference: TimelineHistory) -> bool:
     return (
         other.timeline > reference.timeline
         and other.includes_timeline(reference.timeline)
@@ -66,20 +66,20 @@ def _descends_from(other: TimelineHistory, reference: TimelineHistory) -> bool:
     )
 
 
-def _has_primary_data(node: Node) -> bool:
+def _would_start_as_primary(node: Node) -> bool:
     return offline_state.has_standby_signal(node) is False
 
 
 def find_split_brain_nodes(cluster: Cluster, diverged: set[str], unresponsive: Iterable[Node], last: Node) -> list[str]:
-    """Return the `diverged` and `unresponsive` nodes that have commits of a second primary, not yet abandoned."""
-    abandoned = {name for name in read_diverged(cluster) if not _has_primary_data(cluster.node(name))}
-    earlier = {node.name for node in unresponsive if _has_unabandoned_commits(node, last)}
+    """Return the `diverged` and `unresponsive` nodes that hold split-brain commits which nobody has discarded yet."""
+    abandoned = {name for name in read_diverged(cluster) if not _would_start_as_primary(cluster.node(name))}
+    earlier = {node.name for node in unresponsive if _has_unresolved_split_brain_commits(node, last)}
     return sorted(name for name in (diverged - abandoned) | earlier if not journal.read_rejoin(cluster, name).begun)
 
 
-def _has_unabandoned_commits(node: Node, last: Node) -> bool:
+def _has_unresolved_split_brain_commits(node: Node, last: Node) -> bool:
     """Return whether `node` is an unfenced earlier primary that may have commits which `last` never had."""
-    if node is last or not _has_primary_data(node):
+    if node is last or not _would_start_as_primary(node):
         return False
     last_history, node_history = offline_state.read_history(last), offline_state.read_history(node)
     if last_history is None or node_history is None or (shared := last_history.common_wal_end(node_history)) is None:

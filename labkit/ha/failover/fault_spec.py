@@ -14,7 +14,7 @@ REQUIRED_CAPABILITY: dict[str, type] = {
     "pause": Killable,
     "isolate": Isolatable,
 }
-"""Fault -> the capability that the node needs for it. A switchover is a clean stop, which every node supports."""
+"""The capability that a node needs for each fault. A switchover is a clean stop, which every node supports."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,7 +1,7 @@
 """Repointing of the remaining replicas to a newly promoted primary.
 
-A replica that cannot follow is left behind, so that no commit waits for it. The reason and its remedies are kept in a
-ClusterError that is not raised.
+A replica that cannot follow is *left behind*: no commit on the new primary waits for it. The reason and its remedies
+are kept in a ClusterError that is not raised.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from labkit.ha.failover.rules import SurveyedReplica
 from labkit.ha.failover.survivors import APPLY_DELAY_SETTING, has_apply_delay
 
 _SHORT_QUERY_S = 1.0
-"""A replica is not left behind for a recovery conflict that ends within this time."""
+"""A recovery conflict that ends within this time does not exclude a replica from following the new primary."""
 
 
 class Followers:
@@ -54,13 +54,15 @@ class Followers:
         self.left_behind.clear()
         self._need_rejoin.clear()
         for survivor in responsive:
-            with self._leaving_behind_on_error(survivor.name, new) as (node, session):
+            with self._exclude_replica_on_error(survivor.name, new) as (node, session):
                 if why := why_needs_rejoin(self._cluster, survivor, session, new, source):
                     self._need_rejoin.add(survivor.name)
                     raise why
                 if why := why_replay_stalls(node, session, new, source):
                     raise why
-                if (survivor.replayed or 0) < survivor.has and (why := _lasting_conflict(node, session)):
+                if (survivor.replayed or 0) < survivor.has and (
+                    why := _find_persistent_recovery_conflict(node, session)
+                ):
                     raise why
 
     def repoint(self, new: Node, deadline_s: float) -> None:
@@ -69,16 +71,17 @@ class Followers:
         # A diverged replica would report the end of its own WAL, and so acknowledge commits that it never receives.
         excluded = {*divergence.read_diverged(self._cluster), *self._need_rejoin}
         for name in [*self.available, *(name for name in self._names if name in self.left_behind.keys() - excluded)]:
-            with self._leaving_behind_on_error(name, new) as (node, session):
+            with self._exclude_replica_on_error(name, new) as (node, session):
                 node.follow(new, session, source)
         deadline = time.monotonic() + deadline_s
         for name in self.available:
-            left_s = max(1.0, deadline - time.monotonic())  # even if another replica has used up the time
-            with self._leaving_behind_on_error(name, new, left_s) as (node, session):
+            # Give each replica at least a second, even if an earlier replica has used up the deadline.
+            left_s = max(1.0, deadline - time.monotonic())
+            with self._exclude_replica_on_error(name, new, left_s) as (node, session):
                 node.wait_following(new, session, left_s, source)
 
     @contextlib.contextmanager
-    def _leaving_behind_on_error(
+    def _exclude_replica_on_error(
         self, name: str, new: Node, wait_s: float = 0.0
     ) -> Iterator[tuple[Node, sql.Connection]]:
         """Yield a replica's node and session. An error leaves the replica behind, unless `new` itself has failed."""
@@ -130,7 +133,7 @@ def why_replay_stalls(node: Node, session: sql.Connection, new: Node, source: sq
     return None
 
 
-def _lasting_conflict(node: Node, session: sql.Connection) -> ClusterError | None:
+def _find_persistent_recovery_conflict(node: Node, session: sql.Connection) -> ClusterError | None:
     """Return an error naming the sessions that keep blocking replay. No WAL receiver starts until they end."""
     with contextlib.suppress(WaitTimeout):
         wait_until(

@@ -69,7 +69,7 @@ def record_sync_setting(cluster: Cluster, node: str, replication: Replication) -
 def read_rejoin(cluster: Cluster, node: str) -> RejoinState:
     """Return the recorded rejoin state of a node, or the defaults if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        fields = json.loads(_rejoin_file(cluster, node).read_text(encoding="utf-8"))
+        fields = json.loads(_get_rejoin_state_path(cluster, node).read_text(encoding="utf-8"))
         setting = fields.pop("replication")
         return RejoinState(Replication(**setting) if setting else None, **fields)
     return RejoinState()
@@ -77,36 +77,36 @@ def read_rejoin(cluster: Cluster, node: str) -> RejoinState:
 
 def write_rejoin(cluster: Cluster, node: str, rejoin: RejoinState) -> None:
     """Replace the recorded rejoin state of a node."""
-    file = _rejoin_file(cluster, node)
+    file = _get_rejoin_state_path(cluster, node)
     file.parent.mkdir(parents=True, exist_ok=True)
     files.write_atomically(file, json.dumps(asdict(rejoin)), durable=False)
 
 
 def remove_rejoin(cluster: Cluster, node: str) -> None:
-    _rejoin_file(cluster, node).unlink(missing_ok=True)
+    _get_rejoin_state_path(cluster, node).unlink(missing_ok=True)
     pending_sync_config.clear_pending(cluster, node)
 
 
-def _rejoin_file(cluster: Cluster, node: str) -> Path:
-    return _root(cluster) / cluster.name / f"rejoin-{node}.json"
+def _get_rejoin_state_path(cluster: Cluster, node: str) -> Path:
+    return _get_provider_folder(cluster) / cluster.name / f"rejoin-{node}.json"
 
 
 def read_failover(cluster: Cluster) -> FailoverProgress | None:
     """Return the progress of an unfinished failover, or None if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        return FailoverProgress(**json.loads(_failover_file(cluster).read_text(encoding="utf-8")))
+        return FailoverProgress(**json.loads(_get_failover_progress_path(cluster).read_text(encoding="utf-8")))
     return None
 
 
 def write_failover(cluster: Cluster, progress: FailoverProgress) -> None:
     """Replace the recorded progress of the failover."""
-    file = _failover_file(cluster)
+    file = _get_failover_progress_path(cluster)
     file.parent.mkdir(parents=True, exist_ok=True)
     files.write_atomically(file, json.dumps(asdict(progress)), durable=False)
 
 
 def remove_failover(cluster: Cluster) -> None:
-    _failover_file(cluster).unlink(missing_ok=True)
+    _get_failover_progress_path(cluster).unlink(missing_ok=True)
 
 
 def describe_unfinished(cluster: Cluster) -> ClusterError | None:
@@ -129,12 +129,12 @@ def failover_lock(cluster: Cluster) -> AbstractContextManager[None]:
     """Return the lock that allows one failover or rejoin at a time. Entering raises ClusterError if it is held."""
     reason = f"a failover or rejoin of cluster {cluster.name} is already in progress"
     busy = ClusterError(reason, remedy=text_remedy("wait until it ends"))
-    return files.hold_lock(_root(cluster) / f".{cluster.name}.failover.lock", lambda _: busy)
+    return files.hold_lock(_get_provider_folder(cluster) / f".{cluster.name}.failover.lock", lambda _: busy)
 
 
-def _failover_file(cluster: Cluster) -> Path:
-    return _root(cluster) / cluster.name / "failover.json"
+def _get_failover_progress_path(cluster: Cluster) -> Path:
+    return _get_provider_folder(cluster) / cluster.name / "failover.json"
 
 
-def _root(cluster: Cluster) -> Path:
+def _get_provider_folder(cluster: Cluster) -> Path:
     return PROVIDER_DECLARATIONS[cluster.provider].root()

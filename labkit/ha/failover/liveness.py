@@ -20,7 +20,8 @@ from labkit.loadgen.generator.cancellation import is_query_in_flight
 # (ProcessStartupPacket in backend_startup.c).
 _SSL_REQUEST = struct.pack("!ii", 8, 80877103)
 _RESPONSE_TIMEOUT_S = 0.25
-_POLLS_PER_TIMEOUT = 20  # how often a busy connection is checked before it times out
+# A busy connection is checked this many times before it times out.
+_POLLS_PER_TIMEOUT = 20
 STATEMENT_TIMEOUT_S = 5.0
 """The timeout for a few short statements."""
 
@@ -46,7 +47,7 @@ def enforce_timeout(timeout_s: float, sessions: Mapping[str, Connection]) -> Ite
     timed_out: list[str] = []
     broken_before = {name for name, session in sessions.items() if session.broken}
 
-    def watchdog() -> None:
+    def shut_down_hung_connections() -> None:
         busy_polls: dict[str, int] = {}
         while not ended.wait(timeout_s / _POLLS_PER_TIMEOUT):
             busy = {name: conn for name, conn in list(sessions.items()) if is_query_in_flight(conn.pgconn)}
@@ -55,7 +56,7 @@ def enforce_timeout(timeout_s: float, sessions: Mapping[str, Connection]) -> Ite
                 timed_out.append(name)
                 _shut_down_socket(busy[name])
 
-    threading.Thread(target=watchdog, daemon=True).start()
+    threading.Thread(target=shut_down_hung_connections, daemon=True).start()
     try:
         yield
     except (psycopg.Error, ClusterError) as error:

@@ -74,14 +74,14 @@ class SyncHistory:
         """
         if reason := self.evidence_against(missing_since):
             return reason
-        # The postmaster logs a change before the other processes act on it, so its line alone is not enough.
+        # The postmaster logs a new setting before backends apply it, so also require proof of a connected standby.
         had_replica = self.was_announced or (replayed_until or 0) > self.in_force_since
         if had_replica and (missing_since or 0) > self.in_force_since:
             return ""
         return "the primary's log does not show that commits waited for synchronous_standby_names"
 
     def evidence_against(self, missing_since: float | None) -> str:
-        """Return a reason as `why_unproven` does, but "" if the log is merely inconclusive."""
+        """Return log evidence that the missing commits may have been acknowledged; "" if the log shows none."""
         if self.outsiders:
             return f"{join_and(sorted(self.outsiders))}, outside this cluster, could acknowledge commits"
         if self.lower_until is not None and (missing_since or 0) <= self.lower_until:
@@ -92,8 +92,9 @@ class SyncHistory:
 def parse(log: str, nodes: Collection[str], replicas_needed: int) -> SyncHistory:
     """Parse a server log. `replicas_needed` is the number of standbys that the server's last setting requires."""
     history, has_start = SyncHistory(), False
-    strengths: dict[str, int] = {}  # setting -> number of standbys that its last logged value allows waiting for
-    for prefix, message in _log_entries(log):
+    # For each setting, this holds the number of standbys that a commit can wait for under its last logged value.
+    strengths: dict[str, int] = {}
+    for prefix, message in _parse_log_entries(log):
         if message.startswith(STARTUP_MESSAGE):
             was_lower = history.outsiders or min(strengths.values(), default=math.inf) < replicas_needed
             lower_until = parse_timestamp(prefix) if was_lower else history.lower_until
@@ -107,25 +108,27 @@ def parse(log: str, nodes: Collection[str], replicas_needed: int) -> SyncHistory
             history.outsiders |= {announced[1].lower()} - set(nodes)  # standby names are case-insensitive
         elif changed := _CHANGED.match(message):
             name, value = changed[1], _DEFAULTS[changed[1]] if changed[2] is None else changed[2]
-            # The value at the start is not logged, but only a list of names makes a standby synchronous.
+            # The startup value is not logged. If a standby became synchronous, the setting cannot have been empty.
             at_start = name == _STANDBY_NAMES and history.was_announced
             if strengths.get(name, at_start) < replicas_needed:
                 history.in_force_since, history.was_announced = parse_timestamp(prefix) or math.inf, False
                 history.lower_until = parse_timestamp(prefix) or history.lower_until
-            strengths[name] = _replicas_waited_for(name, value, replicas_needed)
-    if min(strengths.values(), default=math.inf) < replicas_needed:  # the files were changed without a reload
+            strengths[name] = _count_required_standbys(name, value, replicas_needed)
+    # The last logged value is weaker than the configuration files, which were changed without a reload.
+    if min(strengths.values(), default=math.inf) < replicas_needed:
         history.lower_until = math.inf
     if not has_start:  # a standby outside the cluster may have become synchronous before these lines
         history.in_force_since = math.inf
     return history
 
 
-def _log_entries(log: str) -> Iterator[tuple[str, str]]:
+def _parse_log_entries(log: str) -> Iterator[tuple[str, str]]:
     """Yield the prefix and message of each LOG line, skipping the indented continuation lines of statements."""
     for line in log.splitlines():
         prefix, _, message = line.partition(":  ")
         if prefix.endswith("LOG") and not prefix.startswith("\t"):
-            yield prefix, message.removeprefix("00000: ")  # the SQLSTATE, with log_error_verbosity = verbose
+            # With log_error_verbosity = verbose, the message begins with the SQLSTATE.
+            yield prefix, message.removeprefix("00000: ")
 
 
 def parse_timestamp(text: str) -> float | None:
@@ -134,8 +137,8 @@ def parse_timestamp(text: str) -> float | None:
     return dt.datetime.fromisoformat(found[1]).replace(tzinfo=dt.UTC).timestamp() if found else None
 
 
-def _replicas_waited_for(name: str, value: str, replicas_needed: int) -> int:
-    """Return how many replicas a commit can wait for with this value of one of the two settings."""
+def _count_required_standbys(name: str, value: str, replicas_needed: int) -> int:
+    """Return how many standbys a commit waits for, given synchronous_standby_names or synchronous_commit."""
     if name != _STANDBY_NAMES:
         return replicas_needed if value.lower() in (*REMOTE_LEVELS, "true", "yes", "1") else 0
     try:
@@ -149,19 +152,20 @@ def read_last_lsn(node: Node) -> int | None:
 
     If the server only hangs, it may write more WAL later.
     """
-    return _read_to_end(node)[0]
+    return _scan_wal_to_end(node)[0]
 
 
 def read_primary_wal_end(node: Node) -> int | None:
     """Return the end of a primary's WAL, or None if the WAL is unreadable or continues past a damaged record."""
-    end, has_more = _read_to_end(node)
+    end, has_more = _scan_wal_to_end(node)
     if not has_more:
         return end
     reread = read_last_lsn(node)
-    return None if reread == end else reread  # a moving end means that the WAL is still being written
+    # If the end LSN has moved between the two reads, the WAL is still being written and is not damaged.
+    return None if reread == end else reread
 
 
-def _read_to_end(node: Node) -> tuple[int | None, bool]:
+def _scan_wal_to_end(node: Node) -> tuple[int | None, bool]:
     """Return the LSN at which reading the node's WAL stops, and whether there is more WAL after it."""
     control = node.control
     if not isinstance(control, SupportsOfflineFileAccess):
@@ -238,7 +242,7 @@ def measure_loss(node: Node, end: int | None, survivor: SurveyedReplica) -> Unre
     if replica_end >= end:
         return None
     try:
-        size = _segment_bytes(control)
+        size = _read_wal_segment_size(control)
         # Read from the start of the segment: the survivor may have only the first part of a record.
         text = wal.run_waldump(control, size, newest, ((replica_end - 1) // size * size, end), "--rmgr=Transaction")
     except ClusterError:
@@ -324,10 +328,10 @@ def promotion_crashed(node: Node) -> bool:
 
 def run_waldump(control: SupportsOfflineFileAccess, timeline: int, start: int, end: int, *options: str) -> str:
     """Return the output of pg_waldump for the WAL between two LSNs. Raises ClusterError."""
-    return wal.run_waldump(control, _segment_bytes(control), timeline, (start, end), *options)
+    return wal.run_waldump(control, _read_wal_segment_size(control), timeline, (start, end), *options)
 
 
-def _segment_bytes(control: SupportsOfflineFileAccess) -> int:
+def _read_wal_segment_size(control: SupportsOfflineFileAccess) -> int:
     size = _SEGMENT.search(control.program("pg_controldata", f"--pgdata={control.data}"))
     assert size is not None
     return int(size[1])

@@ -1,4 +1,4 @@
-"""The failed primary: which node it is, whether it is really down, and what a promotion would lose of its WAL."""
+"""Inspection of the failed primary: identify it, confirm that it is down, and measure the WAL that only it has."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from labkit.ha.failover.offline_state import SyncHistory
 from labkit.ha.failover.rules import Rule
 
 _LOG_LINES = (2000, 100_000)
-"""The numbers of log lines to search for the server's start. The short read comes first, as it adds to the outage."""
+"""How many log lines to search for the server's start. Few are tried first, because reading prolongs the outage."""
 # pg_control on a replica holds the time of the last replayed checkpoint, which survives a restart.
 _REPLAYED_UNTIL = """
 SELECT extract(epoch FROM greatest(pg_last_xact_replay_timestamp(),
@@ -167,16 +167,21 @@ class OldPrimary:
         if self._timeline is None:
             self._timeline = offline_state.read_timeline(self.node)
         replayed_until = (
-            _replayed_until(survivors, sessions) if rules.weakest_setting(settings).guaranteed_replicas else None
+            _query_last_replayed_commit_time(survivors, sessions)
+            if rules.weakest_setting(settings).guaranteed_replicas
+            else None
         )
         if (
             self.was_monitored
             and rules.is_quorum_proven(survivors, rules.weakest_setting(settings))
-            and not _read_sync_history(cluster, self.node, settings).why_unproven(replayed_until, replayed_until)
+            and not _read_sync_replication_history(cluster, self.node, settings).why_unproven(
+                replayed_until, replayed_until
+            )
         ):
             self._evidence = PrimaryEvidence(settings, self._timeline, is_end=False)
             return
-        if self.was_monitored and (in_files := offline_state.read_sync_setting(self.node)) is not None:  # may be newer
+        # The setting in the configuration files may be newer than the one that the primary last reported.
+        if self.was_monitored and (in_files := offline_state.read_sync_setting(self.node)) is not None:
             settings.append(in_files)
             self.sync_setting = replication.strictest(settings)
         ends = {self.node: offline_state.read_primary_wal_end(self.node)}
@@ -188,10 +193,14 @@ class OldPrimary:
         end = ends[newest] if was_last and ends[self.node] is not None else None
         lacks = partial(offline_state.measure_loss, newest, end)
         rivals = divergence.find_split_brain_nodes(cluster, self.diverged, ends, promoted or newest)
-        if promoted and rivals == [self.node.name]:  # `decide_after_promotion` counts its commits
+        # The old primary is no second primary here: `decide_after_promotion` counts its lost commits.
+        if promoted and rivals == [self.node.name]:
             rivals = []
         why_unproven = partial(
-            _why_unproven, _read_sync_history(cluster, newest, settings), replayed_until, end is not None
+            _explain_unproven_quorum,
+            _read_sync_replication_history(cluster, newest, settings),
+            replayed_until,
+            end is not None,
         )
         self._evidence = PrimaryEvidence(settings, self._timeline, end is not None, lacks, rivals, why_unproven)
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
@@ -205,7 +214,7 @@ class OldPrimary:
         return max(self._timeline or 1, *(survivor.timeline or 1 for survivor in survivors))
 
     def decide(self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int, to: str | None = None) -> Decision:
-        """Decide which survivor may replace the old primary."""
+        """Decide which surviving replica may replace the old primary."""
         assert self.sync_setting is not None
         return candidates.choose_candidate(survivors, self.sync_setting, self.lsn, max_lag_bytes, self._evidence, to)
 
@@ -223,7 +232,8 @@ class OldPrimary:
             return decision
         old_history = None if self.node.name in self.diverged else offline_state.read_history(self.node)
         fork_lsn = timeline_history.read_from_server(promoted).common_wal_end(old_history) if old_history else 0
-        if fork_lsn is None:  # it has rejoined already
+        # The old primary has already rejoined.
+        if fork_lsn is None:
             return decision
         end = offline_state.read_primary_wal_end(self.node)
         loss: rules.UnreplicatedWal | None = rules.UnreplicatedWal(0, node=self.node.name)
@@ -237,7 +247,7 @@ class OldPrimary:
         return replace(decision, loss=loss, unconfirmed=None, unproven=unproven)
 
 
-def _read_sync_history(cluster: Cluster, primary: Node, settings: Sequence[Replication]) -> SyncHistory:
+def _read_sync_replication_history(cluster: Cluster, primary: Node, settings: Sequence[Replication]) -> SyncHistory:
     """Parse a primary's log, checking it against the weakest of the `settings` that it may have had."""
     needed = rules.weakest_setting(settings).guaranteed_replicas
     if not needed:
@@ -249,8 +259,10 @@ def _read_sync_history(cluster: Cluster, primary: Node, settings: Sequence[Repli
     return offline_state.parse(log, [node.name for node in cluster.nodes], needed)
 
 
-def _replayed_until(survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]) -> float | None:
-    """Return a time on the old primary's clock before which the survivors have every commit; None if unknown."""
+def _query_last_replayed_commit_time(
+    survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
+) -> float | None:
+    """Return the time, on the old primary's clock, up to which a replica has replayed all commits; None if unknown."""
     responsive = [s for s in survivors if s.answers and not s.stray]
     # After a promotion the other replicas replay commits of the new primary.
     furthest = max(responsive, key=lambda s: (s.role == "primary", s.replayed or 0), default=None)
@@ -260,11 +272,13 @@ def _replayed_until(survivors: Sequence[SurveyedReplica], sessions: Mapping[str,
     return None if seconds is None else float(seconds)
 
 
-def _why_unproven(
+def _explain_unproven_quorum(
     log: SyncHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.UnreplicatedWal | None
 ) -> str:
-    """Explain why the quorum may not cover what a replica lacks; return "" if it does."""
-    if not wal_was_read:  # no commit is known to be missing, and a lost disk usually takes the log with it
+    """Explain why commits that a replica lacks may have been acknowledged; return "" if they cannot have been."""
+    # Without the WAL, no commit is known to be missing. The log was probably lost with the same disk, so an
+    # inconclusive log is no reason to refuse.
+    if not wal_was_read:
         return log.evidence_against(replayed_until)
     if loss is None or loss.commits == 0:
         return ""

@@ -27,10 +27,11 @@ def fail_over(
     `successor` and `failed` may be empty, in which case the nodes are found automatically.
     """
     with contextlib.ExitStack() as frozen:
-        frozen.enter_context(_partitioned_nodes_frozen(cluster))
+        frozen.enter_context(_freeze_partitioned_nodes(cluster))
 
-        def promoted(new: Node) -> None:
-            frozen.close()  # the later steps query only nodes that have responded
+        def handle_promotion(new: Node) -> None:
+            # Unfreeze the partitioned nodes now: the later steps query only nodes that have responded.
+            frozen.close()
             if on_promoted is not None:
                 on_promoted(new)
 
@@ -55,7 +56,7 @@ def fail_over(
                 raise ClusterError(
                     reason, node=steps.old.name, remedy=[rejoin_remedy(cluster, n) for n in unresponsive]
                 )
-            new = steps.run(promoted)
+            new = steps.run(handle_promotion)
     assert steps.decision is not None
     loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
     cluster.lost_commits = loss.commits if loss else None if unproven else 0
@@ -72,7 +73,7 @@ def switch_over(cluster: Cluster, successor: str) -> Node:
     old = cluster.primary()
     check_all_reachable(cluster, "a switchover is not possible")
     switchover.check_successor(cluster, old, successor)
-    _check_quorum_survives(cluster, old)
+    _check_quorum_survives_switchover(cluster, old)
     try:
         new = switchover.switch_over(cluster, old, successor, Policy.deadline_s, _log_step)
     except Refused:
@@ -91,7 +92,8 @@ def rejoin(cluster: Cluster, node: Node) -> str:
         cluster.heal(node)
         if node.control.running():
             node.resume()
-            if role_or_none(node) is None:  # it refuses connections, and would be waited for
+            # Kill a running server that refuses connections, or the recovery below would wait for it.
+            if role_or_none(node) is None:
                 node.kill()
         outcome = recover_node(cluster, node, primary) or "it follows again"
         with node.session() as connection:
@@ -114,7 +116,7 @@ def check_all_reachable(cluster: Cluster, consequence: str) -> None:
             raise ClusterError(f"the node is frozen, so {consequence}", node=node.name, remedy=remedies)
 
 
-def _check_quorum_survives(cluster: Cluster, primary: Node) -> None:
+def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
     """Raise ClusterError if too few replicas would follow a new primary for `synchronous_standby_names`."""
     with primary.session() as connection:
         setting, streaming = sync_replication.read_setting(connection), sql.streaming_replicas(connection, 0)
@@ -129,7 +131,7 @@ def _check_quorum_survives(cluster: Cluster, primary: Node) -> None:
 
 
 @contextlib.contextmanager
-def _partitioned_nodes_frozen(cluster: Cluster) -> Iterator[None]:
+def _freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
     """Freeze the nodes that a relay has partitioned.
 
     The failover connects to nodes directly, past the relays, and must not see nodes that their peers cannot reach.
@@ -142,7 +144,8 @@ def _partitioned_nodes_frozen(cluster: Cluster) -> Iterator[None]:
         yield
     finally:
         for node in frozen:
-            with contextlib.suppress(ClusterError):  # it was fenced
+            # Resuming fails if fencing has killed the node.
+            with contextlib.suppress(ClusterError):
                 node.control.resume()
 
 

@@ -73,10 +73,10 @@ class ReplicaSnapshot:
         self.node = node
         self._connection = connection or node.connect()
 
-        def caught_up() -> bool:
+        def has_replayed_received_wal() -> bool:
             return (sql.wal_position(self._connection).replayed or 0) >= (received or 0)
 
-        wait_until(caught_up, deadline_s, "the replay of all received WAL", node, interval_s=0.002)
+        wait_until(has_replayed_received_wal, deadline_s, "the replay of all received WAL", node, interval_s=0.002)
         self._connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
         self._connection.execute("SELECT 1")  # the snapshot is taken with the first query
 
@@ -150,7 +150,8 @@ class TrialRecorder:
         """Read the primary's rows, against which the ledger of writes is audited. Raises ClusterError."""
         keys, xids = read_primary_rows(node, table)
         self.record_step(trial_events.ReadBack, node=node.name, rows=len(keys))
-        self.views.pop("promoted", None)  # left by an interrupted attempt
+        # Discard the rows that an interrupted attempt has read.
+        self.views.pop("promoted", None)
         self.views = {"promoted": (node.name, keys, xids), **self.views}
 
     @property
@@ -175,7 +176,8 @@ class TrialRecorder:
             audit.unknown_audit(why_unread) if present is None else audit.audit_writes(self.writes, present, read_ns)
         )
         self.record_step(trial_events.Audited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
-        if load.serving is None:  # the writers looked for the primary themselves
+        # The writers were not redirected; they searched for the new primary themselves.
+        if load.serving is None:
             outage = outages.longest_outage(self.writes, self.fault_ns, result.to_ns)
         else:
             outage = outages.outage(self.writes, self.fault_ns)

@@ -77,7 +77,7 @@ def rejoin(
         # pg_rewind reads the timeline from pg_control, which a promotion updates only at the next checkpoint.
         connection.execute("CHECKPOINT")
 
-    def mark_consistent() -> None:
+    def record_data_is_consistent() -> None:
         journal.write_rejoin(cluster, old.name, replace(progress, replacing=False, stray=False))
 
     method = "pg_rewind"
@@ -91,7 +91,7 @@ def rejoin(
         _stop_cleanly(old, control, deadline_s)
         journal.write_rejoin(cluster, old.name, replace(progress, replacing=True))
         _rewind(new, control)
-        _start_following(old, new, control, deadline_s, mark_consistent)
+        _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
     except ClusterError as error:
         if log is not None:
             log(trial_events.RewindFailed.default_kind(), reason=str(error))
@@ -100,7 +100,7 @@ def rejoin(
         method = "a copy" if _lacks_program(old, "pg_basebackup") else "pg_basebackup"
         journal.write_rejoin(cluster, old.name, replace(progress, replacing=True))
         _replace_with_base_backup(new, old, control)
-        _start_following(old, new, control, deadline_s, mark_consistent)
+        _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
     if progress.replication is not None:
         restore_sync_replication(cluster, new, progress.replication, since, old, deadline_s)
     journal.remove_rejoin(cluster, old.name)
@@ -144,7 +144,8 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     _stop_for_rejoin(old, new)
     has_diverged = old.name in divergence.refresh_diverged(cluster, new)
     if journal.read_rejoin(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
-        return 0  # its data is gone already
+        # The node's data is already gone, so the rejoin discards nothing more.
+        return 0
     old_history = offline_state.read_history(old)
     if old_history is None or (has_diverged and not _timeline_shows_divergence(old, new)):
         return None
@@ -206,11 +207,16 @@ def restore_sync_replication(
     with new.session() as source:
         streaming = sql.streaming_replicas(source, since) - cluster.cut_from(new)
         counted = [
-            node.name for node in responsive if node.name in streaming and _can_acknowledge(node, wanted, new, source)
+            node.name
+            for node in responsive
+            if node.name in streaming and _can_acknowledge_commits(node, wanted, new, source)
         ]
         capped = rules.cap_sync_setting(wanted, len(counted))
         is_stricter = capped.guaranteed_replicas > sync_replication.read_setting(source).guaranteed_replicas
-        with _recording_raise(cluster, back if is_stricter else None), sync_replication.restore_on_timeout([new]):
+        with (
+            _journal_added_sync_standby(cluster, back if is_stricter else None),
+            sync_replication.restore_on_timeout([new]),
+        ):
             for node in responsive:
                 others = rules.order_followers_first(
                     [other.name for other in cluster.nodes if other is not node], counted
@@ -220,8 +226,8 @@ def restore_sync_replication(
 
 
 @contextlib.contextmanager
-def _recording_raise(cluster: Cluster, back: Node | None) -> Iterator[None]:
-    """Record in the journal that commits now wait for `back`, if given. A timeout restores the previous entry."""
+def _journal_added_sync_standby(cluster: Cluster, back: Node | None) -> Iterator[None]:
+    """Record in the journal that the rejoined node `back` is becoming a synchronous standby. Undo that on a timeout."""
     if back is None:
         yield
         return
@@ -235,7 +241,7 @@ def _recording_raise(cluster: Cluster, back: Node | None) -> Iterator[None]:
 
 
 def restore_sync_if_lowered(cluster: Cluster, back: Node, new: Node) -> None:
-    """Restore a lowered synchronous replication setting after `back` has resumed streaming by itself.
+    """Restore the synchronous replication setting that a failover lowered, once the node `back` streams again.
 
     Raises ClusterError, WaitTimeout.
     """
@@ -246,7 +252,7 @@ def restore_sync_if_lowered(cluster: Cluster, back: Node, new: Node) -> None:
             back.wait_following(new, session)
 
 
-def _can_acknowledge(replica: Node, wanted: Replication, new: Node, source: sql.Connection) -> bool:
+def _can_acknowledge_commits(replica: Node, wanted: Replication, new: Node, source: sql.Connection) -> bool:
     """Return whether a streaming replica can acknowledge commits. With remote_apply, its replay must not stall."""
     if wanted.level != "remote_apply":
         return True
@@ -272,7 +278,7 @@ def restoring_sync_afterwards(cluster: Cluster, old: Node, new: Node) -> Iterato
 
 
 def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
-    """Stop `old` and return its control.
+    """Stop the old primary, and return the object that gives access to its files.
 
     Raises WaitTimeout. Raises ClusterError, without stopping the node, if it cannot rejoin.
     """
@@ -332,12 +338,12 @@ def _rewind(new: Node, control: SupportsOfflineFileAccess) -> None:
         "pg_rewind",
         f"--target-pgdata={control.data}",
         f"--source-server={make_conninfo('', **source)}",
-        *_no_sync_option(new),
+        *_choose_no_sync_option(new),
         password=password,
     )
 
 
-def _no_sync_option(new: Node) -> list[str]:
+def _choose_no_sync_option(new: Node) -> list[str]:
     """Return the --no-sync option for pg_rewind and pg_basebackup if the primary runs with fsync = off."""
     return ["--no-sync"] if new.settings(["fsync"])["fsync"] == "off" else []
 
@@ -362,12 +368,12 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
         "--wal-method=stream",
         "--checkpoint=fast",
         "--no-password",
-        *_no_sync_option(new),
+        *_choose_no_sync_option(new),
         password=str(conninfo_to_dict(new.conninfo("replication"))["password"]),
     )
 
 
-def _start_following(
+def _start_as_replica(
     old: Node, new: Node, control: SupportsOfflineFileAccess, deadline_s: float, on_consistent: Callable[[], None]
 ) -> None:
     """Start `old` as a replica of `new`, and wait until it streams steadily.

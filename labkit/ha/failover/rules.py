@@ -59,11 +59,11 @@ class SurveyedReplica:
     on_disk: int | None = None
     """The end of the WAL in pg_wal, read only if needed: pg_last_wal_receive_lsn() is NULL after a restart."""
     may_have_more: bool = False
-    """Whether `has` is only a lower bound: the replica was restarted, is still replaying, and its WAL is unreadable."""
+    """Whether the replica may have more WAL than it reports: it was restarted, and its pg_wal is unreadable."""
     delayed: bool = False
     """Whether recovery_min_apply_delay is set."""
     lacks: Mapping[str, int] = field(default_factory=dict)
-    """Setting -> required value, for settings lower than the primary's. Replay is paused until they are raised."""
+    """The required value of each setting that is lower than the primary's. Replay is paused until they are raised."""
     stray: bool = False
     """Whether its WAL history has diverged from the primary's, so that its timeline and LSNs are not comparable."""
 

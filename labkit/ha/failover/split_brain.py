@@ -34,7 +34,7 @@ def find_primaries(cluster: Cluster) -> list[CompetingPrimary]:
     nodes = [cluster.node(name) for name, role in cluster.roles().items() if role == "primary"]
     if len(nodes) < 2:
         return []
-    states = {node: _history_and_end(node) for node in nodes}
+    states = {node: _read_timeline_history_and_wal_end(node) for node in nodes}
     described = []
     for node, (own_history, end) in states.items():
         forks = [
@@ -66,11 +66,12 @@ def build_error(cluster: Cluster, competing: list[CompetingPrimary]) -> ClusterE
     )
 
 
-def _history_and_end(node: Node) -> tuple[TimelineHistory, int]:
+def _read_timeline_history_and_wal_end(node: Node) -> tuple[TimelineHistory, int]:
     """Return a primary's timeline history, and an LSN up to which all commits so far are in its WAL files."""
     with node.session() as connection:
         ((inserted,),) = connection.execute("SELECT pg_current_wal_insert_lsn()::text")
         target = wal.last_record_end(parse_lsn(inserted))
-        with contextlib.suppress(WaitTimeout):  # records after the last commit may stay in memory
+        # A timeout is harmless: WAL records after the last commit may stay in the WAL buffers.
+        with contextlib.suppress(WaitTimeout):
             wait_until(lambda: sql.wal_position(connection).furthest >= target, _ASYNC_FLUSH_S, "WAL to be written")
         return timeline_history.read_from_server(connection), sql.wal_position(connection).furthest

@@ -39,7 +39,8 @@ from labkit.results.schema import trial_events
 
 Log = Callable[..., None]
 T = TypeVar("T")
-_STEP_GRACE_S = 60.0  # added to a step's deadline; only a hung server uses it up
+# This time is added to each step's deadline. Only a hung server makes a step take that long.
+_STEP_GRACE_S = 60.0
 
 
 class Refused(ClusterError):
@@ -90,11 +91,11 @@ class FailoverSteps:
         self._promoted: Node | None = None
         """The survivor that an earlier, interrupted failover has already promoted."""
         self.times_ns: dict[str, int] = {}
-        """Step name -> the time at which the step ended, on the monotonic clock."""
+        """The time at which each step ended, on the monotonic clock, by step name."""
         self._sessions = dict(sessions or {})
         self._followers = Followers(cluster, self._sessions)
         self.left_behind = self._followers.left_behind
-        """Name of each survivor that cannot follow the new primary now -> an error with the reason and remedies."""
+        """For each replica that cannot follow the new primary now, an error with the reason and remedies."""
         self.weakened = ""
         """A warning if commits wait for fewer replicas after the failover than before, otherwise empty."""
         self._log = log
@@ -118,23 +119,23 @@ class FailoverSteps:
         """Stop the WAL receivers of all other nodes, and return each node's LSNs, timeline and replay state."""
         if not self._old_primary.was_monitored:
             fenced, certain = self._progress.fenced, self.policy.accept_data_loss
-            old_primary.check_has_failed(self.old, fenced=fenced, certain=certain, others=self._others)
-        with self._step(failover_steps.SURVEY) as details:
+            old_primary.check_has_failed(self.old, fenced=fenced, certain=certain, others=self._surviving_nodes)
+        with self._track_step(failover_steps.SURVEY) as details:
             promoting = self._progress.promoting
             if promoting and offline_state.promotion_crashed(self.cluster.node(promoting)):
                 fencing.withdraw_crashed_candidate(self.cluster.node(promoting))
                 self._save_progress(new=None, promoting=None)
             self._survey_nodes()
-            self._promoted = self._primary_among(self._survivors)
+            self._promoted = self._find_promoted_survivor(self._survivors)
             details["primary_lsn"] = self.primary_lsn
             details["survivors"] = [vars(survivor) for survivor in self._survivors]
-            details["replication"] = f"{self._wanted_replication()}/{self._wanted_replication().level}"
+            details["replication"] = f"{self._require_sync_setting()}/{self._require_sync_setting().level}"
         return self._survivors
 
     def decide(self) -> Decision:
         """Choose the replica to promote. Raises Refused, after which the replicas keep waiting for the old primary."""
-        with self._step(failover_steps.DECIDE) as details:
-            self.decision = decision = self._make_decision()
+        with self._track_step(failover_steps.DECIDE) as details:
+            self.decision = decision = self._decide_on_candidate()
             details["loss"] = str(decision.loss or "")
             if self._promoted is not None:
                 self.new = self._promoted
@@ -142,9 +143,9 @@ class FailoverSteps:
                 return decision
             details |= {"table": decision.table(), "choices": decision.choices, "refusals": decision.refusals}
             if decision.impossible:
-                self._refuse(list(decision.impossible), overridable=False, remedies=decision.remedies)
+                self._undo_and_refuse_failover(list(decision.impossible), overridable=False, remedies=decision.remedies)
             if decision.refusals and not self.policy.accept_data_loss:
-                self._refuse(list(decision.refusals), overridable=True, remedies=decision.remedies)
+                self._undo_and_refuse_failover(list(decision.refusals), overridable=True, remedies=decision.remedies)
             assert decision.chosen is not None
             self.new = self.cluster.node(decision.chosen.name)
             details["chosen"] = self.new.name
@@ -152,17 +153,17 @@ class FailoverSteps:
 
     def preflight(self) -> list[str]:
         """Check for problems that would make the promotion crash or fail. Raises Refused if there are any."""
-        with self._step(failover_steps.PREFLIGHT) as details:
-            new = self._chosen()
-            if self._promoted is None and sql.role(self._session(new)) == "primary":
+        with self._track_step(failover_steps.PREFLIGHT) as details:
+            new = self._require_chosen_replica()
+            if self._promoted is None and sql.role(self._get_session(new)) == "primary":
                 self._promoted = new  # a promotion requested by an interrupted failover has finished
             if self._promoted is not None:
                 details["primary"] = new.name
                 return []
-            problems, suggested = self._preflight(new)
+            problems, suggested = self._run_preflight_checks(new)
             details["problems"] = problems
             if problems:
-                self._refuse(
+                self._undo_and_refuse_failover(
                     [Rule.ELIGIBILITY.cite(problem) for problem in problems], overridable=False, remedies=suggested
                 )
         return problems
@@ -173,7 +174,7 @@ class FailoverSteps:
         Every unresponsive node that could be a primary is fenced in the same way. Raises Refused if one of these nodes
         responds by now, or if the decision no longer holds.
         """
-        with self._step(failover_steps.FENCE) as details:
+        with self._track_step(failover_steps.FENCE) as details:
             if not self.policy.fences:
                 details["unfenced"] = [f"{self.old.name} is not fenced, as requested"]
                 return
@@ -189,18 +190,19 @@ class FailoverSteps:
                 details["replica"] = self.old.name
             else:
                 suspects = [self.old, *suspects]
-            self._for_each_or_refuse(suspects, old_primary.check_unresponsive)
+            self._apply_to_nodes_or_refuse(suspects, old_primary.check_unresponsive)
             divergence.record_diverged(
                 self.cluster, self._old_primary.diverged
             )  # fencing hides which nodes were primaries
-            unmarked = [node for node in suspects if node not in replicas]  # a refusal unfences only these
+            # If the failover is refused, standby.signal is removed again from these nodes only.
+            unmarked = [node for node in suspects if node not in replicas]
             details["unfenced"] = unfenced = [
                 problem for node in unmarked if (problem := self._write_standby_signal(node))
             ]
             if unfenced and not self.policy.accept_data_loss:
-                self._refuse([Rule.FENCING.cite(problem) for problem in unfenced], overridable=True)
-            ended = any(self._for_each_or_refuse(suspects, fencing.kill_server))
-            self._for_each_or_refuse(replicas, fencing.cancel_promotion)
+                self._undo_and_refuse_failover([Rule.FENCING.cite(problem) for problem in unfenced], overridable=True)
+            ended = any(self._apply_to_nodes_or_refuse(suspects, fencing.kill_server))
+            self._apply_to_nodes_or_refuse(replicas, fencing.cancel_promotion)
             if self._promoted is None and (ended or self._old_primary.has_restarted()):
                 details["loss"] = str(self._recheck_decision().loss or "")
 
@@ -210,12 +212,12 @@ class FailoverSteps:
         Raises ClusterError with the last lines of the server log, Refused if the next candidate would lose commits, and
         WaitTimeout.
         """
-        with self._step(failover_steps.PROMOTE) as details:
+        with self._track_step(failover_steps.PROMOTE) as details:
             crashed: dict[str, ClusterError] = {}
-            while self._promoted is None and (crash := self._promote(self._chosen())):
-                crashed[self._chosen().name] = crash
-                self._choose_next(crash)
-            new = self._chosen()
+            while self._promoted is None and (crash := self._try_promote_replica(self._require_chosen_replica())):
+                crashed[self._require_chosen_replica().name] = crash
+                self._choose_next_candidate(crash)
+            new = self._require_chosen_replica()
             self._followers.exclude_unfit([s for s in self._survivors if s.name not in crashed], new)
             for name, crash in crashed.items():
                 rejoin = self.cluster.remedy("rejoin", "brings it back", node=name)
@@ -228,23 +230,26 @@ class FailoverSteps:
 
         Returns the settings that were changed.
         """
-        with self._step(failover_steps.REPAIR) as details:
-            new = self._chosen()
-            journal.remove_rejoin(self.cluster, new.name)  # left by a rejoin that was interrupted near its end
-            if not self._old_has_rejoined():
-                journal.record_sync_setting(self.cluster, self.old.name, self._wanted_replication())
-            wanted = sync_replication.node_settings(self._quorum(held=self.policy.hold_writes), self._standby_names())
-            inherited = sql.read_settings_fast(self._session(new), wanted)
+        with self._track_step(failover_steps.REPAIR) as details:
+            new = self._require_chosen_replica()
+            # Remove the journal entry that an almost finished, interrupted rejoin may have left.
+            journal.remove_rejoin(self.cluster, new.name)
+            if not self._has_old_primary_rejoined():
+                journal.record_sync_setting(self.cluster, self.old.name, self._require_sync_setting())
+            wanted = sync_replication.node_settings(
+                self._choose_sync_setting(held=self.policy.hold_writes), self._order_sync_standby_names()
+            )
+            inherited = sql.read_settings_fast(self._get_session(new), wanted)
             changes = {name: value for name, value in wanted.items() if value != inherited[name]}
             if changes:
-                sql.configure(self._session(new), changes)
+                sql.configure(self._get_session(new), changes)
             details |= {"settings": changes, "found": inherited}
         return changes
 
     def route(self, send: Callable[[Node], None]) -> None:
         """Redirect the writers by calling `send` with the new primary."""
-        with self._step(failover_steps.ROUTE):
-            send(self._chosen())
+        with self._track_step(failover_steps.ROUTE):
+            send(self._require_chosen_replica())
 
     def repoint(self) -> list[str]:
         """Point the other survivors at the new primary, with a slot each, and return their names once they stream.
@@ -252,20 +257,22 @@ class FailoverSteps:
         Replicas in `left_behind` are not waited for, and are not repointed if they need a rejoin. A replica that does
         not stream in time is left behind too, and no commit waits for it.
         """
-        with self._step(failover_steps.REPOINT) as details:
-            new = self._chosen()
+        with self._track_step(failover_steps.REPOINT) as details:
+            new = self._require_chosen_replica()
             held = len(self._followers.available)
             self._followers.repoint(new, self.policy.deadline_s)
             followers = self._followers.available
             # Reset the standby settings: they would apply again after a demotion, and in base backups of this node.
             sql.configure(
-                self._session(new),
+                self._get_session(new),
                 dict.fromkeys(("primary_conninfo", "primary_slot_name", survivors.APPLY_DELAY_SETTING)),
             )
-            quorum = self._quorum(held=True)
+            quorum = self._choose_sync_setting(held=True)
             if not self.policy.hold_writes or len(followers) < held:
-                sql.configure(self._session(new), sync_replication.node_settings(quorum, self._standby_names()))
-            self.weakened = rules.describe_weakened_sync(self._wanted_replication(), quorum)
+                sql.configure(
+                    self._get_session(new), sync_replication.node_settings(quorum, self._order_sync_standby_names())
+                )
+            self.weakened = rules.describe_weakened_sync(self._require_sync_setting(), quorum)
             details |= {"followers": followers, "left_behind": self._followers.reasons()}
         journal.remove_failover(self.cluster)
         return followers
@@ -284,7 +291,7 @@ class FailoverSteps:
 
     def give_up(self) -> None:
         """Abort the failover because the old primary is back, and point the replicas at it again."""
-        survivors.connect(self._others, self._sessions)
+        survivors.connect(self._surviving_nodes, self._sessions)
         survivors.reattach_to_old_primary(self.old, self.cluster, self._sessions)
         journal.remove_failover(self.cluster)
 
@@ -298,7 +305,7 @@ class FailoverSteps:
                 getattr(self, step.name)()
             elif on_promoted is not None:
                 self.route(on_promoted)
-        return self._chosen()
+        return self._require_chosen_replica()
 
     # --- helpers --------------------------------------------------------------------------------------------------
 
@@ -306,15 +313,15 @@ class FailoverSteps:
         if self._log is not None:
             self._log(kind, **details)
 
-    def _session(self, node: Node) -> sql.Connection:
+    def _get_session(self, node: Node) -> sql.Connection:
         return self._sessions[node.name]
 
-    def _chosen(self) -> Node:
+    def _require_chosen_replica(self) -> Node:
         if self.new is None:
             raise ClusterError("no candidate is chosen yet", remedy=text_remedy("survey() and decide() come first"))
         return self.new
 
-    def _wanted_replication(self) -> Replication:
+    def _require_sync_setting(self) -> Replication:
         if self.replication is None:
             raise ClusterError(
                 "the synchronous replication setting is not known yet", remedy=text_remedy("survey() comes first")
@@ -326,7 +333,7 @@ class FailoverSteps:
         journal.write_failover(self.cluster, self._progress)
 
     @contextlib.contextmanager
-    def _step(self, step: Step) -> Iterator[dict[str, object]]:
+    def _track_step(self, step: Step) -> Iterator[dict[str, object]]:
         if missing := step.missing(self.times_ns):
             first = ", then ".join(f"{name}()" for name in missing)
             raise ClusterError(f"{step}() cannot run yet: {first} must come first")
@@ -342,7 +349,7 @@ class FailoverSteps:
         ended = self.times_ns[step.name] = time.monotonic_ns()
         self._log_event(step.name, took_ms=(ended - began) / 1e6, **details)
 
-    def _primary_among(self, surveyed: Sequence[SurveyedReplica]) -> Node | None:
+    def _find_promoted_survivor(self, surveyed: Sequence[SurveyedReplica]) -> Node | None:
         """Return the survivor that is already a primary, if any, as after an interrupted failover."""
         primaries = [survivor.name for survivor in surveyed if survivor.role == "primary"]
         if len(primaries) > 1:
@@ -351,14 +358,14 @@ class FailoverSteps:
         return self.cluster.node(primaries[0]) if primaries else None
 
     @property
-    def _others(self) -> list[Node]:
+    def _surviving_nodes(self) -> list[Node]:
         return [node for node in self.cluster.nodes if node is not self.old]
 
     def _survey_nodes(self) -> None:
         """Stop the WAL receivers, then survey the survivors and gather evidence about the old primary."""
-        others = self._others
+        others = self._surviving_nodes
         survivors.connect(others, self._sessions)
-        self._for_each_or_refuse(
+        self._apply_to_nodes_or_refuse(
             [self.old], lambda old: survivors.stop_receivers(old, others, self._sessions, self.policy.deadline_s)
         )
         surveyed = survivors.survey_nodes(others, self._sessions, self.policy.priorities)
@@ -366,80 +373,92 @@ class FailoverSteps:
         self._old_primary.gather_evidence(self.cluster, self._survivors, self._sessions)
         self.primary_lsn, self.replication = self._old_primary.lsn, self._old_primary.sync_setting
 
-    def _make_decision(self) -> Decision:
+    def _decide_on_candidate(self) -> Decision:
         decision = self._old_primary.decide(self._survivors, self.policy.max_lag_bytes, self.policy.to)
         if self._promoted is None:
             return candidates.prefer_pending_promotion(decision, self._progress.promoting)
         by_hand = self._promoted.name != self._progress.promoting
-        return self._old_primary.decide_after_promotion(decision, self._session(self._promoted), by_hand=by_hand)
+        return self._old_primary.decide_after_promotion(decision, self._get_session(self._promoted), by_hand=by_hand)
 
     def _recheck_decision(self) -> Decision:
         """Survey and decide again, because the old primary may have committed more since the first survey."""
         self._survey_nodes()
-        self.decision = decision = candidates.keep_earlier_choice(self._make_decision(), self._chosen().name)
-        if decision.chosen is None or decision.chosen.name != self._chosen().name:
-            reason = f"{self._chosen().name} no longer has the most WAL"
-            self._refuse(
+        self.decision = decision = candidates.keep_earlier_choice(
+            self._decide_on_candidate(), self._require_chosen_replica().name
+        )
+        if decision.chosen is None or decision.chosen.name != self._require_chosen_replica().name:
+            reason = f"{self._require_chosen_replica().name} no longer has the most WAL"
+            self._undo_and_refuse_failover(
                 [Rule.ELIGIBILITY.cite(reason)], overridable=False, remedies=[text_remedy("run the failover again")]
             )
         if decision.refusals and not self.policy.accept_data_loss:
             suggested = self.cluster.remedy("up", f"starts {self.old.name} again, which has all commits")
-            self._refuse(list(decision.refusals), overridable=True, remedies=[suggested, *decision.remedies])
+            self._undo_and_refuse_failover(
+                list(decision.refusals), overridable=True, remedies=[suggested, *decision.remedies]
+            )
         return decision
 
-    def _preflight(self, new: Node) -> tuple[list[str], list[Remedy]]:
+    def _run_preflight_checks(self, new: Node) -> tuple[list[str], list[Remedy]]:
         surveyed = next(s for s in self._survivors if s.name == new.name)
         others = [self.cluster.node(name) for name in self._sessions if name not in (new.name, self.old.name)]
-        return _find_promotion_problems(new, self._session(new), surveyed, self.old, others)
+        return _find_promotion_problems(new, self._get_session(new), surveyed, self.old, others)
 
-    def _promote(self, new: Node) -> ClusterError | None:
+    def _try_promote_replica(self, new: Node) -> ClusterError | None:
         """Promote a replica. If it dies while still in recovery, leave it a replica and return the error."""
         self._save_progress(new=new.name, promoting=new.name)
         divergence.record_diverged(self.cluster, self._old_primary.diverged_after_promoting(new, self._survivors))
-        promotion.skip_timelines(self._session(new), self._old_primary.newest_timeline(self._survivors))
+        promotion.skip_timelines(self._get_session(new), self._old_primary.newest_timeline(self._survivors))
         self._log_event(trial_events.PromoteCalled.default_kind(), node=new.name)
         try:
-            promotion.promote(new, self._session(new), self.policy.deadline_s)
+            promotion.promote(new, self._get_session(new), self.policy.deadline_s)
         except ClusterError as error:
-            if not self._session(new).broken or not fencing.withdraw_crashed_candidate(new):
+            if not self._get_session(new).broken or not fencing.withdraw_crashed_candidate(new):
                 raise
             self._sessions.pop(new.name).close()
             self._save_progress(new=None, promoting=None)
             return error
         return None
 
-    def _choose_next(self, crash: ClusterError) -> None:
+    def _choose_next_candidate(self, crash: ClusterError) -> None:
         """Decide again without the candidate that crashed. The survey is still valid: no WAL has arrived since."""
         self._survivors = [replace(s, priority=0) if s.name == crash.node else s for s in self._survivors]
-        self.decision = decision = self._make_decision()
+        self.decision = decision = self._decide_on_candidate()
         reason = f"{crash.node}: {crash.reason}"
         if decision.chosen is None:
             raise crash
         if decision.refusals and not self.policy.accept_data_loss:
-            self._refuse([reason, *decision.refusals], overridable=True, remedies=crash.remedies)
+            self._undo_and_refuse_failover([reason, *decision.refusals], overridable=True, remedies=crash.remedies)
         self.new = self.cluster.node(decision.chosen.name)
-        problems, suggested = self._preflight(self.new)
+        problems, suggested = self._run_preflight_checks(self.new)
         if problems:
-            self._refuse([reason, *problems], overridable=False, remedies=[*crash.remedies, *suggested])
+            self._undo_and_refuse_failover(
+                [reason, *problems], overridable=False, remedies=[*crash.remedies, *suggested]
+            )
 
-    def _standby_names(self) -> list[str]:
+    def _order_sync_standby_names(self) -> list[str]:
         """Return the names for the new primary's synchronous_standby_names, with the available replicas first."""
         return rules.order_followers_first(
-            (n.name for n in self.cluster.nodes if n is not self._chosen()), self._followers.available
+            (n.name for n in self.cluster.nodes if n is not self._require_chosen_replica()), self._followers.available
         )
 
-    def _quorum(self, *, held: bool) -> Replication:
-        """Return the synchronous replication setting for the new primary. It is off unless writes are `held`."""
+    def _choose_sync_setting(self, *, held: bool) -> Replication:
+        """Choose the new primary's synchronous replication setting. It is off unless `held` makes commits wait."""
         followers = (
-            len(self._followers.available) + (self.policy.old_returns or self._old_has_rejoined()) if held else 0
+            len(self._followers.available) + (self.policy.old_returns or self._has_old_primary_rejoined())
+            if held
+            else 0
         )
-        return rules.cap_sync_setting(self._wanted_replication(), followers)
+        return rules.cap_sync_setting(self._require_sync_setting(), followers)
 
-    def _old_has_rejoined(self) -> bool:
-        """Return whether the old primary already streams from the new one, as after a late interruption."""
-        return self._promoted is not None and self.old.name in sql.streaming_replicas(self._session(self._promoted), 0)
+    def _has_old_primary_rejoined(self) -> bool:
+        """Return whether the old primary already streams from the new one, as it may when a failover is resumed."""
+        return self._promoted is not None and self.old.name in sql.streaming_replicas(
+            self._get_session(self._promoted), 0
+        )
 
-    def _refuse(self, reasons: list[str], *, overridable: bool, remedies: Sequence[Remedy] = ()) -> NoReturn:
+    def _undo_and_refuse_failover(
+        self, reasons: list[str], *, overridable: bool, remedies: Sequence[Remedy] = ()
+    ) -> NoReturn:
         """Undo the failover's changes and raise Refused. Nodes stay fenced if a promotion was already requested."""
         survivors.reattach_to_old_primary(self.old, self.cluster, self._sessions)
         if self._progress.promoting is None:
@@ -453,19 +472,22 @@ class FailoverSteps:
     def _write_standby_signal(self, node: Node) -> str:
         """Create standby.signal on a node. Return "" on success, otherwise the reason for the failure."""
         if node is self.old:
-            self._save_progress(fenced=True)  # record it first, so that a resumed failover checks the fence
+            # Record the fencing before doing it, so that a resumed failover checks whether it took effect.
+            self._save_progress(fenced=True)
         if not (problem := fencing.write_standby_signal(node)):
             self._fenced_nodes.append(node)
         elif node is self.old:
             self._save_progress(fenced=False)
         return problem
 
-    def _for_each_or_refuse(self, nodes: Sequence[Node], action: Callable[[Node], T]) -> list[T]:
+    def _apply_to_nodes_or_refuse(self, nodes: Sequence[Node], action: Callable[[Node], T]) -> list[T]:
         """Call `action` for each node and return the results. A ClusterError refuses the failover."""
         try:
             return [action(node) for node in nodes]
         except ClusterError as error:
-            self._refuse([f"{error.node}: {error.reason}"], overridable=False, remedies=error.remedies)
+            self._undo_and_refuse_failover(
+                [f"{error.node}: {error.reason}"], overridable=False, remedies=error.remedies
+            )
 
 
 def _find_promotion_problems(

@@ -43,12 +43,12 @@ def stop_receivers(old: Node, nodes: Sequence[Node], sessions: Mapping[str, sql.
     if any(sql.role(sessions[node.name]) == "primary" for node in connected):
         return
 
-    def all_stopped() -> bool:
+    def have_all_receivers_stopped() -> bool:
         return not any(sql.has_wal_receiver(sessions[node.name]) for node in connected)
 
     if not old.control.running():
         with contextlib.suppress(WaitTimeout):
-            wait_until(all_stopped, _RECEIVER_EXIT_WAIT_S, "the WAL receivers to stop", interval_s=0.002)
+            wait_until(have_all_receivers_stopped, _RECEIVER_EXIT_WAIT_S, "the WAL receivers to stop", interval_s=0.002)
             return
     else:
         connected = [node for node in connected if not _is_replay_stalled(sessions[node.name])]
@@ -57,7 +57,7 @@ def stop_receivers(old: Node, nodes: Sequence[Node], sessions: Mapping[str, sql.
 
 
 def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
-    """Point the replicas back at `old` whose primary_conninfo this failover, or an interrupted one, has cleared.
+    """Point replicas back at the old primary if this or an interrupted failover has cleared their primary_conninfo.
 
     A replica that an earlier failover left behind is skipped: it lacks the timeline of `old`, which has no slot for it.
     """
@@ -107,22 +107,22 @@ def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[
 def survey_nodes(
     nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], priorities: Mapping[str, int]
 ) -> list[SurveyedReplica]:
-    """Survey all nodes. Replicas with equal WAL get a moment to replay it, so that only lasting lag breaks a tie."""
+    """Read every node's state. Wait briefly for replay, so that momentary replay lag does not break a tie."""
     surveyed: list[SurveyedReplica] = []
 
-    def replay_is_level() -> bool:
+    def have_candidates_replayed_equally() -> bool:
         surveyed[:] = [survey_node(node, sessions.get(node.name), priorities) for node in nodes]
         eligible = [s for s in surveyed if rules.may_be_promoted(s) and not s.delayed and s.role == "replica"]
         most = max((s.has for s in eligible), default=0)
         return len({s.replayed for s in eligible if s.has == most}) < 2
 
     with contextlib.suppress(WaitTimeout):
-        wait_until(replay_is_level, _REPLAY_WAIT_S, "replay", interval_s=0.002)
+        wait_until(have_candidates_replayed_equally, _REPLAY_WAIT_S, "replay", interval_s=0.002)
     return surveyed
 
 
 def _is_replay_stalled(session: sql.Connection) -> bool:
-    """Return whether its replay is paused, is blocked by a reader, or may wait before it applies a commit."""
+    """Return whether a replica's replay is paused, blocked by a query, or delayed by recovery_min_apply_delay."""
     return (
         sql.is_replay_paused(session)
         or has_apply_delay(session)

@@ -39,7 +39,8 @@ def read_old_primary(old: Node, deadline_s: float = 60.0) -> tuple[Int64Array, I
     """
     old.control.start()
     if isinstance(old.control, Isolatable):
-        old.control.rejoin_network()  # safe, because the node is fenced
+        # Reconnecting the node is safe, because it is fenced.
+        old.control.rejoin_network()
     try:
         old.wait_ready(deadline_s)
         with old.session() as connection:

@@ -24,7 +24,7 @@ _MANAGER_CLASSES: dict[names.Manager, tuple[str, str]] = {
     "pg_auto_failover": ("pg_auto_failover.manager", "PgAutoFailoverManager"),
     "repmgr": ("repmgr.manager", "RepmgrManager"),
 }
-"""Manager name -> its module in this package and its class. Only the requested manager is imported."""
+"""The module in this package and the class of each manager. Only the requested manager is imported."""
 
 
 def get_manager(name: str) -> EmbeddedManager[ManagedCluster]:

@@ -59,7 +59,7 @@ class EmbeddedManager(ABC, Generic[C]):
 
     @abstractmethod
     def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        """Undo what `take_over` has done so far."""
+        """Undo the changes that an unfinished `take_over` has made."""
 
     def plan_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
         """Return the manager-specific fields of a new manager record, such as ports."""
@@ -85,7 +85,7 @@ class EmbeddedManager(ABC, Generic[C]):
         with _lock(f"{name}.{self.declared.name}"):
             existing, stored = embedded.find(name), manager_record.read(name)
             if existing is not None and stored is not None:
-                self._check_compatible(spec, stored, existing)
+                self._check_cluster_matches_spec(spec, stored, existing)
                 stored = stored.with_changes(**timing_fields)
                 with _lock(name):
                     if managed := self.resume(existing, stored):
@@ -122,7 +122,7 @@ class EmbeddedManager(ABC, Generic[C]):
         needed = sys.platform == "linux" and major < _FIRST_MAJOR_WITH_REQUIRE_AUTH and (stored is None or stored.links)
         return replace(spec, links=True) if needed else spec
 
-    def _check_compatible(self, spec: ManagedSpec, stored: ManagerRecord, cluster: Cluster) -> None:
+    def _check_cluster_matches_spec(self, spec: ManagedSpec, stored: ManagerRecord, cluster: Cluster) -> None:
         """Raise ClusterError if the existing cluster is incompatible with the request."""
         ours, replicas, fixed = self.declared, len(cluster.nodes) - 1, not self.declared.grows
         settings = {name: str(value) for name, value in spec.settings.items()}
@@ -148,5 +148,5 @@ class EmbeddedManager(ABC, Generic[C]):
 
 
 def _lock(name: str) -> AbstractContextManager[None]:
-    """Take the lock of that name. `down` waits for the cluster's lock, and so sees every process started under it."""
+    """Take the named lock. `down` waits for a cluster's lock, so it misses no process started while that is held."""
     return checks.lock_cluster(paths.clusters(), name, EmbeddedProvider.lock_deadline_s)

@@ -26,7 +26,8 @@ from labkit.loadgen.generator import server_limits
 from labkit.loadgen.workloads.append_rows import AppendRows
 
 TABLE = "labkit_written"
-_MONITORING_CONNECTIONS = 4  # per server: role polling, LSN polling, the probe commit, and reading rows back
+# Each server needs one connection each for role polling, LSN polling, the probe commit, and reading rows back.
+_MONITORING_CONNECTIONS = 4
 _TIMELINE_SQL = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 _READ_MARK_SQL = f"SELECT col_description(to_regclass('{TABLE}'), 1)"
 _TERMINATE_WRITERS_SQL = f"""
@@ -65,10 +66,10 @@ class ExternalCluster(ManagedCluster):
     def start_agent(self, node: str) -> None:  # noqa: ARG002
         self.check_owned("managed")
 
-    def _parse_logs(self) -> list[FailoverLogEntry]:
+    def _parse_failover_logs(self) -> list[FailoverLogEntry]:
         return []
 
-    def _health_problem(self) -> str:
+    def _describe_health_problem(self) -> str:
         roles = list(self.roles().values())
         return "" if roles.count("primary") == 1 and None not in roles else "one primary, and all others as replicas"
 
@@ -113,7 +114,7 @@ def wait_healthy(cluster: Cluster, replication: Replication, deadline_s: float) 
     """
     mark, problem = secrets.token_hex(8), ""
 
-    def healthy_primary() -> Node | None:
+    def find_primary_if_healthy() -> Node | None:
         nonlocal problem
         try:
             return _check_healthy(cluster, replication, mark)
@@ -122,7 +123,7 @@ def wait_healthy(cluster: Cluster, replication: Replication, deadline_s: float) 
             return None
 
     try:
-        primary = wait_until(healthy_primary, deadline_s, "the cluster to be healthy", interval_s=0.2)
+        primary = wait_until(find_primary_if_healthy, deadline_s, "the cluster to be healthy", interval_s=0.2)
     except WaitTimeout as error:
         raise WaitTimeout(f"{error.reason}: {problem}") from None
     assert primary is not None
@@ -176,13 +177,15 @@ def scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[Append
                 connection.execute(statement)
             table_ownership.mark_table(connection, TABLE, "rows of managed-failover")
     try:
-        wait_until(lambda: all(map(_has_table, cluster.replicas())), deadline_s, f"every replica to have {TABLE}")
+        wait_until(
+            lambda: all(map(_has_scratch_table, cluster.replicas())), deadline_s, f"every replica to have {TABLE}"
+        )
         yield workload
     finally:
         with interrupts.defer_sigterm():
             primaries = [node for node in cluster.nodes if role_or_none(node) == "primary"]
             for node in primaries:
-                _drop_table(node)
+                _drop_scratch_table(node)
             if not primaries:
                 print_notice(
                     f"no primary responds, so {TABLE} stays; the next run removes it, as does DROP TABLE {TABLE}"
@@ -220,12 +223,12 @@ def check_free_connections(cluster: Cluster, writers: int) -> None:
         )
 
 
-def _has_table(node: Node) -> bool:
+def _has_scratch_table(node: Node) -> bool:
     with node.session() as connection:
         return bool(table_ownership.is_marked(connection, TABLE))
 
 
-def _drop_table(node: Node) -> None:
+def _drop_scratch_table(node: Node) -> None:
     """Drop labkit's table on a primary, if it exists there."""
     try:
         with node.session(connect_timeout=2) as connection:

@@ -36,12 +36,12 @@ class FaultType:
 
     @property
     def keeps_serving(self) -> bool:
-        """Whether the old primary could keep serving clients, which makes any failover a false one."""
+        """Whether PostgreSQL keeps running during the fault, so that a failover would be a false positive."""
         return not self.server
 
     @property
     def required_components(self) -> list[Component]:
-        """The components that the manager must have. An agent is optional if it only fails together with its server."""
+        """The components that the fault targets. The agent is not required if the fault also targets the server."""
         return [part for part in get_args(Component) if getattr(self, part) and not (part == "agent" and self.server)]
 
 

@@ -71,7 +71,7 @@ class FailoverLogEntry:
 _TIMESTAMPED_LINE = re.compile(r"\[?(\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(?:[.,]\d+)?)[]Z]? (.*)")
 _SERVER_LOG_LINE = re.compile(r"UTC \[\d+\] .*?LOG:  (.*)")
 _HEALTH_CHECK_INTERVAL_S = 0.5
-"""Not shorter, because each health check opens new connections to every node.
+"""The interval is this long because each health check opens new connections to every node.
 
 Clusters that run in parallel would otherwise take CPU from the failover being measured.
 """
@@ -136,10 +136,10 @@ class ManagedCluster(Cluster):
 
     def read_failover_log(self, since_s: float) -> list[FailoverLogEntry]:
         """Return the failover entries in the manager's logs since a wall-clock time, in time order."""
-        return [entry for entry in self._parse_logs() if entry.at_s >= since_s]
+        return [entry for entry in self._parse_failover_logs() if entry.at_s >= since_s]
 
     @abstractmethod
-    def _parse_logs(self) -> Iterable[FailoverLogEntry]:
+    def _parse_failover_logs(self) -> Iterable[FailoverLogEntry]:
         """Return all failover entries in the manager's logs, in time order."""
 
     def failover(self, *_: object, **__: object) -> NoReturn:
@@ -177,8 +177,8 @@ class ManagedCluster(Cluster):
 
         def is_healthy() -> bool:
             nonlocal problem
-            self._check_agents(running_agents)
-            problem = self._health_problem()
+            self._check_agents_running(running_agents)
+            problem = self._describe_health_problem()
             return not problem
 
         try:
@@ -187,17 +187,17 @@ class ManagedCluster(Cluster):
             )
         except WaitTimeout as error:
             error.reason += f": {problem}"
-            error.log_tail = self._log_tail()
+            error.log_tail = self._read_log_tail()
             raise
 
     @abstractmethod
-    def _health_problem(self) -> str:
+    def _describe_health_problem(self) -> str:
         """Return why the cluster is not healthy, as a clause for an error message; empty if it is healthy."""
 
-    def _check_agents(self, nodes: Sequence[str]) -> None:
+    def _check_agents_running(self, nodes: Sequence[str]) -> None:
         """Raise ClusterError if the cluster cannot become healthy because an agent of these nodes has exited."""
 
-    def _log_tail(self) -> str:
+    def _read_log_tail(self) -> str:
         """Return the last lines of the logs that may explain why the cluster is not healthy."""
         return ""
 

@@ -16,7 +16,7 @@ from labkit.errors import BadInput
 
 DEFAULT_PRESET, FASTEST_PRESET = "default", "fastest"
 FENCED_SUFFIX = "-fenced"
-"""The suffix of a preset that adds fencing to another preset. Only repmgr, which has none by default, has these."""
+"""The name suffix of presets that add fencing. Only repmgr has such presets, because it does not fence by default."""
 Component = Literal["server", "agent", "store", "links"]
 """The targets of a fault: PostgreSQL servers, the manager's agent on each node, its DCS, and the relays between them.
 """
@@ -26,7 +26,7 @@ _CHECK_INTERVAL_UNITS = {
     "monitor_interval_secs": 1,
     "child_nodes_check_interval": 1,
 }
-"""Timings that set a manager's check interval -> their unit in seconds."""
+"""The settings that define a manager's check interval, each with the length of its unit in seconds."""
 
 
 @dataclass(frozen=True)
@@ -34,9 +34,9 @@ class Preset:
     """A set of timings for one manager, with that manager's own setting names and units.
 
     Attributes:
-        promises: fault -> the shortest and longest outage in seconds that the manager's documentation, or `source`,
-            gives for these timings. Empty if no bounds are documented.
-        phases: fault -> phase -> the same bounds for the time from the fault to the end of that phase.
+        promises: the documented minimum and maximum outage in seconds for each fault, as published at `source`.
+            Empty if no bounds are documented.
+        phases: the documented minimum and maximum time from each fault to the end of each failover phase.
     """
 
     timings: Mapping[str, int] = field(default_factory=dict)
@@ -112,7 +112,7 @@ def _validate_patroni_timings(timings: Mapping[str, int]) -> str:
     )
 
 
-def _patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> Preset:
+def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> Preset:
     """Build a Patroni preset, with the bounds from Patroni's documentation.
 
     The outage bound is the "Worst case failover time for primary failure" under primary_start_timeout. ttl is "the
@@ -133,7 +133,7 @@ def _patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_
     )
 
 
-def _pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> Preset:
+def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> Preset:
     """Build a Patroni preset from a mode of Pigsty's pg_rto_plan, with the best and worst case of its published phases.
 
     PostgreSQL killed: detection 0 to loop_wait, restart 0 to primary_start_timeout, detection by a replica 0 to
@@ -144,7 +144,7 @@ def _pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_t
     server = 0.1, loop_wait + primary_start_timeout + loop_wait + 2
     node = ttl - loop_wait + 0.1, ttl + loop_wait + 2
     return Preset(
-        _patroni_preset(ttl, loop_wait, retry_timeout, primary_start_timeout).timings,
+        _build_patroni_preset(ttl, loop_wait, retry_timeout, primary_start_timeout).timings,
         {"postgres-killed": server, "node-killed": node},
         "https://pigsty.io/docs/concept/ha/failure",
         {
@@ -154,7 +154,7 @@ def _pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_t
     )
 
 
-def _pg_auto_failover_preset(
+def _build_pg_auto_failover_preset(
     period: int, timeout: int, retries: int, delay: int, unhealthy: int, demote: int, grace: int, partition: int
 ) -> Preset:
     """Build a pg_auto_failover preset, with the bounds from its documentation. `partition` is in s, the rest in ms.
@@ -193,12 +193,12 @@ def _validate_pg_auto_failover_sync(mode: Replication, replicas: int) -> str:
     return ""
 
 
-def _repmgr_preset(monitor_interval_secs: int, reconnect_attempts: int, reconnect_interval: int) -> Preset:
+def _build_repmgr_preset(monitor_interval_secs: int, reconnect_attempts: int, reconnect_interval: int) -> Preset:
     """Build a repmgr preset, with the bounds from repmgr's documentation.
 
     repmgrd checks the primary every monitor_interval_secs, then retries reconnect_attempts times "before initiating a
     failover", with "an interval of reconnect_interval seconds between each reconnection attempt". The promotion may
-    take promote_check_timeout, 60 s. Without fencing (`_with_fencing`), a partitioned old primary keeps accepting
+    take promote_check_timeout, 60 s. Without fencing (`_add_repmgr_fencing`), a partitioned old primary keeps accepting
     writes alongside the new one. repmgr never rejoins an old primary automatically.
     """
     retries_s = max(0, reconnect_attempts - 1) * reconnect_interval
@@ -216,7 +216,7 @@ def _repmgr_preset(monitor_interval_secs: int, reconnect_attempts: int, reconnec
     )
 
 
-def _with_fencing(preset: Preset, check_s: int, timeout_s: int, sender_ms: int) -> Preset:
+def _add_repmgr_fencing(preset: Preset, check_s: int, timeout_s: int, sender_ms: int) -> Preset:
     """Add the fencing from repmgr's manual, "Monitoring standby disconnections on the primary node", to a preset.
 
     The primary's repmgrd checks pg_stat_replication every `check_s`, and stops its server once no replica has been
@@ -231,9 +231,9 @@ def _with_fencing(preset: Preset, check_s: int, timeout_s: int, sender_ms: int) 
     return replace(preset, timings={**preset.timings, **fence})
 
 
-_REPMGR_DEFAULT = _repmgr_preset(monitor_interval_secs=2, reconnect_attempts=6, reconnect_interval=10)
+_REPMGR_DEFAULT = _build_repmgr_preset(monitor_interval_secs=2, reconnect_attempts=6, reconnect_interval=10)
 # repmgr also accepts reconnect_attempts=0, but that is no faster: the first attempt follows the failure immediately.
-_REPMGR_FASTEST = _repmgr_preset(monitor_interval_secs=1, reconnect_attempts=1, reconnect_interval=0)
+_REPMGR_FASTEST = _build_repmgr_preset(monitor_interval_secs=1, reconnect_attempts=1, reconnect_interval=0)
 
 BUILTIN = ManagerDeclaration(
     "labkit",
@@ -253,12 +253,12 @@ PATRONI = ManagerDeclaration(
     "Patroni",
     "etcd",
     {
-        DEFAULT_PRESET: _patroni_preset(30, 10, 10, 300),
-        FASTEST_PRESET: _patroni_preset(20, 1, 3, 0),
-        "pigsty-fast": _pigsty_preset(20, 5, 5, 15),
-        "pigsty-norm": _pigsty_preset(30, 5, 10, 25),
-        "pigsty-safe": _pigsty_preset(60, 10, 20, 45),
-        "pigsty-wide": _pigsty_preset(120, 20, 30, 95),
+        DEFAULT_PRESET: _build_patroni_preset(30, 10, 10, 300),
+        FASTEST_PRESET: _build_patroni_preset(20, 1, 3, 0),
+        "pigsty-fast": _build_pigsty_preset(20, 5, 5, 15),
+        "pigsty-norm": _build_pigsty_preset(30, 5, 10, 25),
+        "pigsty-safe": _build_pigsty_preset(60, 10, 20, 45),
+        "pigsty-wide": _build_pigsty_preset(120, 20, 30, 95),
     },
     least={"ttl": 20, "loop_wait": 1, "retry_timeout": 3},
     rule=_validate_patroni_timings,
@@ -268,14 +268,14 @@ PG_AUTO_FAILOVER = ManagerDeclaration(
     "pg_auto_failover",
     "a monitor",
     {
-        DEFAULT_PRESET: _pg_auto_failover_preset(5000, 5000, 2, 2000, 20_000, 30_000, 10_000, 20),
+        DEFAULT_PRESET: _build_pg_auto_failover_preset(5000, 5000, 2, 2000, 20_000, 30_000, 10_000, 20),
         # pg_auto_failover accepts 1 ms for every timing. But a node reports once a second, and not at all while its
         # server restarts, so an unhealthy timeout below 3 s would exclude replicas from elections.
         # primary_demote_timeout is the time that an old primary gets to stop itself, and may be too short: a
         # partitioned old primary may still accept writes when the new one starts to.
-        FASTEST_PRESET: _pg_auto_failover_preset(1000, 1000, 1, 500, 3000, 2000, 1000, 2),
+        FASTEST_PRESET: _build_pg_auto_failover_preset(1000, 1000, 1, 500, 3000, 2000, 1000, 2),
     },
-    least=dict.fromkeys(_pg_auto_failover_preset(1, 1, 1, 1, 1, 1, 1, 1).timings, 1),
+    least=dict.fromkeys(_build_pg_auto_failover_preset(1, 1, 1, 1, 1, 1, 1, 1).timings, 1),
     majors=(15,),
     waits=_validate_pg_auto_failover_sync,
 )
@@ -286,8 +286,8 @@ REPMGR = ManagerDeclaration(
     {
         DEFAULT_PRESET: _REPMGR_DEFAULT,
         FASTEST_PRESET: _REPMGR_FASTEST,
-        DEFAULT_PRESET + FENCED_SUFFIX: _with_fencing(_REPMGR_DEFAULT, check_s=5, timeout_s=30, sender_ms=10_000),
-        FASTEST_PRESET + FENCED_SUFFIX: _with_fencing(_REPMGR_FASTEST, check_s=1, timeout_s=1, sender_ms=2000),
+        DEFAULT_PRESET + FENCED_SUFFIX: _add_repmgr_fencing(_REPMGR_DEFAULT, check_s=5, timeout_s=30, sender_ms=10_000),
+        FASTEST_PRESET + FENCED_SUFFIX: _add_repmgr_fencing(_REPMGR_FASTEST, check_s=1, timeout_s=1, sender_ms=2000),
     },
     least={"monitor_interval_secs": 1, "child_nodes_check_interval": 1, "wal_sender_timeout": 1},
     majors=(15,),

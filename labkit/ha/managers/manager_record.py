@@ -54,7 +54,7 @@ class ManagerRecord:
 
 def read(name: str) -> ManagerRecord | None:
     """Return a cluster's record; None if it has no manager or does not exist. Raises ClusterError if corrupt."""
-    file = _record_path(name)
+    file = _get_record_path(name)
     return state.read_record(file, SCHEMA_VERSION, _parse_record) if file.parent.is_dir() else None
 
 
@@ -69,14 +69,14 @@ def _parse_record(content: dict[str, Any]) -> ManagerRecord:
 
 def write(name: str, record: ManagerRecord) -> None:
     """Write the record; a crash leaves either the old or the new one."""
-    file = _record_path(name)
+    file = _get_record_path(name)
     file.parent.mkdir(parents=True, exist_ok=True)
     files.write_atomically(file, json.dumps({"schema": SCHEMA_VERSION, **asdict(record)}, indent=1) + "\n")
 
 
 def delete(name: str) -> None:
     """Delete a cluster's record, if it has one."""
-    _record_path(name).unlink(missing_ok=True)
+    _get_record_path(name).unlink(missing_ok=True)
 
 
 def read_cluster_state(name: str) -> state.ClusterState:
@@ -86,5 +86,5 @@ def read_cluster_state(name: str) -> state.ClusterState:
     return cluster_state
 
 
-def _record_path(name: str) -> Path:
+def _get_record_path(name: str) -> Path:
     return state.folder(paths.clusters(), name) / "manager.json"

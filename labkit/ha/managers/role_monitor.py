@@ -45,7 +45,7 @@ class RoleMonitor:
         self._stopping = threading.Event()
         self._threads = [
             threading.Thread(target=work, args=[node], name=f"claims-{node.name}")
-            for work in (self._poll_role, self._probe_commits)
+            for work in (self._poll_role, self._commit_probe_transactions)
             for node in nodes
         ]
 
@@ -71,8 +71,8 @@ class RoleMonitor:
             for begin, end, name in sorted(spans)
         ]
 
-    def _claim_start_ns(self, node: str) -> int | None:
-        """Return the start of the node's current claim; None if it does not claim to be primary."""
+    def _get_primary_since_ns(self, node: str) -> int | None:
+        """Return the time since which the node has reported itself as primary; None if it does not do so now."""
         return self._spans[node][-1][0] if self._is_primary[node] else None
 
     def _poll_role(self, node: Node) -> None:
@@ -85,9 +85,9 @@ class RoleMonitor:
                 spans.append([at_ns, at_ns])
             self._is_primary[node.name] = is_primary
 
-    def _probe_commits(self, node: Node) -> None:
+    def _commit_probe_transactions(self, node: Node) -> None:
         while not self._stopping.wait(_POLL_INTERVAL_S):
-            since_ns = self._claim_start_ns(node.name)
+            since_ns = self._get_primary_since_ns(node.name)
             if since_ns is None or (node.name, since_ns) in self._committed:
                 continue
             with (
@@ -97,7 +97,7 @@ class RoleMonitor:
                 self._try_execute(connection, b"SET client_min_messages = warning")
                 while not self._try_execute(connection, self._probe_sql):
                     self._try_execute(connection, b"ROLLBACK")
-                    if self._stopping.wait(2 * _POLL_INTERVAL_S) or self._claim_start_ns(node.name) != since_ns:
+                    if self._stopping.wait(2 * _POLL_INTERVAL_S) or self._get_primary_since_ns(node.name) != since_ns:
                         break
                 else:
                     self._committed[node.name, since_ns] = time.monotonic_ns() - self._epoch_ns
@@ -114,7 +114,8 @@ class RoleMonitor:
         while True:
             while not sql.wait_for_response(connection, _POLL_INTERVAL_S):
                 if self._stopping.is_set():
-                    connection.cancel_safe(timeout=_CONNECT_TIMEOUT_S)  # or the probe would keep its lock on the table
+                    # Cancel the probe, which would otherwise keep its lock on the table.
+                    connection.cancel_safe(timeout=_CONNECT_TIMEOUT_S)
                     raise ClusterError("no response before the monitor stopped")
             if (result := connection.pgconn.get_result()) is None:
                 return succeeded and not warnings

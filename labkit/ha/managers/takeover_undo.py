@@ -23,9 +23,11 @@ def save_node_state(node: Node, manager: str) -> None:
     """Save a node's role, replication slots and postgresql.auto.conf before the takeover changes them."""
     server = server_of(node)
     saved = {"primary": server.starts_as_primary, "slots": server.list_files(_SLOT_FOLDER)}
-    files.write_atomically(_saved_path(node, manager, "json"), json.dumps(saved), mode=0o600)
+    files.write_atomically(_get_saved_state_path(node, manager, "json"), json.dumps(saved), mode=0o600)
     files.write_atomically(
-        _saved_path(node, manager, "conf"), (server.state.data / _AUTO_CONF).read_text(encoding="utf-8"), mode=0o600
+        _get_saved_state_path(node, manager, "conf"),
+        (server.state.data / _AUTO_CONF).read_text(encoding="utf-8"),
+        mode=0o600,
     )
 
 
@@ -39,28 +41,36 @@ def restore_cluster(name: str, manager: str) -> None:
     assert cluster is not None
     for node in cluster.nodes:
         processes.kill_in_folder(server_of(node).state.data)  # a server that was only just starting has no pid file yet
-        if (saved := _saved_path(node, manager, "conf")).exists():
+        if (saved := _get_saved_state_path(node, manager, "conf")).exists():
             server_of(node).put(_AUTO_CONF, saved.read_text(encoding="utf-8"))
     primary = max(
         cluster.nodes,
-        key=lambda node: (*_recency_key(server_of(node)), _read_saved(node, manager).get("primary", False)),
+        key=lambda node: (
+            *_rank_by_latest_write(server_of(node)),
+            _read_saved_node_state(node, manager).get("primary", False),
+        ),
     )
     server_of(primary).remove_file(
         "standby.signal"
     )  # Patroni starts even the primary as a standby, and then promotes it
     primary.control.start()
     primary.wait_ready(READY_DEADLINE_S)
-    names, replaced = {node.name for node in cluster.nodes}, not _read_saved(primary, manager).get("primary", True)
+    names, replaced = (
+        {node.name for node in cluster.nodes},
+        not _read_saved_node_state(primary, manager).get("primary", True),
+    )
     for other in cluster.without(primary.name).nodes:
         with primary.session() as connection:
             sql.create_slot(connection, other.name)  # the takeover replaced labkit's slots with the manager's
-        _drop_slots(other, names if replaced else names - set(_read_saved(other, manager).get("slots", names)))
+        _drop_slots(
+            other, names if replaced else names - set(_read_saved_node_state(other, manager).get("slots", names))
+        )
         if replaced and not server_of(other).starts_as_primary:
-            _repoint(other, primary)
+            _repoint_stopped_replica(other, primary)
     primary.control.stop()
     for node in cluster.nodes:
         for suffix in ("conf", "json"):
-            _saved_path(node, manager, suffix).unlink(missing_ok=True)
+            _get_saved_state_path(node, manager, suffix).unlink(missing_ok=True)
     manager_record.delete(name)
 
 
@@ -71,7 +81,7 @@ def newest_timeline(server: EmbeddedServer) -> int:
     )
 
 
-def _recency_key(server: EmbeddedServer) -> tuple[int, bool, int]:
+def _rank_by_latest_write(server: EmbeddedServer) -> tuple[int, bool, int]:
     """Return a sort key that is highest for the stopped server that accepted writes last.
 
     The manager may have promoted another node meanwhile. A replica's latest checkpoint comes from its primary, so it is
@@ -92,7 +102,7 @@ def _drop_slots(stopped: Node, names: set[str]) -> None:
             shutil.rmtree(slot)
 
 
-def _repoint(replica: Node, primary: Node) -> None:
+def _repoint_stopped_replica(replica: Node, primary: Node) -> None:
     """Point a stopped replica at a new primary, and leave it stopped."""
     replica.control.start()
     replica.wait_ready(READY_DEADLINE_S)
@@ -100,11 +110,11 @@ def _repoint(replica: Node, primary: Node) -> None:
     replica.control.stop()
 
 
-def _read_saved(node: Node, manager: str) -> dict[str, Any]:
+def _read_saved_node_state(node: Node, manager: str) -> dict[str, Any]:
     """Return the node's saved role and slots; empty if the takeover ended before saving them."""
-    file = _saved_path(node, manager, "json")
+    file = _get_saved_state_path(node, manager, "json")
     return dict(json.loads(file.read_text(encoding="utf-8"))) if file.exists() else {}
 
 
-def _saved_path(node: Node, manager: str, suffix: str) -> Path:
+def _get_saved_state_path(node: Node, manager: str, suffix: str) -> Path:
     return server_of(node).state.folder / f"before-{manager}.{suffix}"

@@ -69,18 +69,18 @@ class UserCommand:
                 start_new_session=True,
             )
             try:
-                self._wait(process, output)
+                self._wait_for_exit(process, output)
             except KeyboardInterrupt:
                 if finish:
                     print_notice(f"waiting for {self.name} to finish; press Ctrl-C again to kill it")
-                    self._wait(process, output)
+                    self._wait_for_exit(process, output)
                 raise
             finally:
                 if finish and process.poll() is None:
                     print_notice(f"{self.name} is cut short: check your servers")
-                _terminate(process)
+                _terminate_process_group(process)
 
-    def _wait(self, process: subprocess.Popen[bytes], output: IO[bytes]) -> None:
+    def _wait_for_exit(self, process: subprocess.Popen[bytes], output: IO[bytes]) -> None:
         try:
             if not (status := process.wait(self.deadline_s)):
                 return
@@ -97,12 +97,13 @@ class UserCommand:
         raise ClusterError(f"{self.name} {outcome}", remedy=text_remedy(hint))
 
 
-def _terminate(process: subprocess.Popen[bytes]) -> None:
+def _terminate_process_group(process: subprocess.Popen[bytes]) -> None:
     """Terminate a command that is still running, together with its process group."""
     if process.poll() is not None:
         return
     for signum in (signal.SIGTERM, signal.SIGKILL):
-        with contextlib.suppress(ProcessLookupError, PermissionError):  # PermissionError: only sudo's processes remain
+        # PermissionError means that only processes started through sudo remain in the group.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, signum)
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(_TERMINATE_TIMEOUT_S)

@@ -29,7 +29,7 @@ from labkit.ha.failover.operations import check_all_reachable, rejoin_remedy
 from labkit.ha.temporary.snapshot import FolderSnapshot, SnapshotStore, Trash
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
-"""labkit command -> the Python call that a test uses instead."""
+"""For each labkit command, the Python call that a test uses instead."""
 
 
 class TemporaryNode(Node):
@@ -97,16 +97,16 @@ class TemporaryCluster(Cluster):
     @property
     def url(self) -> Url:
         """Return the application's URL for the cluster. Each new connection goes to the current primary."""
-        return self._url("app")
+        return self._build_primary_url("app")
 
     @property
     def admin_url(self) -> Url:
         """Return a URL like `url`, but for a superuser."""
-        return self._url("admin")
+        return self._build_primary_url("admin")
 
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Wait as `Cluster.wait_for_catchup` does. Also raises ClusterError if a failover left a replica behind."""
-        with self._in_data_folder():
+        with self._use_cluster_data_folder():
             super().wait_for_catchup(deadline_s)
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
@@ -146,7 +146,7 @@ class TemporaryCluster(Cluster):
         """Restore the cluster to the last `snapshot`, from any state. URLs stay valid, but connections are closed."""
         if (snapshot := self._snapshots.last) is None:
             raise ClusterError("there is no snapshot to restore", remedy=text_remedy("`cluster.snapshot()` takes one"))
-        with self._in_data_folder():
+        with self._use_cluster_data_folder():
             _kill_servers(self, self._folder)
             self.network = self._links = control.start_relays(self._folder, self._ports, primary=self._port)
             _restore_servers(self, snapshot, self._trash)
@@ -159,11 +159,11 @@ class TemporaryCluster(Cluster):
         call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
         return text_remedy(f"`{call}` {effect}".strip())
 
-    def _url(self, user: User) -> Url:
+    def _build_primary_url(self, user: User) -> Url:
         return Url.of(conninfo_to_dict(self.nodes[0].url_for(user)) | {"host": self.nodes[0].host, "port": self._port})
 
     @contextlib.contextmanager
-    def _in_data_folder(self) -> Iterator[None]:
+    def _use_cluster_data_folder(self) -> Iterator[None]:
         """Switch to the cluster's data folder: the test may have changed its working directory or environment."""
         if not self._folder.exists():
             raise ClusterError(f"cluster {self.name} is gone: its with-block has ended")
@@ -175,10 +175,11 @@ class TemporaryCluster(Cluster):
 def _snapshot_servers(cluster: Cluster, snapshots: SnapshotStore) -> None:
     """Stop the servers, and take a snapshot of their folders. Raises ClusterError, WaitTimeout."""
     servers = sorted(map(server_of, cluster.nodes), key=lambda server: not server.starts_as_primary)
-    for server in servers:  # the primary first, so that it sends its last WAL to the replicas
+    # Stop the primary first, so that it sends its last WAL to the replicas.
+    for server in servers:
         server.stop("fast")
         server.state.log.unlink()
-    with _reporting_disk_errors("copied"):
+    with _translate_disk_errors("copied"):
         snapshots.take([server.state.folder for server in servers], account.choose_server_account())
 
 
@@ -198,7 +199,7 @@ def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: Trash) -
     journal.remove_failover(cluster)
     for node in cluster.nodes:
         journal.remove_rejoin(cluster, node.name)
-    with _reporting_disk_errors("restored"), trash.batch() as discarded:
+    with _translate_disk_errors("restored"), trash.batch() as discarded:
         snapshot.restore(discarded)
         _start_servers(cluster)
 
@@ -210,7 +211,7 @@ def _start_servers(cluster: Cluster) -> None:
 
 
 @contextlib.contextmanager
-def _reporting_disk_errors(action: str) -> Iterator[None]:
+def _translate_disk_errors(action: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:

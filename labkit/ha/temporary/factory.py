@@ -27,8 +27,10 @@ from labkit.ha.temporary.cluster import TemporaryCluster
 from labkit.ha.temporary.snapshot import Trash
 
 DEFAULT_SETTINGS = {
-    "synchronous_commit": "on",  # PostgreSQL's default: a killed server keeps every acknowledged commit
-    "fsync": "off",  # matters only if the machine fails, and then the test is over
+    # With PostgreSQL's default, a killed server keeps every acknowledged commit.
+    "synchronous_commit": "on",
+    # fsync matters only if the machine crashes, which ends the test anyway.
+    "fsync": "off",
     "shared_buffers": "32MB",
     "wal_retrieve_retry_interval": "50ms",
 }
@@ -96,10 +98,11 @@ def _reserve_ports(count: int) -> Iterator[range]:
     """
     allowed = local_ports.port_range()
     starts = range(allowed.start, allowed.stop - count + 1)
-    for first in random.SystemRandom().sample(starts, len(starts)):  # tests may seed `random` alike in all workers
+    # Use SystemRandom, because tests may give `random` the same seed in every worker.
+    for first in random.SystemRandom().sample(starts, len(starts)):
         with contextlib.ExitStack() as sockets:
             ports = range(first, first + count)
-            if all(_try_bind(sockets.enter_context(socket.socket()), port) for port in ports):
+            if all(_try_bind_port(sockets.enter_context(socket.socket()), port) for port in ports):
                 if sys.platform != "linux":
                     sockets.close()
                 yield ports
@@ -108,7 +111,7 @@ def _reserve_ports(count: int) -> Iterator[range]:
     raise ClusterError(reason, remedy=env_variable_remedy("LABKIT_PORTS", "a wider range, such as 20000-20999"))
 
 
-def _try_bind(holder: socket.socket, port: int) -> bool:
+def _try_bind_port(holder: socket.socket, port: int) -> bool:
     try:
         holder.bind((local_ports.HOST, port))
     except OSError:

@@ -56,7 +56,7 @@ class FolderSnapshot:
         self.place, self._owner = place, owner
         self._copies = {folder: place / folder.name for folder in folders}
         self._unchanged: dict[str, tuple[int, ...]] = {}
-        """File path -> its fingerprint when it last matched its copy."""
+        """For each file path, the fingerprint that the file had when it last matched its saved copy."""
         place.mkdir(mode=0o700)
         for folder, copy in self._copies.items():
             shutil.copytree(folder, copy, symlinks=True, copy_function=self._copy_file)
@@ -64,18 +64,18 @@ class FolderSnapshot:
     def restore(self, discarded: Path) -> None:
         """Restore the folders, moving new and changed files into `discarded`. Raises OSError."""
         for folder, copy in self._copies.items():
-            self._restore(str(copy), str(folder), discarded)
+            self._restore_folder(str(copy), str(folder), discarded)
 
     def _copy_file(self, file: str, copy: str) -> None:
         shutil.copy(file, copy)
-        self._remember_unchanged(file)
+        self._record_file_fingerprint(file)
 
-    def _remember_unchanged(self, file: str) -> None:
+    def _record_file_fingerprint(self, file: str) -> None:
         os.utime(file, _OLD_TIMESTAMPS)
-        self._unchanged[file] = _fingerprint(os.lstat(file))
+        self._unchanged[file] = _make_stat_fingerprint(os.lstat(file))
 
     # Paths are strings here: Path objects would double the time for the 4,000 files of three servers.
-    def _restore(self, copy: str, folder: str, discarded: Path) -> None:
+    def _restore_folder(self, copy: str, folder: str, discarded: Path) -> None:
         Path(folder).mkdir(exist_ok=True)
         shutil.copymode(copy, folder)
         self._owner.chown(Path(folder))
@@ -83,19 +83,19 @@ class FolderSnapshot:
             saved, current = {entry.name: entry for entry in copies}, list(entries)
         for entry in current:
             status, wanted = entry.stat(follow_symlinks=False), saved.get(entry.name)
-            if self._unchanged.get(entry.path) == _fingerprint(status):
+            if self._unchanged.get(entry.path) == _make_stat_fingerprint(status):
                 del saved[entry.name]
             elif not (stat.S_ISDIR(status.st_mode) and wanted and wanted.is_dir(follow_symlinks=False)):
                 Path(entry).rename(discarded / uuid.uuid4().hex)
         for name, wanted in saved.items():
             path = f"{folder}/{name}"
             if wanted.is_dir(follow_symlinks=False):
-                self._restore(wanted.path, path, discarded)
+                self._restore_folder(wanted.path, path, discarded)
                 continue
             shutil.copy(wanted, path, follow_symlinks=False)
             if not wanted.is_symlink():
                 self._owner.chown(Path(path))
-                self._remember_unchanged(path)
+                self._record_file_fingerprint(path)
 
 
 class SnapshotStore:
@@ -132,5 +132,5 @@ class SnapshotStore:
         return bool(others)
 
 
-def _fingerprint(status: os.stat_result) -> tuple[int, ...]:
+def _make_stat_fingerprint(status: os.stat_result) -> tuple[int, ...]:
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode

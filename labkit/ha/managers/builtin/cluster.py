@@ -73,13 +73,13 @@ class BuiltinCluster(ManagedCluster):
             for node in self.nodes
         ]
 
-    def _parse_logs(self) -> Iterable[FailoverLogEntry]:
+    def _parse_failover_logs(self) -> Iterable[FailoverLogEntry]:
         return log.parse_watcher_log(read_log_lines(self.watcher.log))
 
-    def _log_tail(self) -> str:
+    def _read_log_tail(self) -> str:
         return self.watcher.log_tail()
 
-    def _health_problem(self) -> str:
+    def _describe_health_problem(self) -> str:
         try:
             members = self.members()
             if absent := [member.node for member in members if member.state == "not streaming"]:

@@ -21,7 +21,7 @@ from labkit.ha.managers.manager_record import ManagerRecord
 class BuiltinManager(EmbeddedManager[BuiltinCluster]):
     """The built-in HA manager.
 
-    Its takeover changes nothing on the servers that would need undoing: after a failed `up`, the next one continues.
+    A failed takeover needs no undoing: the next `up` continues where the failed one stopped.
     """
 
     declared = BUILTIN

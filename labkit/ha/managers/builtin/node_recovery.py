@@ -22,11 +22,16 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
     already follows the primary and is catching up, keeps its data. Raises ClusterError, WaitTimeout.
     """
     role = role_or_none(node)
-    if role is None and (node.control.running() or not _is_reachable(node)):
-        return ""  # paused, partitioned or still starting: the node will come back without help
-    if role is None and _try_start(cluster, node, primary):
+    if role is None and (node.control.running() or not _is_host_reachable(node)):
+        # The node is paused, partitioned or still starting, and will come back without help.
+        return ""
+    if role is None and _try_start_replica(cluster, node, primary):
         return "it was started again"
-    if role == "replica" and not _is_detached(cluster, node, primary) and not _is_stuck(cluster, node, primary):
+    if (
+        role == "replica"
+        and not _is_detached_from_primary(cluster, node, primary)
+        and not _needs_rejoin(cluster, node, primary)
+    ):
         if not journal.read_rejoin(cluster, node.name).begun:
             return ""
         with rejoining.restoring_sync_afterwards(cluster, node, primary), node.session() as session:
@@ -39,12 +44,12 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
     return f"rejoined by {method}{loss_note}"
 
 
-def _try_start(cluster: Cluster, node: Node, primary: Node) -> bool:
+def _try_start_replica(cluster: Cluster, node: Node, primary: Node) -> bool:
     """Start the node if it has data and is set to follow the primary; return whether it came up.
 
     Raises ClusterError, WaitTimeout.
     """
-    if not _has_data(node) or _is_detached(cluster, node, primary):
+    if not _has_data_directory(node) or _is_detached_from_primary(cluster, node, primary):
         return False
     node.control.start()
     try:
@@ -56,7 +61,7 @@ def _try_start(cluster: Cluster, node: Node, primary: Node) -> bool:
     return True
 
 
-def _has_data(node: Node) -> bool:
+def _has_data_directory(node: Node) -> bool:
     assert isinstance(node.control, SupportsOfflineFileAccess)
     try:
         return "PG_VERSION" in node.control.list_files(".")
@@ -64,11 +69,11 @@ def _has_data(node: Node) -> bool:
         return False
 
 
-def _is_detached(cluster: Cluster, node: Node, primary: Node) -> bool:
+def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bool:
     return detached_reason(node, [other for other in cluster.nodes if other is not primary]) is not None
 
 
-def _is_stuck(cluster: Cluster, node: Node, primary: Node) -> bool:
+def _needs_rejoin(cluster: Cluster, node: Node, primary: Node) -> bool:
     """Return whether the node has WAL that the primary never had, or needs WAL that has been removed."""
     with node.session() as session, primary.session() as connection:
         survivor = survivors.survey_node(node, session, {})
@@ -77,7 +82,7 @@ def _is_stuck(cluster: Cluster, node: Node, primary: Node) -> bool:
         )
 
 
-def _is_reachable(node: Node) -> bool:
+def _is_host_reachable(node: Node) -> bool:
     """Return whether a stopped node's host is reachable: a connection is refused or closed instead of timing out."""
     try:
         with socket.create_connection(node.peer, _CONNECT_TIMEOUT_S) as connection:

@@ -36,7 +36,7 @@ _START_TIMEOUT_S = 60.0
 
 
 class Watcher:
-    """Monitors `cluster` until the process exits. `timings` are those of a preset (declarations.py)."""
+    """Monitors `cluster` until the process exits. `timings` come from a preset in manager_metadata.py."""
 
     def __init__(self, cluster: Cluster, timings: Mapping[str, int], folder: Path) -> None:
         self.cluster, self._folder = cluster, folder
@@ -53,7 +53,7 @@ class Watcher:
             try:
                 primary = self._watch(primary or self._find_primary())
             except LabkitError as error:
-                self._log(getattr(error, "node", None) or "-", "failed", error.reason)
+                self._log_event(getattr(error, "node", None) or "-", "failed", error.reason)
                 primary = None
                 time.sleep(_CHECK_INTERVAL_S)
 
@@ -62,16 +62,16 @@ class Watcher:
     def _watch(self, primary: Node) -> Node:
         """Watch the primary until it fails, fail over, and return the new one. Raises ClusterError if there is none."""
         with FailureDetector(primary, (), self._interval_s, self._timeout_s) as watch:
-            self._log(primary.name, "watched", f"it is the primary, on timeline {watch.timeline}")
+            self._log_event(primary.name, "watched", f"it is the primary, on timeline {watch.timeline}")
             next_check = 0.0
             while not (problem := watch.detect_failure()):
                 if time.monotonic() >= next_check and (streaming := watch.streaming_replicas()) is not None:
                     self._look(watch, streaming)
                     next_check = time.monotonic() + _CHECK_INTERVAL_S
                 time.sleep(self._interval_s)
-            self._log(primary.name, "detected", problem)
+            self._log_event(primary.name, "detected", problem)
             cluster, sessions = self.cluster, watch.take_sessions()
-            for node in self._excluded_nodes(watch.timeline):
+            for node in self._list_nodes_excluded_from_failover(watch.timeline):
                 cluster = cluster.without(node)
                 sessions.pop(node, None)
             return self._run_failover(
@@ -111,11 +111,11 @@ class Watcher:
     def _bring_back(self, node: Node, primary: Node) -> None:
         try:
             if action := node_recovery.recover_node(self.cluster, node, primary):
-                self._log(node.name, "returned", action)
+                self._log_event(node.name, "returned", action)
         except LabkitError as error:
-            self._log(node.name, "failed", f"the node could not be recovered: {error.reason}")
+            self._log_event(node.name, "failed", f"the node could not be recovered: {error.reason}")
 
-    def _excluded_nodes(self, timeline: int) -> list[str]:
+    def _list_nodes_excluded_from_failover(self, timeline: int) -> list[str]:
         """Return the nodes to exclude from a failover, because their data may never have been the cluster's.
 
         These nodes have acknowledged no commit since the primary's promotion, and are on an older timeline.
@@ -163,14 +163,14 @@ class Watcher:
         try:
             self._start_node(node, "its data says that it is the primary")
         except ClusterError as error:
-            self._log(node.name, "detected", error.reason)
+            self._log_event(node.name, "detected", error.reason)
             return self._run_failover(FailoverSteps(self.cluster, node, log=self._log_step))
         return node
 
     def _start_node(self, node: Node, reason: str) -> None:
         """Start a node if necessary, and wait until it accepts connections. Raises ClusterError, WaitTimeout."""
         if not node.control.running():
-            self._log(node.name, "started", reason)
+            self._log_event(node.name, "started", reason)
             node.control.start()
         node.wait_ready(_START_TIMEOUT_S)
 
@@ -180,7 +180,7 @@ class Watcher:
         if line := log.format_step(time.time(), kind, details):
             print(line, flush=True)
 
-    def _log(self, node: str, event: log.EventKind, text: str) -> None:
+    def _log_event(self, node: str, event: log.EventKind, text: str) -> None:
         print(log.format_line(time.time(), node, event, text), flush=True)
 
 

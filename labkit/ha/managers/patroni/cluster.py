@@ -66,15 +66,15 @@ def parse_patroni_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEn
             stopped = at_s, text
         elif owner and stopped:
             if owner[1] == owner[2]:  # this node holds the leader lock, so the stopped server was the primary
-                yield _make_entry(*stopped, node, "detected")
+                yield _make_failover_log_entry(*stopped, node, "detected")
             stopped = None
         elif text.startswith(_LEADER_RACE) and not racing:
             racing = True
-            yield _make_entry(at_s, text, node, "detected")
+            yield _make_failover_log_entry(at_s, text, node, "detected")
         elif text.startswith(_DCS_LOST):
-            yield _make_entry(at_s, text, node, "detected")
+            yield _make_failover_log_entry(at_s, text, node, "detected")
         elif text.startswith(_ELECTION_WON):
-            yield _make_entry(at_s, text, node, "elected")
+            yield _make_failover_log_entry(at_s, text, node, "elected")
         if (owner and owner[1] != "None") or text.startswith("INFO: no action."):
             racing = False
 
@@ -83,10 +83,10 @@ def parse_postgres_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogE
     """Yield a `promoted` entry whenever the server starts to accept writes, after a promotion or a restart in place."""
     for at_s, text in parse_timestamped_lines(lines):
         if text.endswith(_ACCEPTS_WRITES):
-            yield _make_entry(at_s, text, node, "promoted")
+            yield _make_failover_log_entry(at_s, text, node, "promoted")
 
 
-def _make_entry(at_s: float, text: str, node: str, phase: names.FailoverPhase) -> FailoverLogEntry:
+def _make_failover_log_entry(at_s: float, text: str, node: str, phase: names.FailoverPhase) -> FailoverLogEntry:
     return FailoverLogEntry(at_s, node, phase, text.partition(": {")[0])  # drop the member's long JSON response
 
 
@@ -121,7 +121,7 @@ class PatroniCluster(ManagedCluster):
             if node.name in by_name
         ]
 
-    def _parse_logs(self) -> list[FailoverLogEntry]:
+    def _parse_failover_logs(self) -> list[FailoverLogEntry]:
         """Parse the logs of Patroni and of the servers."""
         entries: list[FailoverLogEntry] = []
         for name, agent in self.agents.items():
@@ -129,17 +129,17 @@ class PatroniCluster(ManagedCluster):
             entries += parse_postgres_log(name, read_log_lines(server_of(self.node(name)).state.log))
         return sorted(entries, key=lambda entry: entry.at_s)
 
-    def _log_tail(self) -> str:
+    def _read_log_tail(self) -> str:
         return "\n".join(f"{name}: {agent.log_tail(5)}" for name, agent in self.agents.items())
 
-    def _check_agents(self, nodes: Sequence[str]) -> None:
+    def _check_agents_running(self, nodes: Sequence[str]) -> None:
         for node in nodes:
             if not self.agents[node].running():
                 raise ClusterError("its Patroni has exited", node=node, log_tail=self.agents[node].log_tail())
 
-    def _health_problem(self) -> str:
+    def _describe_health_problem(self) -> str:
         try:
-            members, config, primary = self._get_members(), self._get("/config"), self.primary()
+            members, config, primary = self._get_members(), self._get_from_rest_api("/config"), self.primary()
             with primary.session() as connection:
                 rows, timeline = sql.stat_replication(connection), sql.newest_timeline(connection)
         except ClusterError as error:
@@ -165,13 +165,15 @@ class PatroniCluster(ManagedCluster):
             )
         deadline = time.monotonic() + deadline_s
         request = {"leader": old, **({"candidate": to} if to else {})}
-        self._send("/switchover", request, timeout_s=deadline_s)
+        self._send_rest_request("/switchover", request, timeout_s=deadline_s)
 
-        def new_primary() -> str | None:
+        def find_new_primary() -> str | None:
             new = self.leader()
             return new if new and new != old and role_or_none(self.node(new)) == "primary" else None
 
-        promoted = wait_until(new_primary, max(0.0, deadline - time.monotonic()), "the new primary", interval_s=0.05)
+        promoted = wait_until(
+            find_new_primary, max(0.0, deadline - time.monotonic()), "the new primary", interval_s=0.05
+        )
         assert promoted is not None
         return promoted
 
@@ -188,7 +190,7 @@ class PatroniCluster(ManagedCluster):
         file = configuration.config_path(server_of(self.node(node)).state.folder)
         content = yaml.safe_load(file.read_text(encoding="utf-8"))
         file.write_text(yaml.safe_dump(content | {"tags": {"failover_priority": priority}}, sort_keys=False))
-        self._send("/reload", {}, node=node)
+        self._send_rest_request("/reload", {}, node=node)
 
         def is_applied() -> bool:
             tags = {member["name"]: member.get("tags", {}) for member in self._get_members()}
@@ -224,7 +226,7 @@ class PatroniCluster(ManagedCluster):
         others = [node for node in self.nodes if node is not primary]
         running = [node.name for node in others if role_or_none(node) is not None]
         wanted.check(len(running), [node.name for node in others if node.name not in running])
-        before, change = self._get("/config"), configuration.build_sync_config(wanted)
+        before, change = self._get_from_rest_api("/config"), configuration.build_sync_config(wanted)
         self._patch_config(change)
         sync_states: dict[str, str] = {}
 
@@ -239,14 +241,14 @@ class PatroniCluster(ManagedCluster):
             )
             return (
                 current_level == level
-                and chosen == _sync_standbys(members)
+                and chosen == _list_sync_standbys(members)
                 and _has_expected_sync_standbys(members, change, running)
             )
 
         try:
             wait_until(is_applied, deadline_s, f"Patroni to make commits wait for {wanted}", primary, interval_s=0.1)
         except WaitTimeout as error:
-            self._send("/config", before, method="PUT")
+            self._send_rest_request("/config", before, method="PUT")
             error.reason += "; the previous settings were restored"
             raise
         return sync_states
@@ -254,10 +256,10 @@ class PatroniCluster(ManagedCluster):
     # --- the REST API -------------------------------------------------------------------------------------------------
 
     def _get_members(self) -> list[dict[str, Any]]:
-        members: list[dict[str, Any]] = self._get("/cluster")["members"]
+        members: list[dict[str, Any]] = self._get_from_rest_api("/cluster")["members"]
         return members
 
-    def _get(self, path: str) -> Any:
+    def _get_from_rest_api(self, path: str) -> Any:
         """GET `path` from the first agent that responds, and try that agent first next time. Raises ClusterError."""
         failures = []
         for node, port in list(self.rest.items()):
@@ -276,23 +278,23 @@ class PatroniCluster(ManagedCluster):
     def _patch_config(self, changes: Mapping[str, Any], node: str = "") -> None:
         """PATCH the dynamic configuration through the agent of `node`, or the leader's, which applies it at once."""
 
-        def try_patch() -> bool:
+        def try_patch_config() -> bool:
             try:
-                self._send("/config", changes, method="PATCH", node=node)
+                self._send_rest_request("/config", changes, method="PATCH", node=node)
             except ClusterError as error:
                 if isinstance(error.__cause__, HttpStatusError) and error.__cause__.status == HTTPStatus.CONFLICT:
                     return False  # this agent has not yet seen a change made through another agent
                 raise
             return True
 
-        wait_until(try_patch, _CONFIGURE_TIMEOUT_S, "Patroni to accept its new configuration", interval_s=0.05)
+        wait_until(try_patch_config, _CONFIGURE_TIMEOUT_S, "Patroni to accept its new configuration", interval_s=0.05)
 
-    def _send(
+    def _send_rest_request(
         self, path: str, content: object, *, node: str = "", method: str = "POST", timeout_s: float = 10.0
     ) -> None:
         """Send an authenticated request to the agent of `node`, or the leader's. Raises ClusterError."""
         target = node or self.leader() or next(iter(self.rest))
-        self._check_agents([target])  # the request carries the password, so a dead agent's port must not get it
+        self._check_agents_running([target])  # the request carries the password, so a dead agent's port must not get it
         if port_owner.belongs_to_other_user((HOST, self.rest[target]), account.choose_server_account().uid):
             raise ClusterError(f"another user listens on port {self.rest[target]} of its Patroni", node=target)
         try:
@@ -322,7 +324,7 @@ class PatroniServer(EmbeddedServer):
         if self.running():
             super().start()
         self.agent.relaunch()
-        wait_until(self.running, _START_TIMEOUT_S, "Patroni to start the server", _NodeStandIn(self))
+        wait_until(self.running, _START_TIMEOUT_S, "Patroni to start the server", _NodeStubForTimeoutError(self))
 
     def stop(self, mode: StopMode = "fast") -> None:
         """Kill Patroni, which would otherwise restart the server, and then stop the server. Raises WaitTimeout."""
@@ -334,7 +336,7 @@ class PatroniServer(EmbeddedServer):
         return ["-D", self.data]
 
 
-class _NodeStandIn:
+class _NodeStubForTimeoutError:
     """A stand-in for a Node, so that a timeout error of `wait_until` names the server and shows its log."""
 
     def __init__(self, control: PatroniServer) -> None:
@@ -345,7 +347,7 @@ def _is_leader(member: Mapping[str, Any]) -> bool:
     return member["role"] in _LEADER_ROLES
 
 
-def _sync_standbys(members: Sequence[Mapping[str, Any]]) -> list[str]:
+def _list_sync_standbys(members: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the replicas that Patroni considers synchronous. While there are any, it promotes no other node."""
     return sorted(member["name"] for member in members if member["role"] in ("sync_standby", "quorum_standby"))
 
@@ -362,7 +364,7 @@ def _has_expected_sync_standbys(
         m["name"] for m in members if m["name"] in running and m.get("tags", {}).get("failover_priority") != 0
     ]
     expected = {"quorum": max(k, len(promotable))}.get(str(mode), k) if mode else 0
-    return len(_sync_standbys(members)) == expected
+    return len(_list_sync_standbys(members)) == expected
 
 
 def find_health_problem(
@@ -390,5 +392,5 @@ def find_health_problem(
         if (state, member_timeline) != ("running" if member["name"] == primary else "streaming", timeline):
             return f"Patroni reports {member['name']}: {state}, timeline {member_timeline} (of {timeline})"
     if not _has_expected_sync_standbys(members, config, streaming):
-        return f"the synchronous replicas are currently: {', '.join(_sync_standbys(members)) or 'none'}"
+        return f"the synchronous replicas are currently: {', '.join(_list_sync_standbys(members)) or 'none'}"
     return ""

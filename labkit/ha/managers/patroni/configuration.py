@@ -55,7 +55,7 @@ def render_node_config(
     members' addresses, `etcd_tls` is their certificate and key, and `socket` is the server's socket directory.
     """
 
-    def role(name: str) -> dict[str, str]:
+    def build_login_settings(name: str) -> dict[str, str]:
         # Loopback needs no encryption, and negotiating it would add round trips to each of Patroni's HA loops.
         options = {"sslmode": "disable", "gssencmode": "disable"}
         return {"username": name, "password": passwords[name], **options}
@@ -81,7 +81,10 @@ def render_node_config(
             "custom_conf": str(node.folder / "postgresql.conf"),
             "pgpass": str(node.folder / "patroni.pgpass"),
             "parameters": {"hba_file": str(node.folder / "pg_hba.conf"), "unix_socket_directories": socket or ""},
-            "authentication": {"superuser": role(USERS["admin"]), "replication": role(USERS["replication"])},
+            "authentication": {
+                "superuser": build_login_settings(USERS["admin"]),
+                "replication": build_login_settings(USERS["replication"]),
+            },
         },
         # A watchdog would reset the whole machine, which all nodes and the user share.
         "watchdog": {"mode": "off"},

@@ -28,7 +28,7 @@ PASSWORD_NAMES = [configuration.REST_USER, "etcd"]
 _STARTUP_TIMINGS = {
     **PATRONI.presets[FASTEST_PRESET].timings,
     "primary_start_timeout": 300,
-}  # let the leader start slowly
+}  # The long primary_start_timeout gives a slow leader time to start.
 _LEADER_KEY_TTL_S, _HEALTHY_TIMEOUT_S = 60, 180.0
 # Unless it has a separate ctl login, Patroni sends its REST API password with every request to another member, and so
 # to anyone who listens on a dead member's port. Those requests are read-only and need no password.
@@ -79,27 +79,27 @@ class PatroniDeployment:
             [f"{host}:{port}" for host, port in relays],
         )
 
-    def _key(self, name: str) -> str:
+    def _build_etcd_key(self, name: str) -> str:
         return f"/service/{self.cluster.name}/{name}"
 
     def leader_lease(self) -> tuple[str | None, int]:
         """Return the holder of the leader lease and its remaining whole seconds. Raises ClusterError."""
-        return self.etcd.get_with_ttl(self._key("leader"))
+        return self.etcd.get_with_ttl(self._build_etcd_key("leader"))
 
     def has_sync_standby(self) -> bool:
         """Return whether the sync key in etcd names a synchronous standby. Raises ClusterError."""
-        return bool(json.loads(self.etcd.get(self._key("sync")) or "{}").get("sync_standby"))
+        return bool(json.loads(self.etcd.get(self._build_etcd_key("sync")) or "{}").get("sync_standby"))
 
     def configure(self, changes: Mapping[str, object]) -> None:
         """Change the dynamic configuration directly in etcd, which works without any Patroni. Raises ClusterError."""
-        config = json.loads(self.etcd.get(self._key("config")) or "{}")
-        self.etcd.put(self._key("config"), json.dumps(configuration.merge_config(config, changes)))
+        config = json.loads(self.etcd.get(self._build_etcd_key("config")) or "{}")
+        self.etcd.put(self._build_etcd_key("config"), json.dumps(configuration.merge_config(config, changes)))
 
     # --- takeover and its undoing -----------------------------------------------------------------------------------
 
     def has_config_in_etcd(self) -> bool:
         """Return whether etcd has the dynamic configuration, which marks the cluster as Patroni's."""
-        return self.etcd.get(self._key("config")) is not None
+        return self.etcd.get(self._build_etcd_key("config")) is not None
 
     def take_over(self) -> None:
         """Stop the servers and write their configuration to etcd, keeping the synchronous replication setting."""
@@ -113,7 +113,7 @@ class PatroniDeployment:
         for node in sorted(self.cluster.nodes, key=lambda node: not server_of(node).starts_as_primary):
             node.control.stop()
         self.etcd.put(
-            self._key("config"),
+            self._build_etcd_key("config"),
             json.dumps(configuration.build_dynamic_config(_STARTUP_TIMINGS, parameters, replication)),
         )
 
@@ -140,7 +140,7 @@ class PatroniDeployment:
         primaries = [node for node in idle if server_of(node).starts_as_primary]
         if len(idle) == len(self.cluster.nodes) and len(primaries) == 1:
             self.configure(_STARTUP_TIMINGS)
-            self.etcd.put(self._key("leader"), primaries[0].name, _LEADER_KEY_TTL_S)
+            self.etcd.put(self._build_etcd_key("leader"), primaries[0].name, _LEADER_KEY_TTL_S)
         for node in idle:
             self._start_agent(node)
         try:
@@ -199,7 +199,7 @@ class PatroniDeployment:
 
     def _check_system_identifier(self) -> None:
         """Raise ClusterError if the system identifier that etcd has under this name belongs to another cluster."""
-        in_etcd = self.etcd.get(self._key("initialize"))
+        in_etcd = self.etcd.get(self._build_etcd_key("initialize"))
         node = self.cluster.nodes[0]
         control_data = server_of(node).program("pg_controldata", "-D", server_of(node).data)
         match = re.search(r"system identifier:\s+(\d+)", control_data)

@@ -104,33 +104,38 @@ class Etcd:
                 "listen-peer-urls": f"{scheme}://{HOST}:{peer}",
                 "initial-advertise-peer-urls": f"{scheme}://{HOST}:{peer}",
                 "initial-cluster": members,
-                # The password is as long as a key, so a higher cost would add nothing but delay to each agent's start.
+                # The password is long and random, so a higher bcrypt cost would only delay each agent's start.
                 "bcrypt-cost": "4",
                 **{f"{prefix}{name}": value for prefix in ("", "peer-") for name, value in tls.items()},
             }
             agent.start([program, *(f"--{name}={value}" for name, value in options.items())], user)
         for agent, port in zip(self.agents, self.ports, strict=True):
-            self._wait_ready(agent, port)
+            self._wait_until_member_healthy(agent, port)
         self._enable_auth()
 
     def get(self, key: str) -> str | None:
         """Return the value of a key; None if it is not set. Raises ClusterError if no member responds."""
-        entries = self._authenticated_request("/v3/kv/range", {"key": _base64(key)}).get("kvs")
+        entries = self._send_authenticated_request("/v3/kv/range", {"key": _encode_base64(key)}).get("kvs")
         return b64decode(entries[0].get("value", "")).decode() if entries else None
 
     def get_with_ttl(self, key: str) -> tuple[str | None, int]:
         """Return the value of a key and the whole seconds until its lease expires. Raises ClusterError."""
         token = {"Authorization": self._authenticate()}
-        entries = self._request("/v3/kv/range", {"key": _base64(key)}, token).get("kvs")
+        entries = self._request("/v3/kv/range", {"key": _encode_base64(key)}, token).get("kvs")
         if not entries:
             return None, 0
         lease = self._request("/v3/lease/timetolive", {"ID": entries[0].get("lease", "0")}, token)
-        return b64decode(entries[0].get("value", "")).decode(), max(0, int(lease.get("TTL", 0)))  # TTL -1: expired
+        # etcd reports a TTL of -1 for an expired lease.
+        return b64decode(entries[0].get("value", "")).decode(), max(0, int(lease.get("TTL", 0)))
 
     def put(self, key: str, value: str, ttl_s: int = 0) -> None:
         """Set a key, with a lease of `ttl_s` seconds or permanently. Raises ClusterError if no member responds."""
-        lease = {"lease": self._authenticated_request("/v3/lease/grant", {"TTL": str(ttl_s)})["ID"]} if ttl_s else {}
-        self._authenticated_request("/v3/kv/put", {"key": _base64(key), "value": _base64(value), **lease})
+        lease = (
+            {"lease": self._send_authenticated_request("/v3/lease/grant", {"TTL": str(ttl_s)})["ID"]} if ttl_s else {}
+        )
+        self._send_authenticated_request(
+            "/v3/kv/put", {"key": _encode_base64(key), "value": _encode_base64(value), **lease}
+        )
 
     def _create_certificate(self, user: Account) -> None:
         folder = self.agents[0].folder
@@ -144,23 +149,23 @@ class Etcd:
             [(folder.name, creation.start_program([*command, *key, "-nodes", "-keyout", _KEY], user, folder))]
         )
 
-    def _ssl_context(self) -> ssl.SSLContext | None:
+    def _create_ssl_context(self) -> ssl.SSLContext | None:
         if self.tls is None:
             return None
         context = ssl.create_default_context(cafile=self.tls[0])
         context.load_cert_chain(*self.tls)
         return context
 
-    def _wait_ready(self, agent: Agent, port: int) -> None:
-        def healthy() -> bool:
+    def _wait_until_member_healthy(self, agent: Agent, port: int) -> None:
+        def is_member_healthy() -> bool:
             if not agent.running():
                 raise ClusterError("etcd has exited", node=agent.name, log_tail=agent.log_tail())
             try:
-                return str(request_json(port, "/health", tls=self._ssl_context()).get("health")) == "true"
+                return str(request_json(port, "/health", tls=self._create_ssl_context()).get("health")) == "true"
             except (HttpStatusError, NoResponse):
                 return False
 
-        wait_until(healthy, _READY_TIMEOUT_S, f"{agent.name} to be healthy", interval_s=0.02)
+        wait_until(is_member_healthy, _READY_TIMEOUT_S, f"{agent.name} to be healthy", interval_s=0.02)
 
     def _enable_auth(self) -> None:
         """Enable password authentication unless it is already enabled. Raises ClusterError."""
@@ -175,7 +180,7 @@ class Etcd:
         self._request("/v3/auth/user/grant", {"user": USER, "role": USER})
         self._request("/v3/auth/enable", {})
 
-    def _authenticated_request(self, path: str, content: Mapping[str, str]) -> Any:
+    def _send_authenticated_request(self, path: str, content: Mapping[str, str]) -> Any:
         return self._request(path, content, {"Authorization": self._authenticate()})
 
     def _authenticate(self) -> str:
@@ -186,11 +191,11 @@ class Etcd:
         failures = []
         for agent, port in zip(self.agents, self.ports, strict=True):
             try:
-                return request_json(port, path, content, headers=headers, timeout_s=5.0, tls=self._ssl_context())
+                return request_json(port, path, content, headers=headers, timeout_s=5.0, tls=self._create_ssl_context())
             except (HttpStatusError, NoResponse) as error:
                 failures.append(f"{agent.name}: {error}")
         raise ClusterError(f"etcd request {path} failed ({'; '.join(failures)})")
 
 
-def _base64(text: str) -> str:
+def _encode_base64(text: str) -> str:
     return b64encode(text.encode()).decode()

@@ -49,7 +49,7 @@ def request_json(
     )
     opener = urllib.request.build_opener(_NO_PROXY, urllib.request.HTTPSHandler(context=tls)) if tls else _OPENER
     try:
-        status, reason, text = _fetch(opener, request, timeout_s)
+        status, reason, text = _fetch_response(opener, request, timeout_s)
     except (OSError, http.client.HTTPException) as error:
         raise NoResponse(str(error)) from error
     if status is not None:
@@ -61,7 +61,7 @@ def request_json(
         return text.strip()
 
 
-def _fetch(
+def _fetch_response(
     opener: urllib.request.OpenerDirector, request: urllib.request.Request, timeout_s: float
 ) -> tuple[int | None, str, str]:
     """Return the error status (None on success), its reason phrase, and the body.

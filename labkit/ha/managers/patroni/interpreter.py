@@ -77,14 +77,14 @@ def installed_version() -> str:
         version = metadata.version("patroni")
     except metadata.PackageNotFoundError:
         raise ProviderUnavailable("Patroni is not installed", remedy=install) from None
-    if _major_minor(version) < MIN_VERSION:
+    if _parse_major_minor_version(version) < MIN_VERSION:
         minimum = ".".join(map(str, MIN_VERSION))
         raise ProviderUnavailable(f"Patroni {version} is too old, {minimum} or later is needed", remedy=install)
     return version
 
 
-def _installation_error() -> ProviderUnavailable | None:
-    """Return the error if Patroni is missing or too old in labkit's environment, which leaves nothing to copy."""
+def _find_installation_error() -> ProviderUnavailable | None:
+    """Return an error if Patroni is missing or too old in labkit's environment; otherwise return None."""
     try:
         installed_version()
     except ProviderUnavailable as error:
@@ -99,13 +99,13 @@ def find_interpreter(user: Account) -> Interpreter:
 
 @functools.cache
 def _find_cached(user: Account, requested: str) -> Interpreter:
-    tried, missing = [], _installation_error()
+    tried, missing = [], _find_installation_error()
     for program in _candidates(requested):
         probe = _probe_interpreter(program, user)
         if probe.version:
             return Interpreter(program, probe.version)
         if probe.python == sys.version_info[:2] and missing is None:
-            packages = _copy_packages()
+            packages = _copy_patroni_packages()
             probe = _probe_interpreter(program, user, packages)
             if probe.version:
                 return Interpreter(program, probe.version, packages)
@@ -141,7 +141,7 @@ def _probe_interpreter(program: str, user: Account, packages: Path | None = None
     printed = str(completed.stdout).splitlines()
     python, version = [*printed, "", ""][:2]
     problem = (completed.stderr.strip().splitlines() or [f"exit {completed.returncode}"])[-1]
-    if version and _major_minor(version) < MIN_VERSION:
+    if version and _parse_major_minor_version(version) < MIN_VERSION:
         version, problem = "", f"its Patroni {version} is too old"
     return _ProbeResult(tuple(int(number) for number in python.split()), version, problem)
 
@@ -157,9 +157,9 @@ def _candidates(requested: str) -> Iterator[str]:
     yield from dict.fromkeys(program for folder in folders if (program := shutil.which(minor, path=folder)))
 
 
-def _copy_packages() -> Path:
+def _copy_patroni_packages() -> Path:
     """Copy Patroni and its dependencies to a world-readable folder, and return it. Raises ProviderUnavailable."""
-    needed = _required_distributions()
+    needed = _list_required_distributions()
     key = hashlib.sha256(repr((sorted((d.name, d.version) for d in needed), sys.version_info[:2])).encode())
     copy = account.fallback_folder() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
     if copy.exists():
@@ -167,7 +167,8 @@ def _copy_packages() -> Path:
     staging = copy.with_name(f"{copy.name}.{os.getpid()}")
     for distribution in needed:
         for file in distribution.files or []:
-            if ".." in file.parts or "__pycache__" in file.parts:  # scripts, and bytecode with the original paths
+            # Skip console scripts, and bytecode that contains the original paths.
+            if ".." in file.parts or "__pycache__" in file.parts:
                 continue
             target = staging / file
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -180,7 +181,7 @@ def _copy_packages() -> Path:
     return copy
 
 
-def _required_distributions() -> list[metadata.Distribution]:
+def _list_required_distributions() -> list[metadata.Distribution]:
     """Return Patroni and its installed direct and indirect dependencies. Raises ProviderUnavailable."""
     distributions: dict[str, metadata.Distribution] = {}
     todo = [("patroni", EXTRAS)]
@@ -188,7 +189,8 @@ def _required_distributions() -> list[metadata.Distribution]:
         name, extras = todo.pop()
         try:
             distribution = metadata.distribution(name)
-        except metadata.PackageNotFoundError:  # required only on another platform or Python version
+        except metadata.PackageNotFoundError:
+            # A missing dependency is required only on another platform or Python version.
             continue
         if distribution.files is None:
             remedy = env_variable_remedy(PYTHON_VARIABLE, "an interpreter that has Patroni")
@@ -207,5 +209,5 @@ def _required_distributions() -> list[metadata.Distribution]:
     return list(distributions.values())
 
 
-def _major_minor(version: str) -> tuple[int, ...]:
+def _parse_major_minor_version(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])

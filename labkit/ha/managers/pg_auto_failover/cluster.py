@@ -73,13 +73,13 @@ class PgAutoFailoverCluster(ManagedCluster):
     manager: names.Manager = "pg_auto_failover"
 
     def __init__(self, cluster: Cluster, monitor: Monitor, links: Relays | None) -> None:
-        agents = {node.name: _keeper_server(node).keeper.agent for node in cluster.nodes}
+        agents = {node.name: _get_keeper_server(node).keeper.agent for node in cluster.nodes}
         super().__init__(cluster, agents, [monitor.agent], links)
         self.monitor = monitor
         self._in_transition: list[str] = []
 
     def server(self, node: str) -> KeeperServer:
-        return _keeper_server(self.node(node))
+        return _get_keeper_server(self.node(node))
 
     def members(self) -> list[Member]:
         """Return the monitor's view of the nodes. `state` is the last reported state, plus the goal if it differs."""
@@ -96,7 +96,7 @@ class PgAutoFailoverCluster(ManagedCluster):
             for row in rows
         ]
 
-    def _parse_logs(self) -> list[FailoverLogEntry]:
+    def _parse_failover_logs(self) -> list[FailoverLogEntry]:
         return parse_monitor_log(read_log_lines(self.monitor.agent.log))
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
@@ -107,7 +107,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         if to:
             self.node(to)
         deadline = time.monotonic() + deadline_s
-        old = self._wait_stable(deadline)
+        old = self._wait_for_stable_primary(deadline)
         if to == old:
             raise ClusterError("the node is the primary already", node=to)
         if to:
@@ -115,12 +115,12 @@ class PgAutoFailoverCluster(ManagedCluster):
         else:
             self.monitor.query_value("SELECT pgautofailover.perform_failover(%s, 0)", FORMATION)
 
-        def new_primary() -> str | None:
+        def find_new_primary() -> str | None:
             leader = self.leader()
             return leader if leader != old else None
 
         left_s = max(0.0, deadline - time.monotonic())
-        return wait_until(new_primary, left_s, "the monitor to make another node primary", interval_s=0.05) or ""
+        return wait_until(find_new_primary, left_s, "the monitor to make another node primary", interval_s=0.05) or ""
 
     def set_candidate_priorities(self, priorities: Mapping[str, int], deadline_s: float = 60.0) -> None:
         """Set the nodes' candidate priority, from 0 (never promoted) to 100 (promoted first). The default is 50.
@@ -129,10 +129,10 @@ class PgAutoFailoverCluster(ManagedCluster):
         """
         deadline = time.monotonic() + deadline_s
         for node, priority in priorities.items():
-            self._wait_stable(deadline)
+            self._wait_for_stable_primary(deadline)
             query = "SELECT pgautofailover.set_node_candidate_priority(%s, %s, %s)"
             self.monitor.query_value(query, FORMATION, node, priority)
-        self._wait_stable(deadline)
+        self._wait_for_stable_primary(deadline)
 
     def set_timings(self, timings: Mapping[str, int]) -> None:
         """Apply new timings to the monitor and to every pg_autoctl. Raises ClusterError."""
@@ -152,14 +152,14 @@ class PgAutoFailoverCluster(ManagedCluster):
         server = self.server(self.nodes[0].name)
         self.monitor.start(server.binaries, server.account)
 
-    def _health_problem(self) -> str:
+    def _describe_health_problem(self) -> str:
         """Return the nodes' states unless the cluster is healthy. Raises ClusterError if the monitor is down."""
         rows = self.monitor.nodes()
         self._in_transition = [row["name"] for row in rows if row["reported"] != row["goal"]]
         states = ", ".join(f"{row['name']} {row['reported']} (goal: {row['goal']})" for row in rows)
         return "" if self._is_healthy(rows) else f"the monitor reports {states}"
 
-    def _log_tail(self) -> str:
+    def _read_log_tail(self) -> str:
         return self.agents[self._in_transition[0]].log_tail() if self._in_transition else ""
 
     def synchronous(
@@ -215,34 +215,38 @@ class PgAutoFailoverCluster(ManagedCluster):
             if role_or_none(node) is not None:
                 node.configure({"synchronous_commit": level})
 
-        def set_quorum() -> None:
+        def set_replication_quorum() -> None:
             for name, in_quorum in quorum.items():
                 self.monitor.query_value(
                     "SELECT pgautofailover.set_node_replication_quorum(%s, %s, %s)", FORMATION, name, in_quorum
                 )
 
-        def set_number() -> None:
+        def set_number_sync_standbys() -> None:
             self.monitor.query_value(
                 "SELECT pgautofailover.set_formation_number_sync_standbys(%s, %s)", FORMATION, number
             )
 
-        for step in (set_quorum, set_number) if any(quorum.values()) else (set_number, set_quorum):
-            self._wait_stable(deadline)
+        for step in (
+            (set_replication_quorum, set_number_sync_standbys)
+            if any(quorum.values())
+            else (set_number_sync_standbys, set_replication_quorum)
+        ):
+            self._wait_for_stable_primary(deadline)
             step()
-        self._wait_stable(deadline)
+        self._wait_for_stable_primary(deadline)
 
-    def _wait_stable(self, deadline: float) -> str:
+    def _wait_for_stable_primary(self, deadline: float) -> str:
         """Wait until the primary has reached its goal state, and return its name.
 
         Until then the monitor rejects further changes.
         """
 
-        def stable_primary() -> str | None:
+        def find_stable_primary() -> str | None:
             rows = self.monitor.nodes()
             return next((row["name"] for row in rows if row["reported"] == row["goal"] in _STABLE_PRIMARY_STATES), None)
 
         left_s = max(0.0, deadline - time.monotonic())
-        return wait_until(stable_primary, left_s, "the primary to reach its goal state", interval_s=0.05) or ""
+        return wait_until(find_stable_primary, left_s, "the primary to reach its goal state", interval_s=0.05) or ""
 
     def _is_healthy(self, rows: Sequence[Mapping[str, Any]]) -> bool:
         """Return whether both the monitor and the servers report a healthy cluster.
@@ -261,7 +265,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         return False
 
 
-def _keeper_server(node: Node) -> KeeperServer:
+def _get_keeper_server(node: Node) -> KeeperServer:
     assert isinstance(node.control, KeeperServer)
     return node.control
 

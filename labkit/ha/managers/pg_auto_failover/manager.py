@@ -197,13 +197,13 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
         for name in group:
             cluster.start_agent(name)
 
-        def have_reported(group: list[str] = group) -> bool:
+        def have_nodes_reported_running(group: list[str] = group) -> bool:
             reported = {row["name"] for row in cluster.monitor.nodes() if row["runs"] and row["heard_s"] > began_s}
             return reported.issuperset(group)
 
         with contextlib.suppress(WaitTimeout):  # the monitor handles nodes that do not come up
             wait_until(
-                have_reported,
+                have_nodes_reported_running,
                 _REPORT_TIMEOUT_S,
                 f"{', '.join(group)} to report that their servers are running",
                 interval_s=0.05,

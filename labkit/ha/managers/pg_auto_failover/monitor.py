@@ -30,7 +30,8 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 
 EXTENSION = "pgautofailover"
-DATABASE, NODE_USER = "pg_auto_failover", "autoctl_node"  # names that pg_autoctl insists on
+# pg_autoctl requires exactly these database and user names.
+DATABASE, NODE_USER = "pg_auto_failover", "autoctl_node"
 STARTUP_TIMINGS = {"health_check_period": 500, "startup_grace_period": 60_000}
 """Timings while nodes are joining: frequent health checks, and a grace period so that a starting node is not failed."""
 _READY_TIMEOUT_S = 60.0
@@ -88,7 +89,7 @@ class Monitor:
                 "unix_socket_directories": "",
                 "shared_preload_libraries": EXTENSION,
                 "cluster_name": self.state.name,
-                # cluster.py parses the monitor's decisions from its log, so do not log the statement after each one.
+                # cluster.py parses the monitor's decisions from this log, so keep STATEMENT lines out of it.
                 "log_line_prefix": "%m [%p] %a %e ",
                 "log_timezone": "UTC",
                 "log_min_error_statement": "panic",
@@ -104,7 +105,8 @@ class Monitor:
         """
         text = "".join(f"{EXTENSION}.{name} = {value}\n" for name, value in timings.items())
         files.write_atomically(self.timings_file, text)
-        self.timings_file.chmod(0o644)  # regardless of the umask: the monitor may run as another user
+        # Make the file readable regardless of the umask, because the monitor may run as another user.
+        self.timings_file.chmod(0o644)
         if self.agent.running():
             self.query_value("SELECT pg_reload_conf()")
 

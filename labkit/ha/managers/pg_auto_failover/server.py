@@ -101,7 +101,7 @@ class Keeper:
         config.read(self.state.folder / ".config" / PROGRAM / str(self.state.data)[1:] / f"{PROGRAM}.cfg")
         for name, value in timings.items():
             if config.get("timeout", name, fallback="") != str(value):
-                self._run_command("config", "set", f"timeout.{name}", str(value))
+                self._run_pg_autoctl("config", "set", f"timeout.{name}", str(value))
 
     @property
     def slot(self) -> str | None:
@@ -119,7 +119,7 @@ class Keeper:
     def _slot_file(self) -> Path:
         return self.state.folder / "slot"
 
-    def _run_command(self, *arguments: str) -> None:
+    def _run_pg_autoctl(self, *arguments: str) -> None:
         command = [self.program, *arguments, "--pgdata", str(self.state.data)]
         completed = processes.run(command, self.user, self.state.folder, self.environment, 60)
         if completed.returncode:
@@ -158,14 +158,14 @@ class KeeperServer(EmbeddedServer):
     def wait_started(self) -> None:
         """Wait until the server process exists. Raises ClusterError if pg_autoctl exits, WaitTimeout."""
 
-        def started() -> bool:
+        def has_server_started() -> bool:
             if not self.keeper.agent.running():
                 tail = self.keeper.agent.log_tail()
                 raise ClusterError("pg_autoctl has exited", node=self.state.name, log_tail=tail)
             return self.running()
 
         try:
-            wait_until(started, _START_TIMEOUT_S, "pg_autoctl to start the server")
+            wait_until(has_server_started, _START_TIMEOUT_S, "pg_autoctl to start the server")
         except WaitTimeout as error:
             error.node, error.log_tail = self.state.name, self.keeper.agent.log_tail()
             raise

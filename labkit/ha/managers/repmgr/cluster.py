@@ -91,10 +91,12 @@ class RepmgrCluster(ManagedCluster):
         An old primary has the role `old primary`.
         """
         return parse_cluster_show(
-            self.programs[self._most_current_node().name].run_repmgr("cluster", "show", accepted=(0, EXIT_NODE_STATUS))
+            self.programs[self._find_node_with_newest_timeline().name].run_repmgr(
+                "cluster", "show", accepted=(0, EXIT_NODE_STATUS)
+            )
         )
 
-    def _parse_logs(self) -> list[FailoverLogEntry]:
+    def _parse_failover_logs(self) -> list[FailoverLogEntry]:
         """Parse the logs of repmgrd and of the servers."""
         repmgrd_logs = [read_log_lines(programs.agent.log) for programs in self.programs.values()]
         server_logs = {name: read_log_lines(programs.server.state.log) for name, programs in self.programs.items()}
@@ -124,9 +126,9 @@ class RepmgrCluster(ManagedCluster):
         cannot follow the new primary, are rejoined too.
         """
         deadline = time.monotonic() + deadline_s
-        self._rejoin_one(node, deadline_s)
+        self._rejoin_single_node(node, deadline_s)
         for other in self.diverged_replicas():
-            self._rejoin_one(other, max(0.0, deadline - time.monotonic()))
+            self._rejoin_single_node(other, max(0.0, deadline - time.monotonic()))
 
     def diverged_replicas(self) -> list[str]:
         """Return the replicas that have WAL which the primary never had. Raises ClusterError."""
@@ -143,7 +145,7 @@ class RepmgrCluster(ManagedCluster):
         """Restart a node's repmgrd. repmgrd never starts a server, and exits at once if its server is not running."""
         self.programs[node].start_repmgrd()
 
-    def _rejoin_one(self, node: str, deadline_s: float) -> None:
+    def _rejoin_single_node(self, node: str, deadline_s: float) -> None:
         programs, source = self.programs[node], self.source_for(node)
         programs.server.stop("fast")
         programs.server.prepare()
@@ -155,7 +157,7 @@ class RepmgrCluster(ManagedCluster):
             "rejoin",
             f"--dbname={self.programs[source.name].conninfo}",
             "--force-rewind",
-            # Keep the node's own file, or it would inherit the primary's settings, such as synchronous_standby_names.
+            # Keep the node's postgresql.auto.conf, or it would inherit the primary's synchronous_standby_names.
             "--config-files=postgresql.auto.conf",
             f"--config-archive-dir={programs.folder}",
         ]
@@ -165,10 +167,10 @@ class RepmgrCluster(ManagedCluster):
             raise
         except ClusterError:
             # The data directory may be half rewound, and a second attempt would treat it as consistent.
-            self._clone(programs, source, deadline_s)
+            self._clone_standby(programs, source, deadline_s)
         programs.start_repmgrd()
 
-    def _clone(self, programs: RepmgrPrograms, source: Node, deadline_s: float) -> None:
+    def _clone_standby(self, programs: RepmgrPrograms, source: Node, deadline_s: float) -> None:
         """Replace the node's data with a base backup of `source`, using `repmgr standby clone`."""
         host, port = source.peer
         source_options = [f"--host={host}", f"--port={port}", f"--username={USERS['admin']}", f"--dbname={DATABASE}"]
@@ -183,7 +185,7 @@ class RepmgrCluster(ManagedCluster):
         nodes = list(self.programs.values())
         return collect_rejoin_logs(Path("/tmp"), nodes[0].server.account.uid, [programs.folder for programs in nodes])
 
-    def _most_current_node(self) -> Node:
+    def _find_node_with_newest_timeline(self) -> Node:
         """Return the responding node with the newest timeline, preferring a primary. Raises ClusterError."""
         ranks = {}
         for node in self.nodes:
@@ -193,7 +195,7 @@ class RepmgrCluster(ManagedCluster):
             raise ClusterError(f"no node of cluster {self.name} responds, and repmgr keeps its state there")
         return self.node(max(ranks, key=lambda name: ranks[name]))
 
-    def _is_watched(self, node: str, primary: RepmgrPrograms) -> bool:
+    def _is_monitored_by_repmgrd(self, node: str, primary: RepmgrPrograms) -> bool:
         """Return whether the node's repmgrd is running, is registered with its server, and sees the primary.
 
         Otherwise the other nodes would leave this node out of an election.
@@ -206,7 +208,7 @@ class RepmgrCluster(ManagedCluster):
         # repmgrd itself counts the primary as recently seen for twice monitor_interval_secs.
         return node == primary.name or (upstream == primary.number and seen_s in range(2 * self._interval_s + 1))
 
-    def _health_problem(self) -> str:
+    def _describe_health_problem(self) -> str:
         """Return why the cluster is not healthy. An old primary counts as a problem until `rejoin` is called."""
         roles = {node.name: role_or_none(node) for node in self.nodes}
         primaries = [name for name, role in roles.items() if role == "primary"]
@@ -214,7 +216,7 @@ class RepmgrCluster(ManagedCluster):
             return ", ".join(f"{name} {role or 'does not respond'}" for name, role in roles.items())
         primary = self.programs[primaries[0]]
         try:
-            if missing := [name for name in roles if not self._is_watched(name, primary)]:
+            if missing := [name for name in roles if not self._is_monitored_by_repmgrd(name, primary)]:
                 return f"repmgrd does not monitor {', '.join(missing)}"
             streaming = streaming_replicas(self.node(primary.name))
             with self.node(primary.name).session(dbname=DATABASE) as connection:

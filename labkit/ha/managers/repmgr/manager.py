@@ -56,7 +56,9 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
     def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
         if spec.stores != 1:
             raise BadInput("stores: repmgr keeps its state in the database itself", subject="cluster specification")
-        return replace(self.add_relays_if_needed(spec), settings=_server_settings(spec, manager_record.read(spec.name)))
+        return replace(
+            self.add_relays_if_needed(spec), settings=_build_server_settings(spec, manager_record.read(spec.name))
+        )
 
     def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
         cluster_state, user, programs = (
@@ -90,13 +92,15 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         stopped = [
             node for node in unmanaged.nodes if not node.control.running() and not server_of(node).starts_as_primary
         ]
-        for node in stopped:  # start these replicas to repoint them: they still use repmgr's slot and a stopped relay
+        # Start the stopped replicas to repoint them, because they still use repmgr's slot and a stopped relay.
+        for node in stopped:
             node.control.start()
             node.wait_ready(READY_DEADLINE_S)
         primary = unmanaged.primary()
         for replica in unmanaged.replicas():
             replica.repoint(primary)
-        manager_record.delete(cluster.name)  # not earlier: after an interruption, the next `up` must restart the relays
+        # Delete the record only now: after an earlier interruption, the next `up` needs it to restart the relays.
+        manager_record.delete(cluster.name)
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
             for number in range(1, len(unmanaged.nodes) + 1):
@@ -110,9 +114,9 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         return self.wrap_cluster(cluster, stored)
 
 
-def _server_settings(spec: ManagedSpec, stored: ManagerRecord | None) -> dict[str, str]:
-    """Return the requested settings plus those for repmgr and its fencing, minus an outdated fencing timeout."""
-    settings = {**spec.settings, "shared_preload_libraries": ", ".join(_preload_libraries(spec.settings))}
+def _build_server_settings(spec: ManagedSpec, stored: ManagerRecord | None) -> dict[str, str]:
+    """Add repmgr's library and the preset's wal_sender_timeout to the settings, and drop an outdated timeout."""
+    settings = {**spec.settings, "shared_preload_libraries": ", ".join(_list_preload_libraries(spec.settings))}
     old_timeout = stored.all_timings.get(SENDER_TIMEOUT) if stored else None
     if old_timeout and settings.get(SENDER_TIMEOUT) == f"{old_timeout}ms":
         del settings[SENDER_TIMEOUT]
@@ -121,14 +125,14 @@ def _server_settings(spec: ManagedSpec, stored: ManagerRecord | None) -> dict[st
     return settings
 
 
-def _preload_libraries(settings: Mapping[str, str]) -> list[str]:
+def _list_preload_libraries(settings: Mapping[str, str]) -> list[str]:
     requested = [name.strip() for name in settings.get("shared_preload_libraries", "").split(",") if name.strip()]
     return [*requested, *({EXTENSION} - set(requested))]
 
 
 def _start_servers(cluster: RepmgrCluster) -> None:
     """Start the stopped servers and make all follow the newest primary: repmgr would let an old primary run too."""
-    old = _old_primaries(cluster)
+    old = _find_old_primaries(cluster)
     for node in cluster.nodes:
         if node.name not in old:
             node.control.start()
@@ -137,13 +141,13 @@ def _start_servers(cluster: RepmgrCluster) -> None:
             node.wait_ready(READY_DEADLINE_S)
     for name in [*old, *cluster.diverged_replicas()]:
         cluster.rejoin(name)
-    registered = _registered_nodes(cluster.primary())
+    registered = _read_registered_nodes(cluster.primary())
     for node in cluster.replicas():
         if node.name in registered:
             _follow_primary(cluster, node)  # the node may have stopped before repmgrd repointed it
 
 
-def _old_primaries(cluster: RepmgrCluster) -> list[str]:
+def _find_old_primaries(cluster: RepmgrCluster) -> list[str]:
     """Return the nodes whose data directory is a primary's, although another primary has a newer timeline."""
     timelines = {
         name: newest_timeline(programs.server)
@@ -161,22 +165,23 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
     for programs in managed.programs.values():
         programs.configure(timings, logins)
     primary = managed.primary()
-    if not _has_database(primary):
+    if not _has_repmgr_database(primary):
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"CREATE DATABASE {DATABASE}")
             connection.execute(f"REVOKE ALL ON DATABASE {DATABASE} FROM PUBLIC")
-    registered = _registered_nodes(primary)
+    registered = _read_registered_nodes(primary)
     new = [name for name, programs in managed.programs.items() if registered.get(name) != programs.conninfo]
     if primary.name in new:
         managed.programs[primary.name].run_repmgr("primary", "register", "--force")
 
-    def join(replica: Node) -> None:
+    def register_and_repoint_replica(replica: Node) -> None:
         if replica.name in new:
             managed.programs[replica.name].run_repmgr("standby", "register", "--force", "--wait-sync=60")
         _follow_primary(managed, replica)
 
-    with ThreadPoolExecutor() as pool:  # in parallel, because repmgr polls for completion only once a second
-        list(pool.map(join, managed.replicas()))
+    # Register the replicas in parallel, because repmgr polls for completion only once a second.
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(register_and_repoint_replica, managed.replicas()))
     with primary.session() as connection:
         for node in managed.nodes:  # drop the slots that the replicas used before the takeover
             sql.drop_slot(connection, node.name)
@@ -184,14 +189,14 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
         programs.start_repmgrd()
 
 
-def _has_database(primary: Node) -> bool:
+def _has_repmgr_database(primary: Node) -> bool:
     with primary.session(dbname="postgres") as connection:
         return bool(connection.execute("SELECT 1 FROM pg_database WHERE datname = %s", (DATABASE,)).fetchone())
 
 
-def _registered_nodes(primary: Node) -> dict[str, str]:
+def _read_registered_nodes(primary: Node) -> dict[str, str]:
     """Return node -> conninfo from repmgr.nodes; empty before any node is registered."""
-    if not _has_database(primary):
+    if not _has_repmgr_database(primary):
         return {}
     with primary.session(dbname=DATABASE) as connection:
         if connection.execute("SELECT to_regclass('repmgr.nodes')").fetchone() == (None,):

@@ -19,7 +19,7 @@ from labkit.clusters.system.background_agents import Agent
 from labkit.errors import ClusterError, WaitTimeout
 
 DATABASE = "repmgr"
-"""repmgr keeps its state in a database of its own, so that the lab's rows and its tables stay apart."""
+"""The separate database for repmgr's state, which keeps repmgr's tables apart from the experiments' data."""
 EXIT_NODE_STATUS = 25
 """The exit status of `repmgr cluster show` if a node is in an unexpected state (errcode.h: ERR_NODE_STATUS)."""
 SENDER_TIMEOUT = "wal_sender_timeout"
@@ -116,7 +116,7 @@ class RepmgrPrograms:
         self._write_file("bin/ssh", _SSH_STAND_IN, 0o700)
         self._write_file("bin/start-server", self.server.render_start_script(), 0o700)
         text = self._render_config(timings)
-        if not self._has_content("repmgr.conf", text):
+        if not self._file_has_content("repmgr.conf", text):
             self.agent.stop()
             self._write_file("repmgr.conf", text, 0o600)
 
@@ -176,13 +176,13 @@ class RepmgrPrograms:
     def _environment(self) -> Mapping[str, str]:
         return {"PGPASSFILE": str(self._passfile)}
 
-    def _has_content(self, name: str, text: str) -> bool:
+    def _file_has_content(self, name: str, text: str) -> bool:
         file = self.folder / name
         return file.exists() and file.read_text(encoding="utf-8") == text
 
     def _write_file(self, name: str, text: str, mode: int) -> None:
         """Write a file owned by the servers' user, unless it already has this content."""
-        if not self._has_content(name, text):
+        if not self._file_has_content(name, text):
             files.write_atomically(self.folder / name, text, mode=mode)
             self.server.account.chown(self.folder / name)
 
