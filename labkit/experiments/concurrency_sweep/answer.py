@@ -23,7 +23,8 @@ from labkit.results.store import Run
 
 PLATEAU_SHARE = 0.9
 """A curve counts as flat once it reaches this share of its peak throughput."""
-_MAX_HEADING_CHARS = 70  # a first sentence that would be longer gives a span instead of naming every arm
+_MAX_HEADING_CHARS = 70
+"""A longer first sentence gives only the lowest and highest peak, instead of naming every arm."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class _ThroughputCurve:
 @read_load_summary.inconclusive_on_failure
 def answer(run: Run) -> Answer:
     """Summarize the measured peaks. Report a knee only if the scalability law fits and throughput measurably fell."""
-    curves = _throughput_curves(run)
+    curves = _build_throughput_curves(run)
     first = curves[0]
     named = [f"{formatting.number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
     says = f"Peak: {' and '.join(named)}."
@@ -75,7 +76,7 @@ def answer(run: Run) -> Answer:
         adds=_describe_trend(run, curves),
         short="at best " + ", ".join(named),
         setup=f"{workload}, {_format_users(first.levels.index.tolist())}",
-        rows=tuple([*map(_peak_row, curves), *map(_p99_at_max_users_row, curves)][:6]),
+        rows=tuple([*map(_build_peak_row, curves), *map(_build_p99_at_max_users_row, curves)][:6]),
         doubts=(
             *caveats.confounded_arms(run),
             *caveats.failed_requests(run),
@@ -83,18 +84,18 @@ def answer(run: Run) -> Answer:
             *few_rounds,
         ),
         next=(
-            *_latency_questions(first),
+            *_build_latency_follow_ups(first),
             read_load_summary.bottleneck_follow_up(
                 run, first.arm, f"What limited {arm_with_article(first.arm)} at {count(first.max_users, 'user')}?"
             ),
-            _more_nodes_question(run),
+            _build_more_nodes_follow_up(run),
         ),
     )
 
 
 def picture(run: Run) -> Chart | None:
     """Chart throughput against the number of users, with a line for each arm."""
-    curves = _throughput_curves(run)
+    curves = _build_throughput_curves(run)
     series = [
         Series(
             arm_label(curve.arm),
@@ -111,7 +112,7 @@ def picture(run: Run) -> Chart | None:
     return Plot("Requests per second", series, Axis("users", log=True), Axis(unit="requests/s"), hint=hint)
 
 
-def _throughput_curves(run: Run) -> list[_ThroughputCurve]:
+def _build_throughput_curves(run: Run) -> list[_ThroughputCurve]:
     return [
         _ThroughputCurve(str(arm), levels.set_index("vus"))
         for arm, levels in findings.user_count_stats_with_intervals(run).groupby("arm", sort=False)
@@ -131,7 +132,7 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
     if dead := [curve for curve in curves if not curve.value_at(curve.max_users, "requests_per_s")]:
         return f"With {count(dead[0].max_users, 'user')}, {arm_with_article(dead[0].arm)} served no requests."
     laws = findings.fit_usl_per_arm(run)
-    fell = [curve for curve in curves if _throughput_fell(run, curve)]
+    fell = [curve for curve in curves if _has_throughput_fallen(run, curve)]
     if fell:
         it = "Throughput" if len(fell) == len(curves) else f"On {arm_with_article(fell[0].arm)}, throughput"
         fell = fell if len(fell) == len(curves) else fell[:1]
@@ -147,14 +148,14 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
     )
 
 
-def _throughput_fell(run: Run, curve: _ThroughputCurve) -> bool:
+def _has_throughput_fallen(run: Run, curve: _ThroughputCurve) -> bool:
     """Return whether throughput fell significantly. This works even with too few levels to fit the scalability law."""
     all_blocks = blocks(run)
     arm_blocks = all_blocks[all_blocks["arm"] == curve.arm]
     return scalability_law.throughput_falls(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
 
 
-def _peak_row(curve: _ThroughputCurve) -> KeyFigure:
+def _build_peak_row(curve: _ThroughputCurve) -> KeyFigure:
     return KeyFigure(
         label=f"{arm_label(curve.arm)}, at best",
         measure="requests/s",
@@ -166,12 +167,12 @@ def _peak_row(curve: _ThroughputCurve) -> KeyFigure:
     )
 
 
-def _p99_at_max_users_row(curve: _ThroughputCurve) -> KeyFigure:
+def _build_p99_at_max_users_row(curve: _ThroughputCurve) -> KeyFigure:
     label = f"{arm_label(curve.arm)}, {count(curve.max_users, 'user')}"
     return KeyFigure(label=label, measure="p99, ms", value=curve.value_at(curve.max_users, "p99_ms"), better="less")
 
 
-def _latency_questions(curve: _ThroughputCurve) -> list[FollowUp]:
+def _build_latency_follow_ups(curve: _ThroughputCurve) -> list[FollowUp]:
     fewer = curve.plateau_users if curve.plateau_users < curve.max_users else int(curve.levels.index.min())
     p99 = {users: curve.value_at(users, "p99_ms") for users in (fewer, curve.max_users)}
     text = " and ".join(f"{formatting.duration(ms)} with {count(users, 'user')}" for users, ms in p99.items() if ms)
@@ -180,7 +181,7 @@ def _latency_questions(curve: _ThroughputCurve) -> list[FollowUp]:
     return [question] if text else []
 
 
-def _more_nodes_question(run: Run) -> FollowUp:
+def _build_more_nodes_follow_up(run: Run) -> FollowUp:
     estimate = findings.extrapolate_to_more_nodes(run, run.parameter("up_to_nodes", int))
     if isinstance(estimate, str):
         text = f"Not estimated: {estimate}."

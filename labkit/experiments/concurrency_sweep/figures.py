@@ -38,7 +38,7 @@ def plot_concurrency_sweep(levels: pd.DataFrame, laws: dict[str, scalability_law
             style = {"color": colour, "marker": marker, "markersize": 5}
             label = arm_label(str(arm))
             if law:
-                label += _draw_fit(above, law, float(arm_levels["vus"].max()), colour)
+                label += _draw_usl_fit(above, law, float(arm_levels["vus"].max()), colour)
             above.plot(arm_levels["vus"], arm_levels["requests_per_s"], linestyle=line, label=label, **style)
             below.plot(arm_levels["vus"], arm_levels["p99_ms"], linestyle="-", **style)
         above.set_ylabel("requests/s")
@@ -53,7 +53,7 @@ def plot_concurrency_sweep(levels: pd.DataFrame, laws: dict[str, scalability_law
     return sheet
 
 
-def _draw_fit(ax: Axes, law: scalability_law.UslFit, max_users: float, colour: str) -> str:
+def _draw_usl_fit(ax: Axes, law: scalability_law.UslFit, max_users: float, colour: str) -> str:
     """Draw a fitted scalability law, and return the legend's text about its knee.
 
     The legend names the knee because the stars of two arms may overlap.

@@ -78,7 +78,7 @@ def stats_by_user_count(run: Run) -> pd.DataFrame:
 
 
 def user_count_stats_with_intervals(run: Run) -> pd.DataFrame:
-    """Return `levels` with a confidence interval for the throughput.
+    """Return `stats_by_user_count` with a confidence interval for the throughput.
 
     rounds: int. low, high: float, the 95 % confidence interval of requests_per_s; NaN for too few rounds.
     """
@@ -115,7 +115,7 @@ def scalability(run: Run) -> pd.DataFrame:
     """Return one row per arm, with its peak throughput and the parameters of its fitted scalability law.
 
     arm: str. highest_per_s: float, the highest throughput of any level, all its rounds pooled; highest_at: int, the
-    users of that level; most_users: int, the users of the largest level. determined, fits: bool, see `usl.Fit`. missed:
+    users of that level; most_users: int, the users of the largest level. determined, fits: bool, see `UslFit`. missed:
     float, the largest relative error of the fit, at missed_at: int users; allowed: float, the tolerance for that error.
     lam, sigma, kappa: float, each with a 95 % confidence interval in _low and _high. knee: float, users beyond which
     throughput falls, infinite if no fall is significant. half: float, users at which throughput per user is half that
@@ -161,7 +161,7 @@ def extrapolate_to_more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtra
             )
         if not fitted[arm].fits:
             return f"the scalability law does not fit {arm_with_article(arm)}"
-        nodes, rates = _peak_rates(run, arm)
+        nodes, rates = _collect_peak_rates_by_round(run, arm)
         best[nodes] = rates
     if len(best) < 2:
         return "all arms have the same number of nodes"
@@ -170,7 +170,7 @@ def extrapolate_to_more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtra
     return scalability_law.extrapolate_nodes(few, best[few][both].tolist(), many, best[many][both].tolist(), up_to)
 
 
-def _peak_rates(run: Run, arm: str) -> tuple[int, pd.Series[float]]:
+def _collect_peak_rates_by_round(run: Run, arm: str) -> tuple[int, pd.Series[float]]:
     """Return an arm's number of nodes, and its requests/s per round at the level with the highest throughput."""
     all_blocks = blocks(run)
     arm_blocks = all_blocks[all_blocks["arm"] == arm]

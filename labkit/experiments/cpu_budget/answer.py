@@ -27,7 +27,7 @@ _TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
 class _BudgetComparison:
     """One arm compared with the primary alone, for one workload under one CPU budget."""
 
-    cell: str  # the `workload` column of the frames, which includes the budget
+    cell: str  # This is the frames' `workload` column, which also names the CPU budget.
     cpus: float | None
     arm: str
     nodes: int
@@ -45,7 +45,7 @@ class _BudgetComparison:
 @read_load_summary.inconclusive_on_failure
 def answer(run: Run) -> Answer:
     """Summarize the first workload on the arm with the most nodes, starting with the per-node CPU quota."""
-    cases = _budget_comparisons(run)
+    cases = _list_budget_comparisons(run)
     if not cases:
         return Answer(
             question=_QUESTION,
@@ -65,9 +65,11 @@ def answer(run: Run) -> Answer:
     else:
         says = _describe_result(first, count(first.nodes, "node"), reads)
         adds = " ".join(
-            _describe_result(case, _sentence_subject(case, first), "") for case in others
-        ) or _describe_bound(first)
-        short = f"{count(first.nodes, 'node')}: " + "; ".join(_short_result(case, first) for case in reported)
+            _describe_result(case, _choose_sentence_subject(case, first), "") for case in others
+        ) or _describe_confidence_bound(first)
+        short = f"{count(first.nodes, 'node')}: " + "; ".join(
+            _describe_result_briefly(case, first) for case in reported
+        )
     return Answer(
         question=_QUESTION,
         says=says,
@@ -75,14 +77,15 @@ def answer(run: Run) -> Answer:
         short=short,
         setup=read_load_summary.describe_load(run),
         rows=tuple(
-            _labelled_row(case, several) for case in (cases if len(cases) <= MAX_ROWS else largest_arms)[:MAX_ROWS]
+            _build_labelled_row(case, several)
+            for case in (cases if len(cases) <= MAX_ROWS else largest_arms)[:MAX_ROWS]
         ),
         sides=(arm_label(PRIMARY_ONLY), "this arm"),
         doubts=(*caveats.confounded_arms(run), *caveats.load_warnings(run)),
         next=(
-            _precision_question(reported),
-            _bottleneck_question(run, reported),
-            *_original_report_questions(run, cases),
+            _build_precision_follow_up(reported),
+            _build_bottleneck_follow_up(run, reported),
+            *_build_original_report_follow_ups(run, cases),
         ),
         notes=tuple(read_load_summary.skipped_turns_notes(run)),
     )
@@ -90,16 +93,18 @@ def answer(run: Run) -> Answer:
 
 def picture(run: Run) -> Chart | None:
     """Chart throughput as a multiple of the primary alone, with one panel per budget and a common scale."""
-    cases = _budget_comparisons(run)
+    cases = _list_budget_comparisons(run)
     if not cases:
         return None
     most = 1 + max(max(0.0, case.row.change or 0.0, case.row.high or 0.0) for case in cases)
     loads = group_by(cases, lambda case: case.workload)
     rows = (group_by(group, lambda case: case.budget).values() for group in loads.values())
-    return Stacked([SideBySide([_budget_panel(group, most, named=len(loads) > 1) for group in row]) for row in rows])
+    return Stacked(
+        [SideBySide([_build_budget_bar_chart(group, most, named=len(loads) > 1) for group in row]) for row in rows]
+    )
 
 
-def _budget_comparisons(run: Run) -> list[_BudgetComparison]:
+def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:
     """Return the comparisons in the order of `findings.speedup`: within a budget, the arm with most nodes is last."""
     speedups = findings.speedup(run)
     rows = {
@@ -114,12 +119,12 @@ def _budget_comparisons(run: Run) -> list[_BudgetComparison]:
     ]
 
 
-def _labelled_row(case: _BudgetComparison, several: bool) -> KeyFigure:
+def _build_labelled_row(case: _BudgetComparison, several: bool) -> KeyFigure:
     label = ", ".join([case.workload] * several + [case.budget, arm_label(case.arm)])
     return case.row.model_copy(update={"label": label})
 
 
-def _sentence_subject(case: _BudgetComparison, first: _BudgetComparison) -> str:
+def _choose_sentence_subject(case: _BudgetComparison, first: _BudgetComparison) -> str:
     return "they" if case.nodes == first.nodes > 1 else count(case.nodes, "node")
 
 
@@ -140,21 +145,21 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
     return f"With {case.budget}, {subject} {predicate.strip()}."
 
 
-def _describe_bound(case: _BudgetComparison) -> str:
+def _describe_confidence_bound(case: _BudgetComparison) -> str:
     """Describe the limit of the confidence interval that is closest to no change."""
     if case.row.shows == "better":
         return f"The gain is at least {formatting.abs_percent(case.row.low or 0.0, math.floor)} %."
     return paired_changes.assess_gain([case.row]).adds
 
 
-def _short_result(case: _BudgetComparison, first: _BudgetComparison) -> str:
+def _describe_result_briefly(case: _BudgetComparison, first: _BudgetComparison) -> str:
     result = paired_changes.assess_gain([case.row]).short.partition(" (")[0]
     if case.row.shows != "nothing":
         result = f"{_format_ratio(case.row)} ×"
     return f"{result} with {case.budget}" + ("" if case.nodes == first.nodes else f" ({count(case.nodes, 'node')})")
 
 
-def _budget_panel(cases: list[_BudgetComparison], most: float, *, named: bool) -> BarChart:
+def _build_budget_bar_chart(cases: list[_BudgetComparison], most: float, *, named: bool) -> BarChart:
     first = cases[0]
     bars = [Bar(arm_label(PRIMARY_ONLY), 1.0, "1 ×", f"{formatting.number(first.row.before)}/s", tone="grey")]
     for case in cases:
@@ -167,7 +172,7 @@ def _budget_panel(cases: list[_BudgetComparison], most: float, *, named: bool) -
     return BarChart(title, bars, hint="reads per second, with 95 % CI", most=most)
 
 
-def _precision_question(cases: list[_BudgetComparison]) -> FollowUp:
+def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
     n = min(len(case.row.rounds) for case in cases)
     intervals = [
         f"{formatting.row_interval(case.row)} % with {case.budget}" for case in cases if case.row.low is not None
@@ -178,7 +183,7 @@ def _precision_question(cases: list[_BudgetComparison]) -> FollowUp:
     return FollowUp(question="How sure is this?", answer=text, section="How much more did more nodes answer?")
 
 
-def _bottleneck_question(run: Run, cases: list[_BudgetComparison]) -> FollowUp:
+def _build_bottleneck_follow_up(run: Run, cases: list[_BudgetComparison]) -> FollowUp:
     """Build the follow-up question about the primary's bottleneck, which is found separately for each budget."""
     limits = {row.workload: row.limit for row in iter_rows(bottleneck(run)) if row.arm == PRIMARY_ONLY}
     text = " ".join(f"With {case.budget}: {LIMIT_DESCRIPTIONS[limits[case.cell]]}." for case in cases)
@@ -187,8 +192,8 @@ def _bottleneck_question(run: Run, cases: list[_BudgetComparison]) -> FollowUp:
     return FollowUp(question="What limited the primary alone?", answer=text, section="What was the limit?")
 
 
-def _original_report_questions(run: Run, cases: list[_BudgetComparison]) -> list[FollowUp]:
-    """Build the follow-up question about the original report, if the run has several nodes on shared CPU as it had."""
+def _build_original_report_follow_ups(run: Run, cases: list[_BudgetComparison]) -> list[FollowUp]:
+    """Build the follow-up question about the original report, if this run also has several nodes on shared CPU."""
     differences = original_differences(run).query("metric == 'requests_per_s'")["relative"]
     if not len(differences) or not any(case.cpus is None and case.nodes > 1 for case in cases):
         return []

@@ -22,7 +22,7 @@ from labkit.results.store import Run
 
 
 def cpu_budget(parameters: CpuBudget) -> Run:
-    """Measure every arm under every CPU budget, in rounds and in interleaved turns.
+    """Measure every arm under every CPU budget, first in rounds, then in short interleaved blocks.
 
     On shared CPU all arms have the same total number of connections; under a quota below one CPU, every node has the
     same small number. The budget is changed between blocks, on running servers, and restored at the end. A block's
@@ -36,7 +36,7 @@ def cpu_budget(parameters: CpuBudget) -> Run:
         limit(None)
         with prepare_read_load(p, run, cluster, p.load_s, doing=f"measuring {count(p.rounds, 'round')}") as reads:
             quotas = [p.node_cpus if budget == "limited" else None for budget in p.budgets]
-            budgets = [functools.partial(_with_budget, reads, cpus, limit) for cpus in quotas]
+            budgets = [functools.partial(_add_cpu_budget_to_block, reads, cpus, limit) for cpus in quotas]
             plan = plan_rounds(reads, p.rounds, arrivals_of(p), p.block_s, budgets)
             measure_rounds(reads, plan, p.repeat_disturbed)
             compare_arms(reads, plan, p)
@@ -44,7 +44,7 @@ def cpu_budget(parameters: CpuBudget) -> Run:
     return run
 
 
-def _with_budget(
+def _add_cpu_budget_to_block(
     reads: ReadLoad, cpus: float | None, limit: Callable[[float | None], None], planned: PlannedBlock[ServingNodes]
 ) -> PlannedBlock[ServingNodes]:
     """Return a copy of the planned block that limits each node to `cpus`, or uses shared CPU if `cpus` is None."""

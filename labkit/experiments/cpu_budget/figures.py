@@ -29,7 +29,7 @@ def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
             top = max(top, row.high)
         known = not np.isnan(row.ratio)
         label = f"{number(row.ratio)} ×\n" * known + number(row.requests_per_s)
-        at = (position, max(top, 1.0) if known else 0.0)  # the line at 1 would cross the label
+        at = (position, max(top, 1.0) if known else 0.0)  # Keep the label above the line at 1.
         ax.annotate(label, at, (0, 3), textcoords="offset points", ha="center", va="bottom", fontsize=SMALL_FONT_PT)
     ax.set_xticks(range(len(frame)), [wrap_arm_label(arm, 8) for arm in frame["arm"]], fontsize=SMALL_FONT_PT)
     ax.axhline(1, color=BLACK, linewidth=0.8)

@@ -48,7 +48,7 @@ def speedup(run: Run) -> pd.DataFrame:
             }
         )
     frame = pd.DataFrame(rows, columns=_COLUMNS)
-    # Budgets in the order they ran, arms by their number of nodes, the primary before a single replica.
+    # Sort the budgets in the order they ran, and the arms by node count. The primary precedes a single replica.
     order = {workload: i for i, workload in enumerate(dict.fromkeys(frame["workload"]))}
     keys = pd.DataFrame(
         {"w": frame["workload"].map(order), "n": frame["nodes"], "p": frame["arm"] != names.PRIMARY_ONLY},

@@ -36,8 +36,8 @@ _FAULT_TITLES = {
 
 def answer(run: Run) -> Answer:
     """Compare the losses of commits that waited for a replica with the others. CPU noise does not affect the counts."""
-    all_cells = _cells(run)
-    kinds = _split_by_waiting(all_cells)
+    all_cells = _load_cells_with_sync_flag(run)
+    kinds = _split_sync_from_async(all_cells)
     (first, cells), *others = kinds.items()
     largest_loss = int(cells["lost_max"].max())
     adds = f"The largest loss was {count(largest_loss, 'row')}." if largest_loss else ""
@@ -52,25 +52,29 @@ def answer(run: Run) -> Answer:
             for waited, group in kinds.items()
         ),
         setup=f"{count(int(all_cells['trials'].sum()), 'failover')}: {', '.join(dict.fromkeys(all_cells['fault']))}",
-        rows=tuple(_rows(all_cells)),
-        doubts=(*_slow_kill_warning(run), *unflushed_commits(run)),
-        next=(_confidence_follow_up(all_cells), _latency_follow_up(run), _machine_crash_follow_up(all_cells)),
-        notes=tuple(_notes(run, all_cells)),
+        rows=tuple(_build_loss_rows(all_cells)),
+        doubts=(*_warn_of_slow_kill(run), *unflushed_commits(run)),
+        next=(
+            _build_confidence_follow_up(all_cells),
+            _build_latency_follow_up(run),
+            _build_machine_crash_follow_up(all_cells),
+        ),
+        notes=tuple(_build_summary_notes(run, all_cells)),
     )
 
 
-def _cells(run: Run) -> pd.DataFrame:
+def _load_cells_with_sync_flag(run: Run) -> pd.DataFrame:
     all_cells = findings.cells(run)
     return all_cells.assign(waited=is_synchronous(all_cells))
 
 
-def _split_by_waiting(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
+def _split_sync_from_async(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
     """Split the rows by whether commits waited for a replica, with those that waited first."""
     return {waited: rows[rows["waited"] == waited] for waited in WAITING_LABELS if (rows["waited"] == waited).any()}
 
 
 def _count_trials(cells: pd.DataFrame) -> tuple[int, int, int]:
-    """Return the numbers of trials that lost rows, that have a verdict, and that have none."""
+    """Return the numbers of trials that lost rows, that have an audit verdict, and that have no verdict."""
     return int(cells["losing"].sum()), int(cells["judged"].sum()), int(cells["unknown"].sum())
 
 
@@ -89,9 +93,9 @@ def _describe_losses_briefly(cells: pd.DataFrame) -> str:
     return f"{losing:,} of {judged:,} lost rows" if judged else "unknown"
 
 
-def _rows(all_cells: pd.DataFrame) -> list[KeyFigure]:
+def _build_loss_rows(all_cells: pd.DataFrame) -> list[KeyFigure]:
     rows = []
-    for waited, cells in _split_by_waiting(all_cells).items():
+    for waited, cells in _split_sync_from_async(all_cells).items():
         by_fault = cells["fault"] if all_cells["fault"].nunique() <= _MAX_FAULTS else ["all faults"] * len(cells)
         for fault, group in cells.assign(fault=by_fault).groupby("fault", sort=False):
             losing, judged, _ = _count_trials(group)
@@ -108,20 +112,23 @@ def _rows(all_cells: pd.DataFrame) -> list[KeyFigure]:
     return rows
 
 
-def _slow_kill_warning(run: Run) -> list[Caveat]:
-    """Warn about older runs, without `signalled_ms`: they killed WAL senders up to 15 ms before other processes."""
-    if run.parameters.get("provider") != "embedded" or not _losing_kill_trials(run)["signalled_ms"].isna().any():
+def _warn_of_slow_kill(run: Run) -> list[Caveat]:
+    """Warn if the run lacks `signalled_ms`: such older runs killed WAL senders up to 15 ms before other processes."""
+    if (
+        run.parameters.get("provider") != "embedded"
+        or not _find_kill_trials_with_loss(run)["signalled_ms"].isna().any()
+    ):
         return []
     phrase = "This run killed a server's processes one by one, which loses rows more often than a crash"
     return [Caveat(phrase=phrase, tag="slow kill")]
 
 
-def _losing_kill_trials(run: Run) -> pd.DataFrame:
+def _find_kill_trials_with_loss(run: Run) -> pd.DataFrame:
     return trials(run).query("lost > 0 and fault in ('kill', 'server-killed')")
 
 
-def _confidence_follow_up(all_cells: pd.DataFrame) -> FollowUp:
-    """State the upper bound of the loss rate. It holds per mode, level and fault, so cells are not pooled."""
+def _build_confidence_follow_up(all_cells: pd.DataFrame) -> FollowUp:
+    """State the upper confidence bound of the loss rate, which applies to each mode, level and fault separately."""
     safe = all_cells[(all_cells["judged"] > 0) & (all_cells["losing"] == 0)]
     text = "Every acknowledged row was looked up by its key on the new primary."
     if len(safe):
@@ -136,10 +143,10 @@ def _confidence_follow_up(all_cells: pd.DataFrame) -> FollowUp:
     return FollowUp(question="How sure is this?", answer=text, section=_LOSS_SECTION)
 
 
-def _latency_follow_up(run: Run) -> FollowUp:
+def _build_latency_follow_up(run: Run) -> FollowUp:
     undisturbed = findings.undisturbed_trials(run).dropna(subset="commit_p50_ms")
     spans = []
-    for waited, group in _split_by_waiting(undisturbed.assign(waited=is_synchronous(undisturbed))).items():
+    for waited, group in _split_sync_from_async(undisturbed.assign(waited=is_synchronous(undisturbed))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
         spans.append(
             f"{formatting.min_to_max(ms.tolist(), formatting.format_two_significant_digits)} "
@@ -153,16 +160,16 @@ def _latency_follow_up(run: Run) -> FollowUp:
     )
 
 
-def _machine_crash_follow_up(all_cells: pd.DataFrame) -> FollowUp:
+def _build_machine_crash_follow_up(all_cells: pd.DataFrame) -> FollowUp:
     losing, judged, _ = _count_trials(all_cells[(all_cells["level"] == "remote_write") & all_cells["waited"]])
     weaker = " `remote_write` lost nothing here, but may in a machine crash." if judged and not losing else ""
     text = f"Killing processes cannot test that.{weaker}"
     return FollowUp(question="What if the machines crash too?", answer=text, section=_LOSS_SECTION)
 
 
-def _notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
+def _build_summary_notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
     notes = []
-    if late := int(_losing_kill_trials(run)["lost_late"].fillna(0).sum()):
+    if late := int(_find_kill_trials_with_loss(run)["lost_late"].fillna(0).sum()):
         notes.append(
             f"For {count(late, 'lost row')}, writers read the response after the first signal of the kill. "
             "These responses may already have been in flight."
@@ -173,7 +180,7 @@ def _notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
             f"{formatting.number(run.parameter('behind_s', float))} s "
             "before the kill. Commits that wait for them block, so their outage includes that time."
         )
-    if run.parameters.get("hold_writes") and len(_split_by_waiting(all_cells)) > 1:
+    if run.parameters.get("hold_writes") and len(_split_sync_from_async(all_cells)) > 1:
         notes.append(
             "Where commits waited, the new primary also held writes until a replica followed it (`hold_writes`): "
             "these outages differ from the others in two ways."
@@ -183,16 +190,16 @@ def _notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
 
 def picture(run: Run) -> Chart | None:
     """Return a grid of modes by levels for each fault, or with more than two faults, one grid of waiting by fault."""
-    all_cells = _cells(run)
+    all_cells = _load_cells_with_sync_flag(run)
     hint = "trials that lost rows"
     if all_cells["fault"].nunique() <= 2:
         grids = [
-            _grid(_FAULT_TITLES.get(str(fault), f"Fault: {fault}"), hint, cells, "mode", "level")
+            _build_loss_grid(_FAULT_TITLES.get(str(fault), f"Fault: {fault}"), hint, cells, "mode", "level")
             for fault, cells in all_cells.groupby("fault", sort=False)
         ]
     else:
         grids = [
-            _grid(
+            _build_loss_grid(
                 "Commits that …", hint, all_cells.assign(kind=all_cells["waited"].map(WAITING_LABELS)), "kind", "fault"
             )
         ]
@@ -200,16 +207,16 @@ def picture(run: Run) -> Chart | None:
     return Stacked([SideBySide(grids), Legend({words: tone for tone, words in _LEGEND.items() if tone in tones})])
 
 
-def _grid(title: str, hint: str, cells: pd.DataFrame, down: str, across: str) -> GridChart:
+def _build_loss_grid(title: str, hint: str, cells: pd.DataFrame, down: str, across: str) -> GridChart:
     columns = list(dict.fromkeys(cells[across]))
     rows = {
-        str(name): [_grid_cell(group[group[across] == column]) for column in columns]
+        str(name): [_build_loss_grid_cell(group[group[across] == column]) for column in columns]
         for name, group in cells.groupby(down, sort=False)
     }
     return GridChart(title, columns, rows, hint)
 
 
-def _grid_cell(cells: pd.DataFrame) -> GridCell:
+def _build_loss_grid_cell(cells: pd.DataFrame) -> GridCell:
     losing, judged, unknown = _count_trials(cells)
     if not judged:
         return GridCell("unknown" if unknown else "not tried")

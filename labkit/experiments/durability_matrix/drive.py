@@ -45,7 +45,7 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
         done = {block.block for block in run.blocks}
         for number, replication, fault in plan:
             if number not in done:
-                trial = _build_trial(p, number, replication, fault)
+                trial = _build_trial_settings(p, number, replication, fault)
                 began = time.monotonic()
                 cluster = recreate(p.replicas)
                 with sample_host_cpu(run, cluster, generators.pids) as sampler:
@@ -55,7 +55,9 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     return run
 
 
-def _build_trial(p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault) -> TrialSettings:
+def _build_trial_settings(
+    p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault
+) -> TrialSettings:
     rng = random.Random(f"{p.seed}:{number}")
     # This experiment measures data loss, which a refused failover would hide.
     policy = Policy(accept_data_loss=True, hold_writes=p.hold_writes)

@@ -15,7 +15,7 @@ from labkit.analysis.formatting import SMALL_FONT_PT, percent
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import BLACK, GREY, Sheet, level_marker, mode_colour, style_context
 
-_WIDTH_IN = 7.3  # the width of figures in a report
+_WIDTH_IN = 7.3  # All figures in a report have this width.
 
 
 def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
@@ -26,7 +26,7 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
     loss, or else the upper bound of the loss rate. The other panels show the commit latency and each trial's outage,
     with one line per level.
     """
-    faults, modes, levels = (_distinct_values(cells, column) for column in ("fault", "mode", "level"))
+    faults, modes, levels = (_list_distinct_values(cells, column) for column in ("fault", "mode", "level"))
     max_lost = max(2.0, float(cells["lost_max"].max()))
     with style_context():
         size = (_WIDTH_IN, (0.62 * len(modes) + 0.8) * len(faults) + 0.3)
@@ -34,11 +34,11 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
         widths = [1.0 * max(2, len(levels)), 1.5, 1.5]
         bands = sheet.subplots(len(faults), 3, sharex="col", sharey=True, squeeze=False, width_ratios=widths)
         for (left, middle, right), fault in zip(bands, faults, strict=True):
-            _draw_loss_map(left, cells[cells["fault"] == fault], modes, levels, max_lost)
+            _draw_loss_heat_map(left, cells[cells["fault"] == fault], modes, levels, max_lost)
             left.set_title(f"rows lost: median (least–most), fault: {fault}", loc="left")
             of_fault = trials[(trials["fault"] == fault) & trials["rto_ms"].notna()]
             for row in iter_rows(cells[cells["fault"] == fault]):
-                lane = _level_y(modes.index(row.mode), levels.index(row.level), len(levels))
+                lane = _compute_level_y_position(modes.index(row.mode), levels.index(row.level), len(levels))
                 style = {"color": mode_colour(row.mode), "marker": level_marker(row.level)}
                 middle.plot(row.commit_p50_ms, lane, markersize=6, alpha=0.8, **style)
                 of_cell = of_fault[(of_fault["mode"] == row.mode) & (of_fault["level"] == row.level)]
@@ -68,12 +68,12 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
     return sheet
 
 
-def _level_y(mode: int, level: int, levels: int) -> float:
+def _compute_level_y_position(mode: int, level: int, levels: int) -> float:
     """Return the y position of a level's line within the row of its mode."""
     return mode + (level - (levels - 1) / 2) * 0.72 / levels
 
 
-def _draw_loss_map(ax: Axes, cells: pd.DataFrame, modes: list[str], levels: list[str], max_lost: float) -> None:
+def _draw_loss_heat_map(ax: Axes, cells: pd.DataFrame, modes: list[str], levels: list[str], max_lost: float) -> None:
     """Draw one heat map, with modes as rows and levels as columns. A white cell lost nothing."""
     grid = np.full((len(modes), len(levels)), np.nan)
     for row in iter_rows(cells):
@@ -103,7 +103,7 @@ def _abbreviate_count(rows: float) -> str:
     return f"{rows / 1000:.1f}k" if rows < 10_000 else f"{rows / 1000:,.0f}k"
 
 
-def _distinct_values(cells: pd.DataFrame, column: str) -> list[str]:
+def _list_distinct_values(cells: pd.DataFrame, column: str) -> list[str]:
     return [str(name) for name in dict.fromkeys(cells[column])]
 
 

@@ -35,10 +35,10 @@ def cells(run: Run) -> pd.DataFrame:
     It has the columns of `failover_trials.loss_statistics`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
     trials), rto_max_ms and commit_p50_ms.
     """
-    return summarize_by_cell(trials(run), ["mode", "level", "fault"], _time_columns)
+    return summarize_by_cell(trials(run), ["mode", "level", "fault"], _compute_timing_columns)
 
 
-def _time_columns(group: pd.DataFrame) -> dict[str, Any]:
+def _compute_timing_columns(group: pd.DataFrame) -> dict[str, Any]:
     rto = group["rto_ms"].dropna().astype(float)
     return {
         "rto_p50_ms": percentile(rto, 50),
@@ -93,7 +93,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def undisturbed_trials(run: Run) -> pd.DataFrame:
-    """Return the trials whose timings are usable: other programs are not known to have taken CPU from them."""
+    """Return the trials with usable timings, leaving out those during which other programs used the CPU."""
     all_trials = trials(run)
     return all_trials[~all_trials["block"].isin(frames.disturbed_blocks(run))]
 

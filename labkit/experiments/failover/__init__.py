@@ -1,6 +1,6 @@
 """The `failover` experiment: one loss of the primary under write load, followed by an audit of every row.
 
-It runs either at once or step by step, as a `FailoverDrill`. `durability_matrix` repeats its trial many times.
+`FailoverDrill` runs the steps all at once or one by one. `durability_matrix` repeats the same trial many times.
 """
 
 from labkit._internal import deprecation

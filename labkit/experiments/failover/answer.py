@@ -24,7 +24,7 @@ _PHASE_LABELS = {
     FENCE.name: "successor chosen",
     PROMOTE.name: "promoted",
 }
-"""The event that ends each phase of an outage -> the phase's label. The last phase ends with the first new row."""
+"""The label of each outage phase, keyed by the event that ends it. The last phase ends with the first new row."""
 _LOSS_SECTION = "Is anything lost?"
 _CHART_BINS = 70
 
@@ -41,7 +41,7 @@ def answer(run: Run) -> Answer:
     rows.append(
         KeyFigure(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost))
     )
-    parts = ", ".join(f"{part.name} {formatting.number(part.value, 2)}" for part in _outage_phases(run))
+    parts = ", ".join(f"{part.name} {formatting.number(part.value, 2)}" for part in _split_outage_into_phases(run))
     rows.append(
         KeyFigure(label="writes stopped", measure="ms", value=formatting.finite_or_none(trial.rto_ms), remark=parts)
     )
@@ -52,13 +52,13 @@ def answer(run: Run) -> Answer:
         short=f"{setting}: {short}" + f", {outage} without writes" * has_outage,
         setup=f"{trial.mode}, synchronous_commit = {trial.level}, {trial.fault}",
         rows=tuple(rows),
-        doubts=tuple(_warnings(run)),
+        doubts=tuple(_build_summary_warnings(run)),
         next=(
             _explain_loss(run, trial, audited),
             _suggest_other_mode(trial, audited),
             _explain_replica_choice(run, trial),
         ),
-        notes=tuple(_notes(run, trial, audited)),
+        notes=tuple(_build_summary_notes(run, trial, audited)),
     )
 
 
@@ -73,7 +73,7 @@ def _describe_loss(audited: audit.Audit) -> tuple[str, str]:
     return "No acknowledged row is lost.", "nothing lost"
 
 
-def _warnings(run: Run) -> list[Caveat]:
+def _build_summary_warnings(run: Run) -> list[Caveat]:
     warnings = []
     if run.parameters.get("by_hand"):
         took = formatting.duration(findings.steps(run)["took_ms"].sum())
@@ -136,7 +136,7 @@ def _explain_replica_choice(run: Run, trial: TrialBlock) -> FollowUp:
     return FollowUp(question="Did the choice of replica matter?", answer=text, section="Who took over?")
 
 
-def _notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> list[str]:
+def _build_summary_notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> list[str]:
     notes = [f"Overridden: {reason}." for reason in trial.overridden]
     if (expected := float(run.parameters.get("expect_outage_ms") or 0)) and trial.rto_ms is not None:
         notes.append(
@@ -157,7 +157,7 @@ def _notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> list[str]:
     return notes
 
 
-def _outage_phases(run: Run) -> list[Segment]:
+def _split_outage_into_phases(run: Run) -> list[Segment]:
     """Split the outage into consecutive phases, starting at the last row that the old primary acknowledged."""
     trial = findings.read_trial(run)
     if trial.last_before_ns is None or trial.first_after_ns is None:
@@ -187,23 +187,23 @@ def picture(run: Run) -> Chart | None:
     edges = step * np.arange(np.ceil(low / step), np.floor(high / step) + 1)
     old = (ok["node"].astype(str) == trial.old).to_numpy()
 
-    def per_s(chosen: np.ndarray[tuple[int], np.dtype[np.bool_]]) -> list[float]:
+    def bin_rows_per_second(chosen: np.ndarray[tuple[int], np.dtype[np.bool_]]) -> list[float]:
         return list(np.histogram(at[chosen], edges, weights=ok["rows"].to_numpy()[chosen])[0] / step)
 
     if len(edges) < 2:
         return None
     x = list(edges[:-1] + step / 2)
-    series = [Series(f"kept, old primary {trial.old}", x, per_s(old & ~lost), "blue", "columns")]
-    series.append(Series(f"kept, new primary {trial.new}", x, per_s(~old & ~lost), "sky", "columns"))
+    series = [Series(f"kept, old primary {trial.old}", x, bin_rows_per_second(old & ~lost), "blue", "columns")]
+    series.append(Series(f"kept, new primary {trial.new}", x, bin_rows_per_second(~old & ~lost), "sky", "columns"))
     marks = [Annotation("fault", x=0.0)]
     if lost.any():
         # Draw the lost rows first, at the full height of their bin; the surviving rows are drawn over them.
-        totals = np.where(np.array(per_s(lost)) > 0, per_s(old | lost), 0.0)
+        totals = np.where(np.array(bin_rows_per_second(lost)) > 0, bin_rows_per_second(old | lost), 0.0)
         series.insert(0, Series("lost", x, list(totals), "red", "columns"))
         marks.append(Annotation(f"{len(audited.lost):,} lost", x=since, until=float(at[lost].max()), tone="red"))
     time = Axis("time since the primary was lost", "s", low=float(edges[0]), high=float(edges[-1]))
     plot = Plot("Acknowledged rows per second", series, time, Axis(unit="rows/s"), marks, height=12)
-    phases = _outage_phases(run)
+    phases = _split_outage_into_phases(run)
     return (
         Stacked([plot, PhaseChart(f"Where the {formatting.duration(trial.rto_ms)} went", phases)]) if phases else plot
     )

@@ -1,4 +1,4 @@
-"""The failover drill, whose steps are either run one by one through its methods, or all at once and shown later."""
+"""The failover drill: a failover that the user runs step by step, or runs at once and then reviews step by step."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ _SLOW_STEPS = {
     failover_steps.WRITE: "starting the writers",
     failover_steps.REJOIN: "reading and rewinding the old primary",
 }
-"""The steps that take seconds -> the progress message shown during each."""
+"""The progress message for each step that takes several seconds."""
 
 
 def _add_step_methods(drill: type[FailoverDrill]) -> type[FailoverDrill]:
     """Add a method for each trial step that lacks one, and list all steps in the class's docstring."""
 
-    def make_method(step: Step) -> Callable[[FailoverDrill], StepSummary]:
+    def make_step_method(step: Step) -> Callable[[FailoverDrill], StepSummary]:
         def method(self: FailoverDrill) -> StepSummary:
             return self._run_and_summarize(step)
 
@@ -48,7 +48,7 @@ def _add_step_methods(drill: type[FailoverDrill]) -> type[FailoverDrill]:
 
     for step in failover_steps.TRIAL:
         if step.name not in vars(drill):
-            setattr(drill, step.name, make_method(step))
+            setattr(drill, step.name, make_step_method(step))
     step_list = "\n".join(f"    {f'{step}()':<16}{step.does}" for step in failover_steps.TRIAL)
     # getdoc() dedents the docstring; Python 3.13 and later do so at compile time.
     drill.__doc__ = f"{inspect.getdoc(drill)}\n\nThe step methods, in order:\n\n{step_list}\n"
@@ -85,7 +85,7 @@ class FailoverDrill:
         if parameters.run_id:
             self.run = open_recorded_run(parameters)
             return
-        # Imported late, so that a recorded drill can be shown without psycopg.
+        # Import these here, so that a recorded drill can be shown without psycopg.
         from labkit.clusters import connection_reuse
         from labkit.experiments.failover.trial import TrialSteps
         from labkit.experiments.run_sampling import sample_all_metrics
@@ -99,7 +99,7 @@ class FailoverDrill:
             self.run, self.cluster = stack.enter_context(
                 hold_run_on_cluster(parameters, by_hand=parameters.by_hand, beside=start_generators)
             )
-            generators = stack.enter_context(start_generators())  # entered again, to stop before the servers
+            generators = stack.enter_context(start_generators())  # Enter again, so they stop before the servers.
             generators.wait_ready()
             with connection_reuse.reuse_connections():
                 stack.enter_context(preserve_sync_replication(self.cluster))
@@ -107,7 +107,7 @@ class FailoverDrill:
                 self.cluster.synchronous(replication.mode, replication.k, replication.level)
             sampling = sample_all_metrics(self.run, self.cluster, parameters.sample_interval_s, generators.pids)
             sampler = stack.enter_context(sampling)
-            trial_steps = TrialSteps(_build_trial(parameters), self.cluster, self.run, generators, sampler)
+            trial_steps = TrialSteps(_build_trial_settings(parameters), self.cluster, self.run, generators, sampler)
             self._steps = stack.enter_context(trial_steps)
             self._stack = stack.pop_all()
         _open_drills[parameters.cluster] = self
@@ -125,7 +125,7 @@ class FailoverDrill:
         replicas again.
         """
         if to is not None:
-            self._reset_choice(to)
+            self._reset_replica_choice(to)
         if self._failure and self._steps is not None:
             self._run_and_summarize(failover_steps.SURVEY)
         return self._run_and_summarize(failover_steps.DECIDE, to=to, accept_data_loss=accept_data_loss)
@@ -146,7 +146,7 @@ class FailoverDrill:
     def close(self) -> Run:
         """End the run and stop the servers, unless `keep_cluster`. Before `read_back`, mark the run as failed."""
         if self._steps is not None and failover_steps.READ_BACK in self._completed and not self._failure:
-            self._release()
+            self._release_resources()
         else:
             self.leave()
         return self.run
@@ -181,7 +181,7 @@ class FailoverDrill:
         # Mark the run first: the process may be killed before the servers have stopped.
         self.run.mark("failed", str(aborted))
         try:
-            self._release(aborted)
+            self._release_resources(aborted)
         except LabkitError as error:
             self.run.note(ClosingFailed(reason=str(error)))
         self.run.mark("failed", str(aborted))
@@ -195,11 +195,11 @@ class FailoverDrill:
         if error is None:
             self.close()
         else:
-            self._release(error)
+            self._release_resources(error)
 
     # --- helpers --------------------------------------------------------------------------------------------------
 
-    def _reset_choice(self, to: str) -> None:
+    def _reset_replica_choice(self, to: str) -> None:
         """Undo an earlier choice of a replica other than `to`, or print that it is too late to do so."""
         if self._steps is not None:
             replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old.name]
@@ -250,7 +250,7 @@ class FailoverDrill:
         if self._steps.facts is not None:
             self.run.note_block(self._steps.facts)
 
-    def _release(self, error: BaseException | None = None) -> None:
+    def _release_resources(self, error: BaseException | None = None) -> None:
         """Release the drill's resources. Later calls do nothing."""
         self._steps = None
         stack, self._stack = self._stack, contextlib.ExitStack()
@@ -263,7 +263,7 @@ class FailoverDrill:
                 stack.__exit__(type(error), error, error.__traceback__)
 
 
-def _build_trial(p: Failover) -> TrialSettings:
+def _build_trial_settings(p: Failover) -> TrialSettings:
     from labkit.experiments.failover.trial import TrialSettings
 
     policy = Policy(p.max_lag_bytes, p.accept_data_loss, hold_writes=p.hold_writes)
@@ -271,7 +271,7 @@ def _build_trial(p: Failover) -> TrialSettings:
 
 
 _open_drills: dict[str, FailoverDrill] = {}
-"""Cluster name -> the drill that is open on that cluster."""
+"""The open drills, keyed by cluster name."""
 
 
 def _abort_open_drills(why: str = "") -> None:

@@ -36,37 +36,37 @@ def build_frame(trial: TrialSteps, last: Step) -> Frame:
     to = (trial.load.serving,) if trial.load.serving else ()
     writers = WriterStats(int(acknowledged["rows"].sum()), per_s, to, waiting=int(hanging.sum()))
     keys = audit.keys_of(acknowledged)
-    primary = trial.new if _has_reached(last, failover_steps.PROMOTE) else trial.old
+    primary = trial.new if _has_reached_step(last, failover_steps.PROMOTE) else trial.old
     # Query the primary last; otherwise a replica could appear to be ahead of it.
     query_order = sorted(trial.cluster.nodes, key=lambda node: node.name == primary.name)
-    views = {node.name: _server_view(trial, node, keys, last) for node in query_order}
+    views = {node.name: _build_server_view(trial, node, keys, last) for node in query_order}
     servers = tuple(views[node.name] for node in trial.cluster.nodes)
-    story, hint = _caption(trial, last, writers, servers)
+    story, hint = _build_caption(trial, last, writers, servers)
     return Frame(
         now_ns / 1e9,
         story,
         hint,
         servers,
-        None if _has_reached(last, failover_steps.STOP_WRITING) else writers,
+        None if _has_reached_step(last, failover_steps.STOP_WRITING) else writers,
         noun="row",
     )
 
 
-def _has_reached(last: Step, step: Step) -> bool:
+def _has_reached_step(last: Step, step: Step) -> bool:
     return failover_steps.TRIAL.index(last) >= failover_steps.TRIAL.index(step)
 
 
-def _server_view(trial: TrialSteps, node: Node, acknowledged: audit.Keys, last: Step) -> ServerView:
+def _build_server_view(trial: TrialSteps, node: Node, acknowledged: audit.Keys, last: Step) -> ServerView:
     is_old, has_rejoined = node.name == trial.old.name, last is failover_steps.REJOIN and trial.trial.rejoin
     if (
-        is_old and _has_reached(last, failover_steps.LOSE_PRIMARY) and not has_rejoined
-    ):  # not queried, because it may hang
-        caption = "gone, and fenced" if _has_reached(last, failover_steps.FENCE) else "gone"
+        is_old and _has_reached_step(last, failover_steps.LOSE_PRIMARY) and not has_rejoined
+    ):  # Do not query the failed primary, because the query may hang.
+        caption = "gone, and fenced" if _has_reached_step(last, failover_steps.FENCE) else "gone"
         return ServerView(node.name, "primary", "dead", caption=caption, holds=("does not respond",))
     with contextlib.suppress(ClusterError, psycopg.Error), node.session() as connection:
         position, present = sql.wal_position(connection), readback.read_rows(connection)[0]
         lacks = len(np.setdiff1d(acknowledged, present))
-        primary = trial.new if _has_reached(last, failover_steps.REPOINT) else trial.old
+        primary = trial.new if _has_reached_step(last, failover_steps.REPOINT) else trial.old
         streams = connection.execute("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'").rowcount > 0
         is_replica = position.role == "replica"
         return ServerView(
@@ -83,23 +83,23 @@ def _server_view(trial: TrialSteps, node: Node, acknowledged: audit.Keys, last: 
     return ServerView(node.name, "replica", "dead", holds=("does not respond",))
 
 
-def _caption(
+def _build_caption(
     trial: TrialSteps, last: Step, writers: WriterStats, servers: tuple[ServerView, ...]
 ) -> tuple[RichText, RichText]:
     """Return the frame's caption and hint."""
     old, rate = trial.old.name, f"{writers.per_s:,.0f} rows a second"
     if last is failover_steps.WRITE:
         return (f"{old} acknowledges {rate}.",), ("The rows stream to the replicas.",)
-    if not _has_reached(last, failover_steps.DECIDE):
+    if not _has_reached_step(last, failover_steps.DECIDE):
         behind = [
             f"{server.name} lacks {count(server.lacks, 'acknowledged row')}" for server in servers if server.lacks
         ]
         hint = f"{', '.join(behind)}." if behind else "No replica lacks an acknowledged row."
         return (failure_span(f"{old} is gone."), " No client can write."), (hint,)
     new = trial.new.name
-    if not _has_reached(last, failover_steps.PROMOTE):
-        return _choice_caption(trial)
-    if not _has_reached(last, failover_steps.STOP_WRITING):
+    if not _has_reached_step(last, failover_steps.PROMOTE):
+        return _build_replica_choice_caption(trial)
+    if not _has_reached_step(last, failover_steps.STOP_WRITING):
         is_followed = any(server.follows == new and server.wire == "whole" for server in servers)
         if last is failover_steps.REPOINT and (left := ", ".join(trial.failover.left_behind)):
             why = " ".join(
@@ -118,7 +118,7 @@ def _caption(
             return (success_span(f"Writes have resumed: {new} acknowledges {rate}."),), (
                 "But did every earlier row survive?",
             )
-        if not _has_reached(last, failover_steps.ROUTE):
+        if not _has_reached_step(last, failover_steps.ROUTE):
             return (f"{new} is the primary, and ", failure_span("writes have not resumed.")), (
                 f"The writers still connect to {old}.",
             )
@@ -144,7 +144,7 @@ def _caption(
     ), checked
 
 
-def _choice_caption(trial: TrialSteps) -> tuple[RichText, RichText]:
+def _build_replica_choice_caption(trial: TrialSteps) -> tuple[RichText, RichText]:
     """Return a caption and a hint that compare the chosen replica's WAL with that of the other replicas."""
     decision = trial.failover.decision
     assert decision is not None

@@ -47,7 +47,7 @@ def read_trial(run: Run) -> TrialBlock:
     """Return the run's only trial. Raises RunUnreadable if the run has not reached `read_back`."""
     trials = run.blocks_of(TrialBlock)
     if not trials:
-        raise _not_reached_error(run, READ_BACK)
+        raise _build_step_not_reached_error(run, READ_BACK)
     return trials[0]
 
 
@@ -58,7 +58,7 @@ def skipped_better_replica(trial: TrialBlock) -> str | None:
     return best if best in behind and behind[best] < behind.get(trial.new, 0) else None
 
 
-def _not_reached_error(run: Run, step: Step) -> RunUnreadable:
+def _build_step_not_reached_error(run: Run, step: Step) -> RunUnreadable:
     """Build the error for a result that is only available after `step`."""
     if run.state == "running":
         return RunUnreadable(f"{run.id} has not reached this step yet: {step}() comes first")
@@ -73,7 +73,7 @@ def steps(run: Run) -> pd.DataFrame:
     """
     events = run.events_of(Event)
     trial = read_trial(run) if run.blocks else None
-    fault_ns = trial.fault_ns if trial is not None else _fault_time_ns(run)
+    fault_ns = trial.fault_ns if trial is not None else _read_fault_time_ns(run)
     rows = []
     for moment in event_classes():
         event = _find_step_event(moment, events, trial)
@@ -93,11 +93,11 @@ def _find_step_event(
     return next((event for event in reversed(events) if isinstance(event, moment)), None)
 
 
-def _fault_time_ns(run: Run) -> int:
+def _read_fault_time_ns(run: Run) -> int:
     """Return the time of the fault from the run's events. Raises RunUnreadable if there was no fault yet."""
     lost = run.events_of(happened.Fault)
     if not lost:
-        raise _not_reached_error(run, LOSE_PRIMARY)
+        raise _build_step_not_reached_error(run, LOSE_PRIMARY)
     return lost[-1].at_ns
 
 
@@ -113,17 +113,17 @@ def timeline(run: Run) -> pd.DataFrame:
 def decision(run: Run) -> pd.DataFrame:
     """Return each surviving replica's WAL positions and the managers that would choose it. Needs the `decide` step."""
     rows = []
-    for row in read_trial(run).decision if run.blocks else _latest_decision_table(run):
+    for row in read_trial(run).decision if run.blocks else _read_latest_decision_table(run):
         rows.append(
             {
                 "replica": row.node,
-                "answers": _yes_or_no(row.answers),
+                "answers": _format_yes_or_no(row.answers),
                 "received": _format_lsn(row.received),
                 "replayed": _format_lsn(row.replayed),
                 "behind the best, bytes": format_integer(row.behind_best_bytes),
                 "behind the primary's last answer, bytes": format_integer(row.behind_primary_bytes),
                 "timeline": format_integer(row.timeline),
-                "replay paused": _yes_or_no(row.replay_paused),
+                "replay paused": _format_yes_or_no(row.replay_paused),
                 "priority": format_integer(row.priority),
                 "chosen by": row.chosen_by or UNKNOWN,
             }
@@ -131,7 +131,7 @@ def decision(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame(rows).set_index("replica").T)
 
 
-def _latest_decision_table(run: Run) -> list[CandidateRow]:
+def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
     """Return the latest decision table of a failover in progress. A refused decision has a table too."""
     decisions = [event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failed)]
     tables = [
@@ -140,7 +140,7 @@ def _latest_decision_table(run: Run) -> list[CandidateRow]:
         if isinstance(event, happened.CandidateChosen | happened.StepFailed) and event.table
     ]
     if not tables:
-        raise _not_reached_error(run, DECIDE)
+        raise _build_step_not_reached_error(run, DECIDE)
     return tables[-1]
 
 
@@ -173,7 +173,7 @@ def writes_by_outcome(run: Run) -> pd.DataFrame:
 
 @cache_per_run
 def _audit_new_primary(run: Run) -> audit.Audit:
-    """Audit the rows that were read from the new primary again, from the run's stored tables."""
+    """Repeat the audit of the new primary's rows, using the tables stored with the run."""
     return audit.audit_run(run, read_trial(run).block)
 
 
@@ -226,7 +226,7 @@ def unreplicated_transactions(run: Run) -> pd.DataFrame:
     """
     if not run.has("ghosts"):
         if run.state == "running" and run.parameters.get(REJOIN.name):
-            raise _not_reached_error(run, REJOIN)
+            raise _build_step_not_reached_error(run, REJOIN)
         return pd.DataFrame(columns=["commit LSN", "committed", "rows", "first key", "last key"])
     rows = run.table("ghosts")
     grouped = rows.groupby("xid", sort=True)
@@ -281,7 +281,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def validity(run: Run) -> list[str]:
-    """Return a problem if the audit failed or has no verdict. A loss that the replication mode allows is no problem."""
+    """Return a problem if the audit failed or has no verdict. Ignore a loss that the replication mode allows."""
     block = read_trial(run)
     audited = _audit_new_primary(run)
     other = audits(run).get("other") if skipped_better_replica(block) else None
@@ -300,5 +300,5 @@ def _format_commit_lsn(lsn: float) -> str:
     return lsn_text(int(lsn)) if lsn > 0 else UNKNOWN
 
 
-def _yes_or_no(value: bool) -> str:
+def _format_yes_or_no(value: bool) -> str:
     return "yes" if value else "no"

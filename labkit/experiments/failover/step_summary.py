@@ -96,19 +96,19 @@ def summarize_step(run: Run, step: Step) -> StepSummary:
         line
         for event in run.events_of(Event)
         if event.kind in kinds
-        for line in _event_lines(_with_mode_and_level(event, run))
+        for line in _convert_event_to_lines(_fill_in_mode_and_level(event, run))
     )
     return StepSummary(step, lines, "This step was not run, or the run has no record of it.")
 
 
-def _with_mode_and_level(event: Event, run: Run) -> Event:
+def _fill_in_mode_and_level(event: Event, run: Run) -> Event:
     """Fill in mode and level from the run's parameters if an older labkit did not record them in the event."""
     if isinstance(event, SyncReplicationConfigured) and event.mode is None:
         return event.model_copy(update={name: run.parameter(name, str) for name in ("mode", "level")})
     return event
 
 
-def _event_lines(event: Event) -> list[SummaryLine]:
+def _convert_event_to_lines(event: Event) -> list[SummaryLine]:
     at_s, took_ms = failover_steps.event_time_ns(event) / 1e9, getattr(event, "took_ms", None)
     first, *more = event.describe().splitlines()
     return [SummaryLine(at_s, first, took_ms), *(SummaryLine(at_s, text) for text in more)]

@@ -120,12 +120,12 @@ class TrialSteps:
     def lose_primary(self) -> None:
         """Let replicas fall behind if the fault requires it, inject the fault, and wait until it is detected."""
         known: dict[str, Any] = {"replication": self.trial.replication}
-        if self._recorder.done is None:  # an interrupted attempt may have injected the fault already
+        if self._recorder.done is None:  # An interrupted attempt may have injected the fault already.
             replicas = self.cluster.replicas()
             with FailureDetector(self.old, replicas) as watch:
                 survivors.connect(replicas, self._readers)
                 self._let_replicas_fall_behind()
-                self._sampler.sample_now()  # a server's resource usage cannot be read after it is killed
+                self._sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
                 watch.probe()
                 self._recorder.record_fault(self.old, faults.inject(self.old, self.trial.fault.does))
                 reason = watch.wait_for_failure(_DEADLINE_S)
@@ -148,12 +148,12 @@ class TrialSteps:
     def repoint(self) -> None:
         """Repoint the other replicas, and wait until the new primary acknowledges a row.
 
-        Also read the rows that one other replica had before, to show what promoting that replica would have lost.
+        Also read the rows that one other replica had before repointing, to show what promoting it would have lost.
         """
-        others, snapshot = self._other_replicas(), None
-        with contextlib.suppress(ClusterError, psycopg.Error):  # the failover skips a failed replica
+        others, snapshot = self._list_unpromoted_replicas(), None
+        with contextlib.suppress(ClusterError, psycopg.Error):  # The failover skips a failed replica.
             for node, received in others[:1]:
-                survivors.connect([node], self._readers)  # reconnect if the replica was restarted
+                survivors.connect([node], self._readers)  # Reconnect if the replica was restarted.
                 snapshot = readback.ReplicaSnapshot(node, received, _DEADLINE_S, self._readers.pop(node.name, None))
         self.failover.repoint()
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
@@ -161,7 +161,7 @@ class TrialSteps:
         if snapshot is not None:
             self._recorder.views["other"] = (snapshot.node.name, *snapshot.read())
         self.failover.close()
-        self._close_readers()
+        self._close_audit_connections()
 
     def stop_writing(self) -> None:
         """Let the writers continue for `after_s`, then stop them."""
@@ -199,7 +199,7 @@ class TrialSteps:
         """If `trial.rejoin` is set, read the rows that only the old primary has, then make it a replica."""
         if self.trial.rejoin:
             self._rejoin_old_primary()
-        self._positions.close()  # close now: the block is recorded next, with the digests of its files
+        self._positions.close()  # Close the file now, because its digest is recorded with the block next.
 
     @connection_reuse.reuse_connections()
     def _rejoin_old_primary(self) -> None:
@@ -207,7 +207,7 @@ class TrialSteps:
         assert self.facts is not None
         assert decision is not None
         assert decision.chosen is not None
-        if "old" not in self._recorder.views:  # an interrupted attempt may have read the rows already
+        if "old" not in self._recorder.views:  # An interrupted attempt may have read the rows already.
             old_rows = unreplicated_rows.read_old_primary(self.old, _DEADLINE_S)
             unreplicated = unreplicated_rows.find(
                 self.old, old_rows, self._recorder.views["promoted"][1], decision.chosen.has
@@ -220,8 +220,9 @@ class TrialSteps:
             self._recorder.views["old"] = (self.old.name, old_rows[0], old_rows[1])
             readback.record_rows(self.run, self.trial.block, "old", *self._recorder.views["old"])
             self.facts = self.facts.changed(views=list(self._recorder.views), ghosts=rows)
+        # A replica with more WAL than the new primary cannot follow it, and must be rejoined too.
         for ahead in rules.replicas_ahead_of(decision.chosen, decision.survivors):
-            if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):  # it had more WAL
+            if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):
                 rejoining.rejoin(self.cluster, self.cluster.node(ahead.name), self.new, deadline_s=_DEADLINE_S)
         method = rejoining.rejoin(
             self.cluster, self.old, self.new, self.trial.replication, _DEADLINE_S, self._recorder.record_event
@@ -232,7 +233,7 @@ class TrialSteps:
     def close(self) -> None:
         """Stop the writers and close all connections. Commits that still wait for a replica get no outcome."""
         with contextlib.closing(self._positions):
-            self._close_readers()
+            self._close_audit_connections()
             if self._load is not None:
                 self._load.abandon()
             if self._failover is not None:
@@ -264,7 +265,7 @@ class TrialSteps:
         assert self.failover.new is not None
         return self.failover.new
 
-    def _close_readers(self) -> None:
+    def _close_audit_connections(self) -> None:
         while self._readers:
             self._readers.popitem()[1].close()
 
@@ -280,10 +281,10 @@ class TrialSteps:
         self._recorder.record_step(happened.ReplicasHeldBack, nodes=[node.name for node in held])
         time.sleep(self.trial.p.behind_s)
 
-    def _other_replicas(self) -> list[tuple[Node, int | None]]:
+    def _list_unpromoted_replicas(self) -> list[tuple[Node, int | None]]:
         """Return each responding, unpromoted replica whose replay is not paused or delayed, with its received LSN."""
         assert self.failover.decision is not None
         replaying = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
-        if self.failover.policy.to:  # put the replica with the most WAL first
+        if self.failover.policy.to:  # The user chose the new primary, so list the replica with the most WAL first.
             replaying.sort(key=lambda s: -s.has)
         return [(self.cluster.node(s.name), s.received) for s in replaying if s.answers and s.name != self.new.name]

@@ -1,4 +1,4 @@
-"""The answer of an imported run: whether its sides differ, or the throughput and latency of its only side."""
+"""The summary of an imported run: whether the compared variants differ, or one variant's throughput and latency."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _AnswerTexts = tuple[str, str, str]
 
 
 def answer(run: Run) -> Answer:
-    """Build the run's answer. With several sides, the first is the baseline for the others."""
+    """Build the run's answer. If several variants are compared, the first is the baseline."""
     return (
         read_load_summary.inconclusive_on_failure(_build_answer)(run)
         if compare.comparisons(run)
@@ -44,14 +44,14 @@ def answer(run: Run) -> Answer:
 def _build_answer(run: Run) -> Answer:
     all_blocks = imported_blocks(run)
     first, *others = dict.fromkeys(block.arm for block in all_blocks)
-    changed = list(_change_rows(run)) if others else []
-    rows = [row for _, row in changed] if others else list(_single_side_rows(run))
+    changed = list(_build_change_rows(run)) if others else []
+    rows = [row for _, row in changed] if others else list(_build_single_variant_rows(run))
     sides = group_by(changed, lambda pair: pair[0]).values()
     offered = [offered_rates.find_offered_load_rows([row for _, row in side], all_blocks) for side in sides]
     undeciding = [row for side in offered for row in side.undeciding]
     other_loads = [row for side in offered for row in side.other_loads]
     says, adds, short = (
-        _describe_differences(rows, first, undeciding, other_loads) if others else _describe_single_side(run)
+        _describe_differences(rows, first, undeciding, other_loads) if others else _describe_single_variant(run)
     )
     rounds = len({block.round for block in all_blocks})
     # If there are too many rows, prefer significant changes, then the median. The mean is dropped first.
@@ -68,14 +68,14 @@ def _build_answer(run: Run) -> Answer:
         setup=f"{run.parameter('tool', str)}, {count(rounds, 'piece' if all(b.cut for b in all_blocks) else 'round')}",
         rows=tuple(row for row in rows if row in kept),
         sides=(first, others[0] if len(others) == 1 else "other") if others else ("", ""),
-        doubts=tuple(_warnings(run, other_loads)),
-        next=(_precision_follow_up(all_blocks),),
-        notes=tuple(_notes(all_blocks)),
+        doubts=tuple(_build_summary_warnings(run, other_loads)),
+        next=(_build_precision_follow_up(all_blocks),),
+        notes=tuple(_build_summary_notes(all_blocks)),
     )
 
 
 def picture(run: Run) -> Chart | None:
-    """Plot the changes with their confidence intervals, or each side's latency percentiles if nothing is compared."""
+    """Plot the changes with their confidence intervals, or the latency percentiles if nothing is compared."""
     run_answer = answer(run)
     if any(row.change is not None for row in run_answer.rows):
         return ChangeChart(
@@ -84,7 +84,7 @@ def picture(run: Run) -> Chart | None:
     loads = list(iter_rows(frames.headline(run)))[: paired_changes.MAX_ROWS]
     bars = [
         Bar(
-            f"{_load_label(run, load.workload, load.arm)}, {name}",
+            f"{_build_load_label(run, load.workload, load.arm)}, {name}",
             formatting.finite_or_none(getattr(load, f"{name}_ms")),
         )
         for load in loads
@@ -93,14 +93,14 @@ def picture(run: Run) -> Chart | None:
     return BarChart("Latency, ms", bars)
 
 
-def _load_label(run: Run, workload: str, side: str, *, sides_from: int = 2) -> str:
-    """Return the shortest label that distinguishes this workload and side from the others in the run."""
+def _build_load_label(run: Run, workload: str, side: str, *, sides_from: int = 2) -> str:
+    """Return the shortest label that distinguishes this workload and variant (`side`) from the others in the run."""
     several = len({block.arm for block in imported_blocks(run)}) >= sides_from
     return ", ".join([side] * several + [workload] * (workload != DEFAULT_WORKLOAD or not several))
 
 
-def _change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
-    """Yield (side, row) for the change of each metric and workload against the baseline."""
+def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
+    """Yield (variant name, row) for the change of each metric and workload against the baseline."""
     rounds = frames.rounds(run)
     for metric, (measure, better) in _MEASURES.items():
         for comparison in iter_rows(compare.arms(run, [metric])):
@@ -108,16 +108,16 @@ def _change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
                 filter_rows(rounds, workload=comparison.workload), comparison.arm, comparison.against, metric
             )
             row = paired_changes.paired_row(
-                _load_label(run, comparison.workload, comparison.arm, sides_from=3), measure, better, *pairs
+                _build_load_label(run, comparison.workload, comparison.arm, sides_from=3), measure, better, *pairs
             )
             low, high = comparison.relative_low, comparison.relative_high
-            if low < -0.9 and high > 9:  # from a tenth to ten times as much
+            if low < -0.9 and high > 9:  # A CI from 0.1 to 10 times the baseline is too wide to be useful.
                 low = high = math.nan
             yield comparison.arm, row.changed(low=formatting.finite_or_none(low), high=formatting.finite_or_none(high))
 
 
-def _single_side_rows(run: Run) -> Iterator[KeyFigure]:
-    """Yield rows computed over all requests, as other tools do, with the confidence intervals that thresholds use."""
+def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
+    """Yield each metric over all requests, with the same confidence interval that a threshold check would use."""
     limits, _ = parser.parse_thresholds(["requests/s > 1", "mean < 1 ms", "p50 < 1 ms", "p99 < 1 ms"])
     for limit, (measure, _) in zip(limits, _MEASURES.values(), strict=True):
         for workload, _, workload_blocks in groups(run):
@@ -132,7 +132,7 @@ def _single_side_rows(run: Run) -> Iterator[KeyFigure]:
             )
 
 
-def _describe_single_side(run: Run) -> _AnswerTexts:
+def _describe_single_variant(run: Run) -> _AnswerTexts:
     loads = frames.headline(run)
     rate = f"{formatting.number(float(loads['requests_per_s'].sum()))} requests a second"
     if loads["p99_ms"].isna().all():
@@ -145,9 +145,9 @@ def _describe_single_side(run: Run) -> _AnswerTexts:
 def _describe_differences(
     rows: Sequence[KeyFigure], first: str, undeciding: Sequence[KeyFigure], other_loads: Sequence[KeyFigure]
 ) -> _AnswerTexts:
-    """Describe how the sides differ, judged by throughput or median latency, whichever changed more.
+    """Describe how the variants differ, judged by throughput or median latency, whichever changed more.
 
-    Only these two decide, because one of all four metrics would too often differ by chance.
+    Only these two metrics are tested, because testing all four would give too many false positives.
     """
     if not rows:
         return "Inconclusive.", "The inputs have no workload and round in common.", "nothing compared"
@@ -206,9 +206,9 @@ def _describe_change(row: KeyFigure, *, named: bool = True) -> str:
     return f"{text} for {row.label}" if named and row.label != DEFAULT_WORKLOAD else text
 
 
-def _warnings(run: Run, other_loads: Sequence[KeyFigure]) -> Iterator[Caveat]:
+def _build_summary_warnings(run: Run, other_loads: Sequence[KeyFigure]) -> Iterator[Caveat]:
     all_blocks = imported_blocks(run)
-    if other_loads and not frames.validity(run):  # requests that fail lower the throughput too
+    if other_loads and not frames.validity(run):  # Failed requests would also lower the throughput.
         yield offered_rates.DIFFERENT_LOADS_WARNING
     for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):
         yield Caveat(phrase=phrase, tag="see the log")
@@ -225,7 +225,7 @@ def _warnings(run: Run, other_loads: Sequence[KeyFigure]) -> Iterator[Caveat]:
     yield from caveats.failed_requests(run)
 
 
-def _precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
+def _build_precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
     text = "Each round counts as one value, so the confidence intervals include the noise between rounds."
     if factors := [block.widened_by for block in all_blocks if block.cut]:
         times = formatting.min_to_max(factors, formatting.format_two_significant_digits)
@@ -238,7 +238,7 @@ def _precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
     return FollowUp(question="How sure is this?", answer=text, section="Each round")
 
 
-def _notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
+def _build_summary_notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
     yield from dict.fromkeys(remark for block in all_blocks for remark in block.remarks)
     if sampled := [block.one_in for block in all_blocks if block.one_in > 1]:
         one_in = formatting.min_to_max(sampled, formatting.format_two_significant_digits)

@@ -47,7 +47,7 @@ _OUTCOMES = dict.fromkeys(("true", "1", "1.0", "ok", "ok-with-warning", "yes", "
 _OUTCOMES |= dict.fromkeys(("false", "0", "0.0", "fail", "failed", "unknown", "no", "error"), False)
 _MIN_REQUESTS_PER_TURN = 10
 _MAX_TIME_NS = 2**62
-_UNIX_TIME_RANGE_S = (1e9, 2.5e9)  # 2001 to 2049
+_UNIX_TIME_RANGE_S = (1e9, 2.5e9)  # This covers the years 2001 to 2049.
 _MAX_LATENCY_NS = 20 * 86_400 * SECOND_NS
 
 
@@ -80,10 +80,12 @@ def from_requests(
             unless `unit` names another unit.
         latency: timedeltas, or numbers in `unit` or in the unit of the column's suffix, as in `latency_ms`. It may be
             missing for a failed request.
-        side: the variants to compare. Each is compared with `baseline`. The default baseline is the first category of
-            an ordered column, else the side that ran first if the sides alternated, else the side of the first row.
-        round: independent repetitions. Without it, sides that alternated get one round per turn. A side with fewer
-            than three rounds is cut into pieces, and its confidence intervals are widened, as pieces are correlated.
+        side: the variants to compare, called sides. Each is compared with `baseline`. The default baseline is the
+            first category of an ordered column, else the side that ran first if the sides alternated, else the side
+            of the first row.
+        round: independent repetitions. Without it, if the sides alternated, each side's nth stretch of requests is
+            its round n. A side with fewer than three rounds is split into time windows. These are correlated, so its
+            confidence intervals are widened.
         workload: kinds of requests, each with its own figures.
         ok: whether the request succeeded. Without it, errors are unknown.
         warmup_s: the seconds to discard at the beginning of each round.
@@ -96,20 +98,20 @@ def from_requests(
     if frame.empty:
         raise BadInput("the table has no requests")
     recording.check_size(len(frame), "the table")
-    table = _ColumnReader(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
+    table = _RequestColumnReader(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
     table.problems += labels.find_problems(label, note)
     if time_is not in ("start", "end"):
         table.problems.append(f"time_is: {time_is!r} is neither 'start' nor 'end'")
-    succeeded = table.outcomes()
-    time_ns, latency_ns = table.times(time_unit, unit), table.latencies(unit, succeeded)
+    succeeded = table.read_success_flags()
+    time_ns, latency_ns = table.read_times_ns(time_unit, unit), table.read_latencies_ns(unit, succeeded)
     sides, workloads, rounds = (
-        table.names("side", DEFAULT_SIDE),
-        table.names("workload", DEFAULT_WORKLOAD),
-        table.rounds(),
+        table.read_names("side", DEFAULT_SIDE),
+        table.read_names("workload", DEFAULT_WORKLOAD),
+        table.read_round_numbers(),
     )
     tick_ns = recording.coarse_clock_resolution_ns(time_ns)
-    turns = _rounds_from_turns(sides, time_ns, tick_ns)
-    order = table.side_order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
+    turns = _infer_rounds_from_interleaving(sides, time_ns, tick_ns)
+    order = table.list_variants_in_order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
     if baseline is not None and sanitize_name(baseline) not in order:
         table.problems.append(f"baseline: there is no side {baseline!r}; there are: {_abbreviate_list(order)}")
     if table.problems:
@@ -117,7 +119,7 @@ def from_requests(
     run_writer.check_counts(len(order), len(workloads.categories), 1)
     if rounds is None:
         rounds = np.zeros(len(frame), np.int64) if turns is None else turns
-    # With a coarse clock, the recorded step gives a more accurate rate than an end time computed from the latency.
+    # With a coarse clock, use the middle of the clock tick: start plus latency would give a less accurate rate.
     end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
     state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", UNEXPLAINED]))
     groups = recording.request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
@@ -134,10 +136,12 @@ def from_requests(
         return run_writer.store_run(recordings, "table", warmup_s)
 
 
-def _rounds_from_turns(sides: pd.Categorical[str], time_ns: Nanoseconds, tick_ns: int) -> npt.NDArray[np.int64] | None:
-    """Return each request's round, which is the number of its side's turn, or None if the sides did not alternate."""
+def _infer_rounds_from_interleaving(
+    sides: pd.Categorical[str], time_ns: Nanoseconds, tick_ns: int
+) -> npt.NDArray[np.int64] | None:
+    """Number each variant's consecutive stretches of requests as rounds. Return None if variants did not alternate."""
     arrives = np.zeros(len(time_ns), bool)
-    if tick_ns:  # within one clock step, sort first the side that was also active in the previous step
+    if tick_ns:  # Within a clock tick, the variant that also ran in the previous tick sorts first.
         now, before = (pd.MultiIndex.from_arrays([sides.codes, time_ns - ago]) for ago in (0, tick_ns))
         arrives = ~before.isin(now.unique())
     order = np.lexsort((arrives, time_ns))
@@ -156,7 +160,7 @@ def _abbreviate_list(names: Sequence[object]) -> str:
     return ", ".join(sanitize_name(name)[:40] for name in names[:12]) + ", …" * (len(names) > 12)
 
 
-class _ColumnReader:
+class _RequestColumnReader:
     """A frame's columns by role (time, latency, …). Errors go to `problems`, and zeros replace bad columns."""
 
     def __init__(self, frame: pd.DataFrame, **named: Hashable) -> None:
@@ -200,7 +204,7 @@ class _ColumnReader:
         self.problems.append(f"{role}: {column.name!r} is {value!r} in row {self._index[places[0]]}{more}, {what}")
         return True
 
-    def outcomes(self) -> npt.NDArray[np.bool_]:
+    def read_success_flags(self) -> npt.NDArray[np.bool_]:
         if "ok" not in self.by_role:
             return np.ones(len(self._zeros), bool)
         codes, words = pd.factorize(self.by_role["ok"], use_na_sentinel=False)
@@ -208,7 +212,7 @@ class _ColumnReader:
         self._reject_rows("ok", np.array([each is None for each in parsed])[codes], "which is neither true nor false")
         return np.array([each is not False for each in parsed])[codes]
 
-    def times(self, unit: str | None, latency_unit: str | None) -> Nanoseconds:
+    def read_times_ns(self, unit: str | None, latency_unit: str | None) -> Nanoseconds:
         if (column := self.by_role.get("time")) is None:
             return self._zeros
         if not types.is_numeric_dtype(column) and column.dtype.kind not in "mM":
@@ -231,15 +235,15 @@ class _ColumnReader:
         values = column.to_numpy(np.float64)
         typical = float(np.median(values))
         if _UNIX_TIME_RANGE_S[0] < typical * (guessed_ns := unix_unit_ns(typical)) / SECOND_NS < _UNIX_TIME_RANGE_S[1]:
-            unit_ns = self._unit_ns("time", "time_unit", unit, guessed_ns)
+            unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, guessed_ns)
         else:  # Relative times may be in the latency's unit, and very large numbers cannot be seconds.
             seconds = column.name == "second" or (latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0])
-            unit_ns = self._unit_ns("time", "time_unit", unit, SECOND_NS if seconds else None)
+            unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, SECOND_NS if seconds else None)
         if self._reject_rows("time", ~(np.abs(values) * unit_ns < _MAX_TIME_NS), "which is not a time"):
             return self._zeros
         return column.to_numpy(np.int64) * unit_ns if types.is_integer_dtype(column) else to_ns(values, unit_ns)
 
-    def latencies(self, unit: str | None, succeeded: npt.NDArray[np.bool_]) -> Nanoseconds:
+    def read_latencies_ns(self, unit: str | None, succeeded: npt.NDArray[np.bool_]) -> Nanoseconds:
         if (column := self.by_role.get("latency")) is None:
             return self._zeros
         given = column.notna().to_numpy()
@@ -249,7 +253,7 @@ class _ColumnReader:
             values = column.dt.total_seconds().to_numpy(np.float64, na_value=np.nan) * SECOND_NS
         else:
             numbers = pd.to_numeric(column if types.is_numeric_dtype(column) else column.astype(str), errors="coerce")
-            values = numbers.to_numpy(np.float64, na_value=np.nan) * self._unit_ns("latency", "unit", unit)
+            values = numbers.to_numpy(np.float64, na_value=np.nan) * self._resolve_ns_per_unit("latency", "unit", unit)
         known = (values >= 0) & (values < _MAX_LATENCY_NS)
         self._reject_rows("latency", ~known & given, "which is not a latency")
         self._reject_rows(
@@ -257,9 +261,9 @@ class _ColumnReader:
         )
         return np.where(known, values, UNKNOWN_NS).round().astype(np.int64)
 
-    def _unit_ns(self, role: str, argument: str, unit: str | None, default: int | None = None) -> int:
+    def _resolve_ns_per_unit(self, role: str, argument: str, unit: str | None, default: int | None = None) -> int:
         """Return the nanoseconds per unit of a numeric column: from `unit`, else the name's suffix, else `default`."""
-        name, suffix = self.by_role[role].name, _name_suffix(self.by_role[role])
+        name, suffix = self.by_role[role].name, _get_column_name_suffix(self.by_role[role])
         if unit is not None and unit not in _NS_PER_UNIT:
             self.problems.append(f"{argument}: {unit!r} is not among {', '.join(_NS_PER_UNIT)}")
         elif unit is not None and suffix in _NS_PER_UNIT and suffix != unit:
@@ -270,15 +274,15 @@ class _ColumnReader:
             self.problems.append(f'{role}: the unit of {name!r} is unknown; pass {argument}="s", "ms", "us" or "ns"')
         return 1
 
-    def side_order(self, sides: pd.Categorical[str]) -> list[str]:
-        """Return the sides in order of first occurrence, or in category order if their column is ordered."""
+    def list_variants_in_order(self, sides: pd.Categorical[str]) -> list[str]:
+        """Return the variant names in order of first occurrence, or in category order if their column is ordered."""
         names = [str(name) for name in pd.unique(sides)]
         if isinstance(kind := getattr(self.by_role.get("side"), "dtype", None), pd.CategoricalDtype) and kind.ordered:
             places = {sanitize_name(name): place for place, name in enumerate(kind.categories)}
             names.sort(key=lambda name: places.get(name, 0))
         return names
 
-    def names(self, role: str, default: str) -> pd.Categorical[str]:
+    def read_names(self, role: str, default: str) -> pd.Categorical[str]:
         if role not in self.by_role or self._reject_rows(role, self.by_role[role].isna(), "which is not a name"):
             return pd.Categorical([default]).take(self._zeros)
         codes, words = pd.factorize(self.by_role[role])
@@ -286,8 +290,8 @@ class _ColumnReader:
         self._reject_rows(role, names == "", "which is not a name")
         return names
 
-    def rounds(self) -> npt.NDArray[np.int64] | None:
-        """Return each row's round, numbered from 0. If the sides share no round name, pair their rounds in order."""
+    def read_round_numbers(self) -> npt.NDArray[np.int64] | None:
+        """Return each row's round, numbered from 0. If the variants share no round name, pair rounds in order."""
         if "round" not in self.by_role or self._reject_rows(
             "round", self.by_role["round"].isna(), "which is not a round"
         ):
@@ -305,7 +309,7 @@ def _holds_timedelta_objects(column: pd.Series[Any]) -> bool:
     return column.dtype.kind != "m" and (isinstance(first, timedelta) or " days " in str(first))
 
 
-def _name_suffix(column: pd.Series[Any]) -> str:
+def _get_column_name_suffix(column: pd.Series[Any]) -> str:
     _, underscore, suffix = str(column.name).strip().lower().rpartition("_")
     return suffix if underscore else ""
 

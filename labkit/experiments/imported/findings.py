@@ -17,36 +17,38 @@ validity = frames.validity
 
 
 def imported_blocks(run: Run) -> list[ImportedBlock]:
-    """Return the run's blocks, ordered by side, workload and round."""
+    """Return the run's blocks, ordered by variant, workload and round."""
     return run.blocks_of(ImportedBlock)
 
 
 def headline(run: Run) -> pd.DataFrame:
     """Return `frames.headline` without the columns that were not recorded."""
-    frame = frames.headline(run).drop(columns=_unrecorded_columns(run))
+    frame = frames.headline(run).drop(columns=_list_unrecorded_columns(run))
     return frame.drop(columns=[name for name in frame if name not in tables.FIGURES and frame[name].isna().all()])
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Tabulate every figure of every side, and the differences between the sides."""
+    """Tabulate all metrics of each compared variant, and the differences between the variants."""
     frame = tables.headline(run)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
     return Table(
-        frame.drop(index=_unrecorded_columns(run), level=1, errors="ignore").rename_axis(columns="sides: all requests")
+        frame.drop(index=_list_unrecorded_columns(run), level=1, errors="ignore").rename_axis(
+            columns="sides: all requests"
+        )
     )
 
 
-def _unrecorded_columns(run: Run) -> list[str]:
+def _list_unrecorded_columns(run: Run) -> list[str]:
     return [] if all(block.errors_recorded for block in imported_blocks(run)) else ["errors", "dropped"]
 
 
 def rounds(run: Run) -> pd.DataFrame:
-    """Tabulate the figures of each round, with the files that it came from."""
+    """Tabulate each round's metrics and source files."""
     frame = frames.rounds(run).assign(number=lambda rows: rows["round"] + 1)
     shown = [
         name
         for name in ("requests_per_s", "mean_ms", "p50_ms", "p99_ms", "errors")
-        if name not in _unrecorded_columns(run)
+        if name not in _list_unrecorded_columns(run)
     ]
     columns = {"seconds": frame["measured_s"].map(number), **tables.figures(frame, *shown)}
     if any(block.files for block in imported_blocks(run)):

@@ -20,7 +20,8 @@ Numbers = npt.NDArray[np.int64]
 _BETWEEN_TESTS_NS = 600 * SECOND_NS
 _PERHAPS_BETWEEN_TESTS_NS = 30 * SECOND_NS
 _MIN_PAUSE_NS = 2 * SECOND_NS
-_MIN_PAUSE_GAPS = 50  # multiple of the mean gap between requests; a pause this long does not occur by chance
+_MIN_PAUSE_GAPS = 50
+"""A pause of this many times the mean gap between requests does not occur by chance."""
 _MIN_PAUSE_SHARE = 0.1
 _MAX_TESTS = 500
 
@@ -44,7 +45,7 @@ def build_log(
     """
     tick_ns = recording.coarse_clock_resolution_ns(time_ns)
     end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
-    state, error = _error_columns(columns.rows[list(cause_columns)], succeeded)
+    state, error = _build_error_columns(columns.rows[list(cause_columns)], succeeded)
     workload = columns.names(by) if by else DEFAULT_WORKLOAD
     rows = recording.request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
     unsplit = Recording(rows, (columns.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
@@ -58,7 +59,7 @@ def build_log(
     return Log(tests, columns.left_out, columns.remarks + (remark,) * (len(tests) > 1))
 
 
-def _error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]) -> tuple[pd.Categorical[str], ...]:
+def _build_error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]) -> tuple[pd.Categorical[str], ...]:
     """Return the state and the error of each request; both are empty if it succeeded."""
     failed = columns[~succeeded]
     kinds = np.zeros(len(columns), np.int32)
@@ -70,7 +71,7 @@ def _error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]) -> t
 def _classify_error(status: str, message: str, assertion: str = "") -> tuple[str, str]:
     if not re.fullmatch(r"[1-5]\d\d", status):
         return UNEXPLAINED, log_parsing.without_secrets(message or assertion)
-    if int(status) < 400:  # the status is a success, so something else failed the request
+    if int(status) < 400:  # The HTTP status is a success, so the request failed for another reason.
         return f"LK{status}", log_parsing.without_secrets(assertion or f"marked as failed in spite of status {status}")
     return f"LK{status}", f"status {status}"
 
@@ -107,10 +108,10 @@ def _split_at_pauses(unsplit: Recording, appends: bool) -> list[Recording]:
             f"{unsplit.files[0]} was split into tests at a pause of a few minutes at most, which may be think time"
         )
         tests = [test.with_warning(warning, ("requests/s",)) for test in tests]
-    return [_with_pause_warning(test, starts[1:][is_pause], idle_ns[is_pause]) for test in tests]
+    return [_add_pause_warning(test, starts[1:][is_pause], idle_ns[is_pause]) for test in tests]
 
 
-def _with_pause_warning(test: Recording, resumed_ns: Numbers, pauses_ns: Numbers) -> Recording:
+def _add_pause_warning(test: Recording, resumed_ns: Numbers, pauses_ns: Numbers) -> Recording:
     """Add a warning if the pauses within this test take a noticeable part of its time."""
     from_ns, to_ns = test.span_ns
     pauses_ns = pauses_ns[(resumed_ns - pauses_ns >= from_ns - test.tick_ns) & (resumed_ns <= to_ns + test.tick_ns)]

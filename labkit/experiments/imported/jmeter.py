@@ -34,12 +34,12 @@ _ATTRIBUTES = {
     "sc": "samplecount",
     "hn": "hostname",
 }
-"""XML attribute -> the equivalent CSV column."""
+"""The CSV column that corresponds to each XML attribute."""
 _COLUMNS = [*_ATTRIBUTES.values(), "failuremessage"]
 _ROW_WITHOUT_HEADER = r'"?(\d{13}|\d{2,4}[/.-]\d\d?[/.-]\d{2,4}[ T][\d:.+Z-]+)"?,"?\d+"?,'
 _DEFAULT_COLUMNS = [*_COLUMNS[:8], "failuremessage", *[""] * 4, "url", "latency", "idletime", "connect"]
 _DOCUMENT_TAGS = re.compile(r"<\?xml[^>]*\?>|</?testResults[^>]*>")
-# JMeter writes control characters of a response as references, which XML 1.0 forbids.
+# JMeter writes control characters of a response as character references, which XML 1.0 forbids.
 _CONTROL_CHARACTER = re.compile(r"&#x(?:1?[0-9a-f]|fff[ef]);", re.IGNORECASE)
 _COARSE_LATENCY_NS = 10_000_000
 
@@ -48,14 +48,14 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     """Read a JTL file. Each sample is a request, timed at its start by default (jmeter.properties). Raises BadInput."""
     lines = log_parsing.read_lines(file, text)
     first = next((line for line in lines if line.strip()), "")
-    if first.lstrip().startswith("<"):  # a saved response can make a line of any length
-        columns = _XmlReader(file).read(
+    if first.lstrip().startswith("<"):  # XML has no line length limit, because it may hold saved responses.
+        columns = _XmlJtlReader(file).read(
             itertools.chain([first], iter(lambda: text.readline(log_parsing.MAX_LINE_LENGTH), ""))
         )
     else:
         lines = itertools.chain([first], lines)
         needed, optional = ["timestamp", "elapsed", "success"], [*_COLUMNS, *[by] * bool(by)]
-        headless = functools.partial(_columns_without_header, file)
+        headless = functools.partial(_infer_headerless_columns, file)
         columns = log_parsing.read_csv_columns(file, lines, needed, optional, what="a JTL of JMeter", headless=headless)
     columns.check_not_empty("a sample")
     _reject_aggregated_samples(columns)
@@ -84,7 +84,7 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     return replace(log, remarks=(*log.remarks, *duplicates.remarks))
 
 
-def _columns_without_header(file: Path, line: str, separator: str) -> list[str] | None:
+def _infer_headerless_columns(file: Path, line: str, separator: str) -> list[str] | None:
     """Return the column names if `line` is a data row of a JTL file without a header, else None.
 
     Only the first eight columns are the same in all JMeter versions. The rest are named only if their number matches
@@ -111,7 +111,7 @@ def _reject_aggregated_samples(columns: LogColumns) -> None:
         )
 
 
-class _XmlReader:
+class _XmlJtlReader:
     """A parser that collects the top-level samples. Nested samples are sub-results or the requests of a transaction."""
 
     def __init__(self, file: Path) -> None:
@@ -126,7 +126,7 @@ class _XmlReader:
 
     def read(self, lines: Iterable[str]) -> LogColumns:
         try:
-            for line in self._as_one_document(lines):
+            for line in self._merge_concatenated_documents(lines):
                 self._parser.Parse(_CONTROL_CHARACTER.sub(" ", line) if "&#" in line else line)
         except expat.ExpatError as error:
             raise BadInput(f"{self._file} is not valid XML: {error}") from error
@@ -136,11 +136,11 @@ class _XmlReader:
         remark = f"{columns.name} lacks its closing tag: the test was interrupted, or is still running."
         return replace(columns, remarks=(remark,) * (not self._is_closed))
 
-    def _as_one_document(self, lines: Iterable[str]) -> Iterator[str]:
+    def _merge_concatenated_documents(self, lines: Iterable[str]) -> Iterator[str]:
         """Remove all but the first declaration and root tag: files may have been concatenated."""
         has_root = False
 
-        def keep_first(tag: re.Match[str]) -> str:
+        def keep_first_root_tag(tag: re.Match[str]) -> str:
             nonlocal has_root
             self._is_closed = tag[0].startswith("</")
             is_first, has_root = not has_root, has_root or tag[0].startswith("<testResults")
@@ -149,7 +149,7 @@ class _XmlReader:
             return tag[0] if is_first else ""
 
         for line in lines:
-            yield _DOCUMENT_TAGS.sub(keep_first, line) if "testResults" in line or "<?xml" in line else line
+            yield _DOCUMENT_TAGS.sub(keep_first_root_tag, line) if "testResults" in line or "<?xml" in line else line
 
     def _on_start_tag(self, name: str, attributes: dict[str, str]) -> None:
         self._open_tags.append(name)

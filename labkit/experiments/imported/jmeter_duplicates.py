@@ -27,7 +27,7 @@ _MS = 1_000_000
 
 @dataclass(frozen=True)
 class Duplicates:
-    """The rows to drop, as reason -> mask in `left_out`. `unclear` is a warning if duplicates may remain."""
+    """Duplicate rows. `left_out` maps each reason to a mask of rows to drop; `unclear` warns if some may remain."""
 
     left_out: dict[str, Mask]
     unclear: str = ""
@@ -35,7 +35,7 @@ class Duplicates:
 
 
 @dataclass(frozen=True)
-class _Timeline:
+class _PerThreadTimeline:
     """Each row's start and end in ms, offset by thread so that rows of different threads never overlap."""
 
     start: Numbers
@@ -46,19 +46,19 @@ class _Timeline:
 def has_end_timestamps(columns: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> bool:
     """Return whether `timeStamp` is the end of a sample, as with sampleresult.timestamp.start=false.
 
-    Read the wrong way, consecutive rows of a thread overlap without one containing the other.
+    If end times are mistaken for start times, consecutive rows of a thread partly overlap.
     """
-    if not _has_threads(columns) or coarse_clock_resolution_ns(time_ns):
+    if not _has_thread_names(columns) or coarse_clock_resolution_ns(time_ns):
         return False
-    order = np.argsort(thread := _thread_numbers(columns), kind="stable")
+    order = np.argsort(thread := _assign_thread_numbers(columns), kind="stable")
     same_thread = np.diff(thread[order]) == 0
 
-    def overlaps(start_ns: Numbers) -> int:
+    def count_partial_overlaps(start_ns: Numbers) -> int:
         start, end = start_ns[order], (start_ns + latency_ns)[order]
         return int((same_thread & (start[:-1] < start[1:]) & (start[1:] < end[:-1]) & (end[:-1] < end[1:])).sum())
 
-    as_starts = overlaps(time_ns)
-    return as_starts > max(2, len(order) // 100) and 10 * overlaps(time_ns - latency_ns) < as_starts
+    as_starts = count_partial_overlaps(time_ns)
+    return as_starts > max(2, len(order) // 100) and 10 * count_partial_overlaps(time_ns - latency_ns) < as_starts
 
 
 def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> Duplicates:
@@ -67,7 +67,7 @@ def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers,
     timeline = _build_timeline(columns, start_ns, latency_ns, tick_ms)
     has_no_message, labels = (columns.rows["responsemessage"] == "").to_numpy(), columns.rows["label"]
     is_transaction = columns.matches("responsemessage", _TRANSACTION_MESSAGE)
-    # A transaction that the end of the test has interrupted has no message.
+    # JMeter writes no message for a transaction that was still running when the test ended.
     is_transaction |= has_no_message & labels.isin(labels[is_transaction].unique()).to_numpy()
     is_sub_result = _find_sub_results(columns, timeline)
     is_transaction, is_sample = is_transaction & ~is_sub_result, ~is_transaction & ~is_sub_result
@@ -77,7 +77,7 @@ def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers,
     is_empty = is_transaction & ~is_duplicate & columns.matches("responsemessage", rf"{_TRANSACTION_MESSAGE}\D*0\b")
     is_empty &= succeeded & is_sample.any()
     unclear = ""
-    if tick_ms or not _has_threads(columns):
+    if tick_ms or not _has_thread_names(columns):
         if is_transaction.any() and is_sample.any():
             lacks = "times in milliseconds" if tick_ms else "threadName"
             unclear = f"Without {lacks}, the log does not show which samples belong to a transaction"
@@ -107,11 +107,11 @@ def idle_ms(columns: LogColumns) -> Numbers:
     return np.nan_to_num(columns.numbers("idletime")).clip(0, 2**31).astype(np.int64)
 
 
-def _has_threads(columns: LogColumns) -> bool:
+def _has_thread_names(columns: LogColumns) -> bool:
     return bool((columns.rows["threadname"] != "").any())
 
 
-def _thread_numbers(columns: LogColumns) -> Numbers:
+def _assign_thread_numbers(columns: LogColumns) -> Numbers:
     """Return a thread number for each row. A thread name can recur on other hosts, and in concatenated files."""
     hosts, names = (columns.rows[column].cat for column in ("hostname", "threadname"))
     part = np.searchsorted(columns.restarts, columns.rows.index, "right")
@@ -119,13 +119,13 @@ def _thread_numbers(columns: LogColumns) -> Numbers:
     return pd.factorize(source * len(names.categories) + names.codes.to_numpy())[0].astype(np.int64)
 
 
-def _build_timeline(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, tick_ms: int) -> _Timeline:
-    thread, start = _thread_numbers(columns), (start_ns - start_ns.min()) // _MS
-    start += thread * (int(start.max()) + 2**33)  # more than any latency and idle time
-    return _Timeline(start, start + latency_ns // _MS + tick_ms, thread)
+def _build_timeline(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, tick_ms: int) -> _PerThreadTimeline:
+    thread, start = _assign_thread_numbers(columns), (start_ns - start_ns.min()) // _MS
+    start += thread * (int(start.max()) + 2**33)  # The offset exceeds any latency plus idle time.
+    return _PerThreadTimeline(start, start + latency_ns // _MS + tick_ms, thread)
 
 
-def _find_sub_results(columns: LogColumns, timeline: _Timeline) -> Mask:
+def _find_sub_results(columns: LogColumns, timeline: _PerThreadTimeline) -> Mask:
     """Return a mask of the sub-results, which JMeter names `LABEL-0`, `LABEL-1`, … and writes after their parent."""
     labels, codes = columns.rows["label"].cat.categories, columns.rows["label"].cat.codes.to_numpy(np.int64)
     bases = [m[1] if (m := _NUMBERED_LABEL.fullmatch(label)) and f"{m[1]}-0" in labels else None for label in labels]
@@ -134,12 +134,14 @@ def _find_sub_results(columns: LogColumns, timeline: _Timeline) -> Mask:
     if not len(children := np.flatnonzero(base_codes[codes] >= 0)):
         return is_within
 
-    def keyed(rows: Numbers, label: npt.NDArray[np.integer]) -> pd.DataFrame:
+    def key_by_thread_and_label(rows: Numbers, label: npt.NDArray[np.integer]) -> pd.DataFrame:
         return pd.DataFrame({"row": rows, "key": timeline.thread[rows] * len(labels) + label})
 
     parents = np.flatnonzero(np.isin(codes, base_codes))
-    candidates = keyed(parents, codes[parents]).assign(parent=parents)
-    pairs = pd.merge_asof(keyed(children, base_codes[codes[children]]), candidates, on="row", by="key").dropna()
+    candidates = key_by_thread_and_label(parents, codes[parents]).assign(parent=parents)
+    pairs = pd.merge_asof(
+        key_by_thread_and_label(children, base_codes[codes[children]]), candidates, on="row", by="key"
+    ).dropna()
     child, parent = pairs["row"].to_numpy(), pairs["parent"].to_numpy(np.int64)
     # A parallel download may end slightly after the recorded end of its page.
     begins_within = (timeline.start[child] >= timeline.start[parent]) & (timeline.start[child] < timeline.end[parent])
@@ -148,7 +150,7 @@ def _find_sub_results(columns: LogColumns, timeline: _Timeline) -> Mask:
 
 
 def _classify_transactions(
-    columns: LogColumns, timeline: _Timeline, is_transaction: Mask, is_sample: Mask, succeeded: Mask
+    columns: LogColumns, timeline: _PerThreadTimeline, is_transaction: Mask, is_sample: Mask, succeeded: Mask
 ) -> tuple[Mask, Mask]:
     """Return two masks of transactions whose samples are in the file: duplicates, and those with unexplained failures.
 
@@ -159,11 +161,11 @@ def _classify_transactions(
     # A transaction's elapsed time may exclude timers. Its row follows its samples, unless they are its sub-results.
     idle = idle_ms(columns)[rows]
     previous_end = pd.Series(timeline.end).groupby(timeline.thread).shift(fill_value=0).to_numpy()[rows]
-    previous_end *= not idle.any()  # where the idle time is known, the order of the rows does not matter
+    previous_end *= not idle.any()  # If the log records idle time, ignore the previous row's end.
     start, end = timeline.start[rows], np.maximum(timeline.end[rows] + idle, previous_end)
 
-    def total(parts: Mask, values: npt.NDArray[np.generic]) -> Numbers:
-        """Sum the values of the parts that lie within each transaction."""
+    def sum_within_transactions(parts: Mask, values: npt.NDArray[np.generic]) -> Numbers:
+        """Sum `values` over the rows in the mask `parts` that start within each transaction."""
         order = np.flatnonzero(parts)[np.lexsort((timeline.end[parts], timeline.start[parts]))]
         sums = np.r_[0, np.cumsum(values[order])]
         # A row that begins just as the transaction ends belongs to it only if it takes no time.
@@ -171,21 +173,24 @@ def _classify_transactions(
         return np.asarray(sums[np.searchsorted(places, 2 * end, "right")] - sums[np.searchsorted(places, 2 * start)])
 
     duration = timeline.end - timeline.start
-    is_empty = (total(is_sample, duration) == 0) & (duration[rows] > 1)
+    is_empty = (sum_within_transactions(is_sample, duration) == 0) & (duration[rows] > 1)
     order = np.lexsort((-rows, -end, start))
     is_outer = np.zeros(len(rows), bool)
     is_outer[order[:-1]] = (start[order[1:]] < end[order[:-1]]) & (end[order[1:]] <= end[order[:-1]])
     stands_alone = np.zeros(len(is_sample), bool)
     stands_alone[rows] = is_empty & ~is_outer
     parts = is_sample | stands_alone
-    has_parts, is_explained = total(parts, parts) > 0, succeeded[rows] | (total(parts, ~succeeded) > 0)
+    has_parts, is_explained = (
+        sum_within_transactions(parts, parts) > 0,
+        succeeded[rows] | (sum_within_transactions(parts, ~succeeded) > 0),
+    )
     is_duplicate, is_unexplained = np.zeros((2, len(is_sample)), bool)
     is_duplicate[rows], is_unexplained[rows] = has_parts & is_explained, has_parts & ~is_explained
     return is_duplicate & ~stands_alone, is_unexplained & ~stands_alone
 
 
-def _count_nested_rows(columns: LogColumns, timeline: _Timeline, counted: Mask, may_contain: Mask) -> int:
-    """Count the rows that lie within a row of the same thread with another label.
+def _count_nested_rows(columns: LogColumns, timeline: _PerThreadTimeline, counted: Mask, may_contain: Mask) -> int:
+    """Count the rows whose time span is contained in that of a differently labelled row of the same thread.
 
     The outer row must start at the same time as the inner one, or be marked in `may_contain`.
     """

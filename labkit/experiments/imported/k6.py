@@ -25,7 +25,7 @@ _REQUIRED_COLUMNS = ["metric_name", "timestamp", "metric_value"]
 _OTHER_METRICS = "other metrics than a request's duration"
 _JSON_LINE = re.compile(r'^\s*\{(?=.*"metric"\s*:\s*").*"type"\s*:\s*"(Metric|Point)"', re.MULTILINE)
 _WANTED_METRICS = re.compile(f"{_REQUEST}|{_DROPPED}", re.IGNORECASE)
-_HEAD_LINES = 40  # on standard output, k6's banner comes first
+_HEAD_LINES = 40  # On standard output, k6 prints its banner before the data.
 
 
 def is_json_log(head: str) -> bool:
@@ -86,14 +86,14 @@ def _read_json_columns(file: Path, lines: Iterable[str], tags: list[str]) -> Log
             columns.left_out["lines that are not JSON"] += 1
         elif not line.endswith("}"):
             broken_line = number
-        elif not _WANTED_METRICS.search(line):  # parsing the other metrics would take ten times as long
+        elif not _WANTED_METRICS.search(line):  # Parsing the other metrics would take ten times as long.
             columns.left_out[_OTHER_METRICS] += 1
         else:
             try:
                 entry = json.loads(line)
                 if entry["type"].strip().lower() == "metric" or not _WANTED_METRICS.fullmatch(entry["metric"].strip()):
                     columns.left_out[_OTHER_METRICS] += 1
-                    if entry["metric"] == _REQUEST:  # each test declares the metric once
+                    if entry["metric"] == _REQUEST:  # Each test declares this metric once, at its start.
                         columns.restarts.append(number)
                     continue
                 point = entry["data"]

@@ -1,4 +1,4 @@
-"""Import of another load generator's log files, which are grouped into sides and rounds."""
+"""Import of another load generator's log files, which are grouped by compared variant (side) and by round."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def import_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: floa
     seen: dict[bytes, Path] = {}
     left_out: Counter[str] = Counter()
     requests = 0
-    for side, files in _files_by_side(words, problems).items():
+    for side, files in _group_files_by_variant(words, problems).items():
         tests, skipped, empty = [], {}, []
         for file, by_pattern in files.items():
             try:
                 log = read_log(tool, file, by.strip().lower(), encoding)
             except BadInput as error:
-                # Skip scripts too: if the shell expanded `a.*`, the script next to the logs looks explicitly named.
+                # Skip script files even if they are named explicitly: the shell may have expanded `a.*` to them.
                 is_empty = isinstance(error, pgbench.EmptyLog) and file.suffix[1:].isdigit()
                 empty += [sanitize_name(file.name)] * is_empty
                 if isinstance(error, NotALog) and (by_pattern or is_empty or file.suffix in (".sql", ".js", ".jmx")):
@@ -88,18 +88,18 @@ def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> Log:
 def split_label_and_files(word: str) -> tuple[str | None, str]:
     """Split `SIDE=FILES` into its two parts. The side is None if the argument is only a path or a pattern."""
     side, equals, files = word.partition("=")
-    return (sanitize_name(side), files) if equals and "/" not in side and not _exists(word) else (None, word)
+    return (sanitize_name(side), files) if equals and "/" not in side and not _path_exists(word) else (None, word)
 
 
-def _exists(word: str) -> bool:
+def _path_exists(word: str) -> bool:
     try:
         return paths.resolve_in_project(Path(word)).exists()
-    except OSError:  # too long for a file name
+    except OSError:  # The argument is too long to be a file name.
         return False
 
 
-def _files_by_side(words: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bool]]:
-    """Return side -> file -> whether the file was found through a pattern. Append any errors to `problems`."""
+def _group_files_by_variant(words: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bool]]:
+    """Return each variant's files, each mapped to whether a glob pattern matched it. Append errors to `problems`."""
     sides: dict[str, dict[Path, bool]] = {}
     side = DEFAULT_SIDE
     for word in words:
@@ -109,10 +109,10 @@ def _files_by_side(words: Sequence[str], problems: list[str]) -> dict[str, dict[
             continue
         side = name or side
         path = paths.resolve_in_project(Path(pattern).expanduser() if pattern.startswith("~/") else Path(pattern))
-        if _exists(str(path)) and not path.is_dir():
+        if _path_exists(str(path)) and not path.is_dir():
             files = {path: False}
         else:
-            matches = path.iterdir() if _exists(str(path)) else map(Path, glob.glob(str(path)))  # noqa: PTH207
+            matches = path.iterdir() if _path_exists(str(path)) else map(Path, glob.glob(str(path)))  # noqa: PTH207
             files = {file: True for file in sorted(matches) if file.is_file()}
         if not files:
             problems.append(f"no file matches {pattern!r}")

@@ -47,7 +47,7 @@ _KNOWN_NON_LOGS = {
     r"<testResults|timeStamp.elapsed.label": "a JMeter log; use `labkit import jmeter`",
     r"\A\d+ \d+ \d+ \d+ [1-3]\d{9} \d+": "a pgbench log; use `labkit import pgbench`",
 }
-"""Pattern -> description and remedy, for files that are often mistaken for a log of requests."""
+"""Files that are often mistaken for a request log: a pattern that detects each, and its description and remedy."""
 
 HeaderlessColumns = Callable[[str, str], list[str] | None]
 """A function of a line and a separator that returns the column names if the line is a data row of a headerless file."""
@@ -108,7 +108,7 @@ class LogColumns:
             raise BadInput(f"{self.file} contains no request: no row is {what}")
 
     def _convert_column(self, column: str, convert: Callable[[pd.Series[str]], Any]) -> Any:
-        """Convert each distinct text once, or else in batches: millions of Python strings would take gigabytes."""
+        """Apply `convert` to a column's categories, or to row batches: millions of Python strings take gigabytes."""
         texts = self.rows[column]
         if isinstance(texts.dtype, pd.CategoricalDtype):
             return np.asarray(convert(pd.Series(texts.cat.categories, dtype=object)))[texts.cat.codes]
@@ -145,7 +145,7 @@ class LogColumns:
     def times_ns(self, column: str) -> npt.NDArray[np.int64]:
         """Convert a column of Unix times in any unit, or of year-first dates, to nanoseconds. Raises BadInput."""
         if not re.match(r"[\d.,]+([eE].*)?$", self.rows[column].iloc[0]):
-            dates_ns = np.asarray(self._convert_column(column, _dates_ns))
+            dates_ns = np.asarray(self._convert_column(column, _parse_dates_to_ns))
             self._reject_rows(column, dates_ns < 0, "which is neither a Unix time nor a date with the year first")
             return dates_ns
         rounded = self.rows[column].str.contains(r"\d[eE]")
@@ -168,7 +168,7 @@ class LogColumns:
         return pd.Categorical([without_secrets(word) or "(none)" for word in words]).take(codes)
 
 
-def _dates_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
+def _parse_dates_to_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
     """Parse dates into Unix nanoseconds, with -1 for text that is not a date."""
     dates = pd.to_datetime(texts.str.replace("/", "-"), errors="coerce", utc=True, format="ISO8601")
     is_date = dates.dt.year.between(1971, 2200)
@@ -214,7 +214,7 @@ class ColumnBuilder:
         for place, (name, chunks) in enumerate(zip(self._names, self._chunks, strict=True)):
             try:
                 texts = pc.utf8_trim_whitespace(pa.array([row[place] for row in self._batch], pa.large_string()))
-            except UnicodeError as error:  # half of a surrogate pair, escaped in JSON
+            except UnicodeError as error:  # JSON can escape half of a surrogate pair, which is invalid in UTF-8.
                 raise BadInput(f"{self._file}: {name} contains a character that is not valid Unicode") from error
             chunks.append(texts if name in _MOSTLY_DISTINCT else texts.dictionary_encode())
         self._batch.clear()
@@ -250,7 +250,7 @@ def read_csv_columns(
         raise BadInput(f"{file} has two columns called {twice[0]}")
     places = [header.index(name) for name in names]
     pick, padding = operator.itemgetter(*places), [""] * len(header)
-    # Editors drop empty cells at the end of a row. JMeter's are complete up to `success`; k6 has its tags after them.
+    # Editors drop trailing empty cells. A JMeter row must reach `success`, and a k6 row must include its tags.
     width = max(places if wanted else places[: len(needed)]) + 1
     reader = csv.reader(itertools.chain(head[skipped:], text), delimiter=separator, skipinitialspace=True)
     columns, short_line = ColumnBuilder(file, names), 0

@@ -70,7 +70,7 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     # Each client numbers its transactions. Within a run, only a skipped transaction can repeat a number.
     if not pd.DataFrame({"client": client, "number": number})[was_sent].duplicated().any():
         return Log([_build_recording(file, lines, by)], left_out)
-    run_of_line = _assign_runs(client, number, lines[:, 4] * 1_000_000 + lines[:, 5])
+    run_of_line = _assign_lines_to_runs(client, number, lines[:, 4] * 1_000_000 + lines[:, 5])
     if not 0 < run_of_line.max() < _MAX_RUNS:
         raise BadInput(f"{file} has a client's transaction twice; give each run as a file of its own")
     runs = [_build_recording(file, lines[run_of_line == run], by) for run in range(run_of_line.max() + 1)]
@@ -79,7 +79,7 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     )
 
 
-def _assign_runs(client: Numbers, number: Numbers, end_us: Numbers) -> Numbers:
+def _assign_lines_to_runs(client: Numbers, number: Numbers, end_us: Numbers) -> Numbers:
     """Return each line's pgbench run. The client whose numbering restarts most often took part in every run."""
     restarts = (pd.Series(number).groupby(client).diff() < 0).groupby(client).cumsum().to_numpy()
     is_reference_client = client == client[restarts.argmax()]
@@ -92,7 +92,7 @@ def _assign_runs(client: Numbers, number: Numbers, end_us: Numbers) -> Numbers:
     all_ends, begins = np.sort(end_us), []
     for last, first in zip(spans["max"], spans["min"][1:], strict=False):
         between = all_ends[all_ends.searchsorted(last) : all_ends.searchsorted(first, "right")]
-        if len(between) > 1:  # other clients end later and begin earlier: the longest gap separates the runs
+        if len(between) > 1:  # Other clients also logged in this period, so split the runs at the longest gap.
             begins.append(between[np.diff(between).argmax() + 1])
     return np.searchsorted(begins, end_us, "right")
 
@@ -119,14 +119,14 @@ def _build_recording(file: Path, lines: Numbers, by: str) -> Recording:
         state=states[failure],
         error=errors[failure],
     )
-    one_in = _sampling_factor(file, client, number, skipped)
-    clients = _client_summary(rows, client, number)
+    one_in = _estimate_sampling_factor(file, client, number, skipped)
+    clients = _summarize_clients(rows, client, number)
     return Recording(
         rows, (sanitize_name(file.name),), one_in=one_in, paced=paced, remarks=tuple(remarks), clients=clients
     )
 
 
-def _client_summary(rows: pd.DataFrame, client: Numbers, number: Numbers) -> pd.DataFrame:
+def _summarize_clients(rows: pd.DataFrame, client: Numbers, number: Numbers) -> pd.DataFrame:
     """Return one row per client, with its last transaction and its mean idle time between transactions."""
     busy_ns = (rows["latency_ns"] - rows["wait_ns"].clip(lower=0)).clip(lower=0)
     lines = pd.DataFrame({"number": number, "start": rows["end_ns"] - busy_ns, "end": rows["end_ns"], "busy": busy_ns})
@@ -187,7 +187,7 @@ def _count_columns(file: Path, head: str) -> int:
     return len(first.split())
 
 
-def _sampling_factor(file: Path, client: Numbers, number: Numbers, skipped: npt.NDArray[np.bool_]) -> float:
+def _estimate_sampling_factor(file: Path, client: Numbers, number: Numbers, skipped: npt.NDArray[np.bool_]) -> float:
     """Return N if one in N transactions was logged (--sampling-rate), judging by gaps in the transaction numbers."""
     lines = pd.DataFrame({"client": client, "number": number})
     if lines[~skipped].duplicated().any():

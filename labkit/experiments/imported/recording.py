@@ -23,7 +23,7 @@ _MAX_NAME_LENGTH = 60
 
 @dataclass(frozen=True)
 class Recording:
-    """The requests of one round of one side. Most fields other than `rows` are copied to `ImportedBlock`.
+    """The requests of one variant in one round. Most fields other than `rows` are copied to `ImportedBlock`.
 
     Columns of `rows`: end_ns, latency_ns, wait_ns: int, the last two `UNKNOWN_NS` if not recorded. workload: category.
     state: category, a SQLSTATE or a substitute code, empty on success. error: category, the error message.
@@ -31,15 +31,16 @@ class Recording:
 
     rows: pd.DataFrame
     files: tuple[str, ...] = ()
-    tick_ns: int = 0  # the clock's resolution if it is 1 s or coarser; end_ns is then the middle of a step
+    tick_ns: int = 0
+    """The clock's resolution if it is 1 s or coarser, else 0. If it is set, end_ns is the middle of a clock tick."""
     one_in: float = 1.0
     paced: bool = False
     errors_recorded: bool = True
     doubts: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
-    from_ns: int | None = None  # the end of the warm-up
+    from_ns: int | None = None  # This is the end of the warm-up, if there was one.
     undecided: Mapping[str, str] = field(default_factory=dict)
-    clients: pd.DataFrame | None = None  # pgbench only: each client's last transaction
+    clients: pd.DataFrame | None = None  # For pgbench, this holds each client's last transaction.
 
     def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> Recording:
         """Add a warning. Thresholds on the `undecided` figures, `errors`, `latency` or `requests/s`, cannot pass."""
@@ -51,7 +52,7 @@ class Recording:
     def span_ns(self) -> tuple[int, int]:
         """The start and end of the time over which throughput is computed.
 
-        With a coarse clock, the first and last steps are excluded, because they are only partly filled.
+        With a coarse clock, the first and last clock ticks are excluded, because the test covers only part of them.
         """
         ends = self.rows["end_ns"]
         if self.tick_ns:
@@ -65,7 +66,7 @@ class Recording:
         if not warmup_s:
             return self
         tick_ns = self.tick_ns or 1
-        from_ns = self.span_ns[0] - round(-warmup_s * SECOND_NS) // tick_ns * tick_ns  # rounded up to whole steps
+        from_ns = self.span_ns[0] - round(-warmup_s * SECOND_NS) // tick_ns * tick_ns  # Round up to whole ticks.
         return replace(self, rows=self.rows[self.rows["end_ns"] >= from_ns], from_ns=from_ns)
 
 

@@ -1,6 +1,7 @@
 """Conversion of imported recordings to a run directory: validation, division into rounds, and storage.
 
-A side with too few rounds for a confidence interval is cut into equal pieces.
+A side is one of the compared variants. If it has too few rounds for a confidence interval, its recordings are split
+into equal time windows, which serve as rounds.
 """
 
 from __future__ import annotations
@@ -38,18 +39,20 @@ from labkit.results.store import Run, RunStore
 MAX_SIDES, MAX_WORKLOADS, MAX_BLOCKS = 12, 30, 2000
 _ROW_GROUP_SIZE = 250_000
 _MAX_DURATION_S = 400 * 86_400
-_MIN_PAUSE_SHARE = 0.1  # fraction of a recording's duration
-_MIN_PAUSE_GAPS = 50  # multiple of the mean gap between requests; a pause this long does not occur by chance
+_MIN_PAUSE_SHARE = 0.1
+"""A pause causes a warning only if it exceeds this fraction of the recording's duration."""
+_MIN_PAUSE_GAPS = 50
+"""A pause of this many times the mean gap between requests does not occur by chance."""
 
 RecordingsByRound = Mapping[int, Recording]
-"""One side's recordings by round number. Rounds with the same number are paired across sides."""
+"""One variant's recordings by round number. Rounds with the same number are paired across variants."""
 Edges = npt.NDArray[np.int64]
 MIN_REQUESTS_PER_PIECE = 20
 
 
 @dataclass(frozen=True)
 class Segment:
-    """The requests of one workload in a recording, or in a piece of one. Each segment becomes a block of the run."""
+    """The requests of one workload in a recording or in one of its time windows. Each becomes a block of the run."""
 
     side: str
     workload: str
@@ -63,53 +66,60 @@ class Segment:
 
 
 def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[Segment]:
-    """Return the segments of all sides, ordered by side, workload and round."""
+    """Return the segments of all variants, ordered by variant, workload and round."""
     uncut = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
-    numbers = max(uncut, key=len, default=list(range(SEGMENTS)))  # so that each piece has a round to be compared with
-    return [segment for side, rounds in sides.items() for segment in _side_segments(side, rounds, numbers)]
+    # Number the time windows like the rounds of an unsplit variant, so that windows and rounds can be paired.
+    numbers = max(uncut, key=len, default=list(range(SEGMENTS)))
+    return [
+        segment for side, rounds in sides.items() for segment in _split_variant_into_segments(side, rounds, numbers)
+    ]
 
 
-def _side_segments(side: str, rounds: RecordingsByRound, numbers: list[int]) -> Iterator[Segment]:
+def _split_variant_into_segments(side: str, rounds: RecordingsByRound, numbers: list[int]) -> Iterator[Segment]:
     recordings = [rounds[number] for number in sorted(rounds)]
     shares = [len(part) for part in np.array_split(numbers, len(recordings))]
     edges = [
-        _interval_edges(each, max(1, min(share, len(each.rows) // MIN_REQUESTS_PER_PIECE)))
+        _compute_interval_edges(each, max(1, min(share, len(each.rows) // MIN_REQUESTS_PER_PIECE)))
         for each, share in zip(recordings, shares, strict=True)
     ]
     cut = len(rounds) < MIN_ROUNDS <= sum(len(each) - 1 for each in edges)
     if not cut:
-        edges, numbers = [_interval_edges(each, 1) for each in recordings], sorted(rounds)
+        edges, numbers = [_compute_interval_edges(each, 1) for each in recordings], sorted(rounds)
     parts = [dict(list(each.rows.groupby("workload", observed=True, sort=False))) for each in recordings]
     for workload in dict.fromkeys(name for part in parts for name in part):
         segments, slices, number = [], [], iter(numbers)
         for recording, part, limits in zip(recordings, parts, edges, strict=True):
             rows = part.get(workload, recording.rows.iloc[:0])
-            indexes = _interval_indexes(rows, limits)
+            indexes = _assign_requests_to_intervals(rows, limits)
             for index, (from_ns, to_ns) in enumerate(itertools.pairwise(limits.tolist())):
                 piece_rows = rows[indexes == index]
                 segments.append(Segment(side, str(workload), next(number), recording, piece_rows, from_ns, to_ns, cut))
             if cut:
-                slices.append(_slice_metrics(rows, _interval_edges(recording, SLICES_PER_SEGMENT * (len(limits) - 1))))
+                slices.append(
+                    _compute_metrics_per_slice(
+                        rows, _compute_interval_edges(recording, SLICES_PER_SEGMENT * (len(limits) - 1))
+                    )
+                )
         factor = max(widening_factor(figure, len(segments)) for figure in np.hstack(slices)) if cut else 1.0
         yield from (replace(each, widened_by=min(20.0, math.ceil(100 * factor) / 100)) for each in segments)
 
 
-def _interval_edges(recording: Recording, parts: int) -> Edges:
+def _compute_interval_edges(recording: Recording, parts: int) -> Edges:
     """Return the boundaries of `parts` equal intervals, rounded to the clock's resolution, which may merge some."""
     from_ns, to_ns = recording.span_ns
     tick = recording.tick_ns or 1
     return from_ns + np.unique(np.linspace(0, (to_ns - from_ns) // tick, parts + 1).round().astype(np.int64)) * tick
 
 
-def _interval_indexes(rows: pd.DataFrame, edges: Edges) -> npt.NDArray[np.intp]:
+def _assign_requests_to_intervals(rows: pd.DataFrame, edges: Edges) -> npt.NDArray[np.intp]:
     """Return the index of the interval in which each request ended, or of the nearest interval."""
     return np.searchsorted(edges[1:-1], rows["end_ns"].to_numpy(), side="right")
 
 
-def _slice_metrics(rows: pd.DataFrame, edges: Edges) -> npt.NDArray[np.float64]:
+def _compute_metrics_per_slice(rows: pd.DataFrame, edges: Edges) -> npt.NDArray[np.float64]:
     """Return each slice's throughput and mean log latency, which show a slowdown with the least noise."""
     succeeded = rows[(rows["state"] == "") & rows["end_ns"].between(edges[0], edges[-1] - 1)]
-    indexes, n = _interval_indexes(succeeded, edges), len(edges) - 1
+    indexes, n = _assign_requests_to_intervals(succeeded, edges), len(edges) - 1
     counts = np.bincount(indexes, minlength=n)
     logarithms = np.bincount(indexes, np.log(succeeded["latency_ns"].to_numpy() + 1e3), minlength=n)
     return np.array([counts / np.diff(edges), logarithms / np.where(counts, counts, np.nan)])
@@ -118,7 +128,7 @@ def _slice_metrics(rows: pd.DataFrame, edges: Edges) -> npt.NDArray[np.float64]:
 def store_run(
     sides: Mapping[str, RecordingsByRound], tool: str, warmup_s: float = 0.0, left_out: Counter[str] | None = None
 ) -> Run:
-    """Store the recordings as a complete run. The first side is the baseline for the others.
+    """Store the recordings as a complete run. The first variant in `sides` is the baseline for the others.
 
     `left_out` counts the log rows that were skipped, by reason. Raises BadInput, in which case no run is left behind.
     """
@@ -132,11 +142,11 @@ def store_run(
         Comparison(arm=side, against=first, differs=[SettingDifference(thing="side", before=first, after=side)])
         for side in others
     ]
-    pauses = {id(each): _pause_warnings(side, each) for side, rounds in sides.items() for each in rounds.values()}
+    pauses = {id(each): _warn_of_long_pause(side, each) for side, rounds in sides.items() for each in rounds.values()}
     parameters = {"tool": tool, "warmup_s": float(warmup_s)}
     run = RunStore(paths.runs()).create(IMPORTED, parameters, comparisons=compared, versions={"labkit": __version__})
     try:
-        with run.driven() if files.HAS_LOCKS else contextlib.nullcontext():  # importing also works without locks
+        with run.driven() if files.HAS_LOCKS else contextlib.nullcontext():  # An import needs no file locks.
             blocks = [_build_block(number, each, zero_ns, pauses[id(each.of)]) for number, each in enumerate(stretches)]
             for block, each in zip(blocks, stretches, strict=True):
                 _write_requests(run, block.block, each.rows, zero_ns)
@@ -144,7 +154,7 @@ def store_run(
             run.update(blocks=blocks)
             run.mark("complete")
     except BaseException:
-        discard_run(run)  # a partial import is useless, and the source still exists
+        discard_run(run)  # A partial import is useless, and the source files still exist.
         raise
     return run
 
@@ -169,7 +179,7 @@ def discard_run(run: Run) -> None:
 
 
 def check_counts(sides: int, workloads: int, rounds: int) -> None:
-    """Raise BadInput if there are too many sides, workloads or blocks. `rounds` is the total over all sides."""
+    """Raise BadInput if there are too many variants, workloads or blocks. `rounds` is the total of all variants."""
     counts = {"sides": (sides, MAX_SIDES), "workloads": (workloads, MAX_WORKLOADS)}
     problems = [f"there are {n:,} {what}; the limit is {limit}" for what, (n, limit) in counts.items() if n > limit]
     if not problems and (n := rounds * workloads) > MAX_BLOCKS:
@@ -191,14 +201,14 @@ def _trim_and_validate(sides: Mapping[str, RecordingsByRound], warmup_s: float) 
         trimmed[side] = {number: each.without_warmup(warmup_s) for number, each in rounds.items()}
         for number, each in trimmed[side].items():
             where = each.files[0] if each.files else f"side {side}, round {number + 1}"
-            if why := _why_unusable(each, warmup_s):
+            if why := _explain_if_unusable(each, warmup_s):
                 problems.append(f"{where}: {why}")
     if problems:
         raise BadInput(problems[:20], subject="requests")
     return dict(trimmed)
 
 
-def _why_unusable(recording: Recording, warmup_s: float) -> str:
+def _explain_if_unusable(recording: Recording, warmup_s: float) -> str:
     if recording.rows.empty:
         return f"no request is left after a warm-up of {warmup_s:g} s"
     from_ns, to_ns = recording.span_ns
@@ -207,23 +217,23 @@ def _why_unusable(recording: Recording, warmup_s: float) -> str:
     if to_ns - from_ns > 1:
         return ""
     if recording.tick_ns:
-        return f"times are in {_resolution(recording)}, too coarse for a rate; record longer, or use finer times"
+        return f"times are in {_format_tick(recording)}, too coarse for a rate; record longer, or use finer times"
     return "its requests have zero duration; check the timestamps"
 
 
-def _resolution(recording: Recording) -> str:
+def _format_tick(recording: Recording) -> str:
     return "whole seconds" if recording.tick_ns == SECOND_NS else f"steps of {recording.tick_ns // SECOND_NS:,} s"
 
 
-def _coarse_clock_remarks(recording: Recording) -> list[str]:
+def _build_coarse_clock_remarks(recording: Recording) -> list[str]:
     """Return a remark if the recording's timestamps are whole seconds or coarser."""
-    remark = f"Timestamps are in {_resolution(recording)}, so requests/s excludes a recording's first and last step."
+    remark = f"Timestamps are in {_format_tick(recording)}, so requests/s excludes a recording's first and last step."
     if recording.tick_ns > SECOND_NS:
         remark += " Charts over time show all requests of a step in one second."
     return [remark] * bool(recording.tick_ns)
 
 
-def _pause_warnings(side: str, recording: Recording) -> list[str]:
+def _warn_of_long_pause(side: str, recording: Recording) -> list[str]:
     """Return a warning if no request ended for a long time: an outage looks the same as two tests in one file."""
     gaps = np.diff(np.sort(recording.rows["end_ns"].to_numpy()))
     threshold_ns = max(
@@ -262,7 +272,7 @@ def _build_block(number: int, stretch: Segment, zero_ns: int, pause: list[str]) 
         errors_recorded=recording.errors_recorded,
         undecided=dict(recording.undecided),
         doubts=[*recording.doubts, *pause],
-        remarks=[*recording.remarks, *_coarse_clock_remarks(recording)],
+        remarks=[*recording.remarks, *_build_coarse_clock_remarks(recording)],
     )
 
 

@@ -1,4 +1,4 @@
-"""The answer of a load test: its throughput and latency, or how its targets differ."""
+"""The summary of a load test: its throughput and latency, or how its targets differ."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ _MAX_OPERATIONS = 3
 
 def answer(run: Run) -> Answer:
     return (
-        read_load_summary.inconclusive_on_failure(_comparison_answer)(run)
+        read_load_summary.inconclusive_on_failure(_summarize_target_comparison)(run)
         if compare.comparisons(run)
-        else _single_target_answer(run)
+        else _summarize_single_target(run)
     )
 
 
@@ -29,7 +29,7 @@ def picture(run: Run) -> Chart | None:
     return ChangeChart(paired_changes.rows_to_plot(run_answer.rows), run_answer.sides) if run_answer.sides[0] else None
 
 
-def _single_target_answer(run: Run) -> Answer:
+def _summarize_single_target(run: Run) -> Answer:
     load = next(iter(iter_rows(frames.headline(run))))
     rate, p99 = f"{formatting.number(load.requests_per_s)} requests/s", formatting.duration(load.p99_ms)
     says = f"{rate}, with a median latency of {formatting.duration(load.p50_ms)} and a p99 of {p99}."
@@ -54,7 +54,7 @@ def _single_target_answer(run: Run) -> Answer:
     )
 
 
-def _comparison_answer(run: Run) -> Answer:
+def _summarize_target_comparison(run: Run) -> Answer:
     pairs = compare.comparisons(run)
     # At a fixed rate the throughput equals the offered load, so compare the latency instead.
     metric, noun = ("p99_ms", "p99 latency") if frames.is_open(run) else ("requests_per_s", "throughput")

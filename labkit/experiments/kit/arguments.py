@@ -84,7 +84,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
 
     @property
     def measured(self) -> tuple[Arm, ...]:
-        """No arms: a load test's targets are nodes of a running cluster, and `check_request` validates them."""
+        """An empty tuple: a load test's targets are nodes of a running cluster, which `check_request` validates."""
         return ()
 
     @property
@@ -159,10 +159,12 @@ def check_request(
     problems = [
         notebook_parameters.unknown_parameter_message(name, known) for name in given if name not in known
     ] + labels.find_problems(label, note)
-    values = {name: _to_scalar(value) for name, value in given.items() if name in known} | _workload_options(workload)
+    values = {
+        name: _convert_to_plain_value(value) for name, value in given.items() if name in known
+    } | _convert_workload_to_options(workload)
     roles = cluster.roles()
     targets = _resolve_targets(cluster, roles, on, problems)
-    problems += _unsupported_combinations(values, targets, roles, executor, in_background=in_background)
+    problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
     seeded = None
     if values["workload"] in READ_WORKLOADS and targets:
         if seeded := dataset.find(next(iter(targets.values()))[0]):
@@ -196,15 +198,15 @@ def check_request(
     return LoadRequest(cluster, options, serving, seeded, executor, label, note)
 
 
-def _to_scalar(value: Any) -> Any:
+def _convert_to_plain_value(value: Any) -> Any:
     """Convert a path or a numpy number, such as an element of `np.arange`, to a plain Python value."""
     return os.fspath(value) if isinstance(value, os.PathLike) else value.item() if hasattr(value, "item") else value
 
 
-def _workload_options(workload: object) -> dict[str, Any]:
+def _convert_workload_to_options(workload: object) -> dict[str, Any]:
     if isinstance(workload, str) and is_script_text(workload):
         return {"workload": INLINE_SCRIPT_NAME, "script": workload}
-    return {"workload": _to_scalar(workload) or repr(workload)}
+    return {"workload": _convert_to_plain_value(workload) or repr(workload)}
 
 
 def _resolve_targets(
@@ -258,7 +260,7 @@ def _resolve_nodes(cluster: Cluster, roles: Mapping[str, Role | None], chosen: o
     return list(dict.fromkeys(nodes))
 
 
-def _unsupported_combinations(
+def _list_unsupported_combinations(
     values: Mapping[str, Any],
     targets: Mapping[str, Sequence[Node]],
     roles: Mapping[str, Role | None],

@@ -16,7 +16,7 @@ differences = compare.arms
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Tabulate every figure of every target."""
+    """Tabulate all metrics of each target."""
     frame = tables.headline(run)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
     return Table(frame.rename_axis(columns="targets: all requests"))
@@ -30,6 +30,6 @@ def operations(run: Run) -> pd.DataFrame:
 
 
 def validity(run: Run) -> list[str]:
-    """List the problems that invalidate the run. Request errors after an injected fault are expected, so omitted."""
+    """List the problems that invalidate the run. Ignore request errors if a fault was injected."""
     expected = () if frames.faults(run).empty else error_rate_problems(run).values()
     return [problem for problem in frames.validity(run) if problem not in expected]

@@ -82,8 +82,8 @@ def load_test(
     interleaved_s = (p.warmup_s + p.seconds_in_turns) * (p.interleaves and targets > 1)
     where = on if isinstance(on, str) else p.on
     bar = Progress(f"{p.asked[0]} on {where}", targets * (p.duration_s + p.rounds * p.warmup_s + interleaved_s), "s")
-    with _load_session(request, bar) as load, bar:
-        _measure(load, request)
+    with _open_load_session(request, bar) as load, bar:
+        _run_load_rounds(load, request)
     return load.run
 
 
@@ -143,8 +143,10 @@ class BackgroundLoad:
         if self._run is not None:
             raise LoadError("this background load has already run: call labkit.background_load again")
         with contextlib.ExitStack() as stack:
-            load = stack.enter_context(_load_session(self._request, Progress("", 0, "s")))  # never shown
-            stack.enter_context(_measure_in_thread(load, self._request))
+            load = stack.enter_context(
+                _open_load_session(self._request, Progress("", 0, "s"))
+            )  # Hide the progress bar.
+            stack.enter_context(_run_load_in_thread(load, self._request))
             self._run, self._exit_stack = load.run, stack.pop_all()
         # `atexit` would be too late: its functions run only after Python has waited for the load generator's pool.
         threading._register_atexit(self._stop_at_exit, os.getpid())  # type: ignore[attr-defined]
@@ -156,7 +158,7 @@ class BackgroundLoad:
         return self.run
 
     def _stop_at_exit(self, pid: int) -> None:
-        if os.getpid() == pid:  # a forked child inherits the hook, but does not own the load
+        if os.getpid() == pid:  # A forked child inherits this exit hook, but does not own the load.
             self._exit_stack.close()
 
     def __enter__(self) -> Self:
@@ -168,7 +170,7 @@ class BackgroundLoad:
         self._exit_stack.__exit__(kind, error, trace)
 
 
-def _measure(load: ReadLoad, request: LoadRequest) -> None:
+def _run_load_rounds(load: ReadLoad, request: LoadRequest) -> None:
     p = request.options
     plan = plan_rounds(load, p.rounds, arrivals_of(p), p.block_s)
     measure_rounds(load, plan, p.repeat_disturbed)
@@ -177,14 +179,14 @@ def _measure(load: ReadLoad, request: LoadRequest) -> None:
 
 
 @contextlib.contextmanager
-def _measure_in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
+def _run_load_in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
     """Run the load in a thread. Enter the with-block once it is being measured, and stop it on exit."""
     started, ended, stop_file = Future[int](), Future[None](), layout.new_stop_path(load.run.path)
     load = dataclasses.replace(load, stop_file=stop_file, on_start=started.set_result)
 
-    def work() -> None:
+    def run_load_and_set_futures() -> None:
         try:
-            _measure(load, request)
+            _run_load_rounds(load, request)
         except BaseException as error:
             ended.set_exception(error)
             if not started.done():
@@ -192,17 +194,17 @@ def _measure_in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
         else:
             ended.set_result(None)
 
-    threading.Thread(target=work, name="labkit-background-load", daemon=True).start()
+    threading.Thread(target=run_load_and_set_futures, name="labkit-background-load", daemon=True).start()
     try:
         time.sleep(max(0, started.result() - time.monotonic_ns()) / 1e9)
         yield
-        load.sampler.sample_now()  # while the connections are still open
+        load.sampler.sample_now()  # Take a last sample while the connections are still open.
     finally:
-        _stop_and_wait(stop_file, ended)
+        _stop_load_and_wait(stop_file, ended)
     ended.result()
 
 
-def _stop_and_wait(stop_file: Path, ended: Future[None]) -> None:
+def _stop_load_and_wait(stop_file: Path, ended: Future[None]) -> None:
     with interrupts.defer_sigterm():
         stop_file.touch()
         ended.exception()
@@ -210,7 +212,7 @@ def _stop_and_wait(stop_file: Path, ended: Future[None]) -> None:
 
 
 @contextlib.contextmanager
-def _load_session(request: LoadRequest, bar: Progress) -> Iterator[ReadLoad]:
+def _open_load_session(request: LoadRequest, bar: Progress) -> Iterator[ReadLoad]:
     """Create the run, start generators and sampler, and record the operations on the cluster until the block ends."""
     cluster, p = request.cluster, request.options
     with contextlib.ExitStack() as stack:
@@ -218,23 +220,23 @@ def _load_session(request: LoadRequest, bar: Progress) -> Iterator[ReadLoad]:
         generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
         with connection_reuse.reuse_connections(), labels.label_new_runs(request.label, request.note):
             run = stack.enter_context(run_on_existing_cluster(p, cluster))
-        stack.callback(_save_logs_if_eventful, run, cluster)
+        stack.callback(_save_logs_after_operation_or_error, run, cluster)
         scripts, serving = user_scripts.prepare_workload(p, run, cluster, request.serving)
         data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
-        loads: Mapping[str, Workload] = {p.asked[0]: scripts or _built_in_workload(request, run, data)}
+        loads: Mapping[str, Workload] = {p.asked[0]: scripts or _prepare_built_in_workload(request, run, data)}
         if request.seeded:
             stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
 
-        def record(operation: str, started_ns: int) -> None:
+        def record_cluster_operation(operation: str, started_ns: int) -> None:
             run.note(UserOperation(what=operation, at_ns=started_ns - run.epoch_ns))
 
         with connection_reuse.reuse_connections():
             load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, data, loads))
-        stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record))
+        stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
         yield dataclasses.replace(load, live=None)
 
 
-def _built_in_workload(request: LoadRequest, run: Run, data: DatasetSpec) -> Workload:
+def _prepare_built_in_workload(request: LoadRequest, run: Run, data: DatasetSpec) -> Workload:
     """Prepare and return a built-in workload: a read workload on the users table, or insert."""
     p = request.options
     if p.workload != names.INSERT:
@@ -255,7 +257,7 @@ def _built_in_workload(request: LoadRequest, run: Run, data: DatasetSpec) -> Wor
     return inserts
 
 
-def _save_logs_if_eventful(run: Run, cluster: Cluster) -> None:
+def _save_logs_after_operation_or_error(run: Run, cluster: Cluster) -> None:
     """Save the server logs if the run saw a cluster operation or an SQL error."""
     with interrupts.defer_sigterm(), contextlib.suppress(LabkitError):
         if run.events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):

@@ -113,14 +113,14 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
         return
     received, torn_record_deadline = sql.wal_position(connection).received or 0, time.monotonic() + _TORN_RECORD_WAIT_S
 
-    def is_done() -> bool:
+    def has_replay_finished() -> bool:
         if (sql.wal_position(connection).replayed or 0) >= received:
             return True
         # The WAL of a killed primary may end in the middle of a record, which replay never reaches.
         return time.monotonic() > torn_record_deadline and connection.execute(_WAITS_FOR_WAL).fetchone() is not None
 
     try:
-        wait_until(is_done, _REPLAY_TIMEOUT_S, "replay", node)
+        wait_until(has_replay_finished, _REPLAY_TIMEOUT_S, "replay", node)
     except WaitTimeout as error:
         reason = "the node has received WAL that it has not replayed, so rows would wrongly count as lost"
         raise ClusterError(reason, remedy=text_remedy("promote it, or end the pause or delay of its replay")) from error

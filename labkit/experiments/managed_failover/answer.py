@@ -44,47 +44,51 @@ _MAX_NAMED_ARMS, _MAX_ROWS = 3, 6
 
 def answer(run: Run) -> Answer:
     """Summarize one fault and mode. Rows are counted in all trials, but only undisturbed trials are timed."""
-    all_cells = _with_display_names(run, cells(run))
-    shown = _panels(all_cells)[0]
-    first, managers = shown.iloc[0], _without_builtin(shown)
+    all_cells = _apply_display_names(run, cells(run))
+    shown = _select_cells_of_main_fault(all_cells)[0]
+    first, managers = shown.iloc[0], _exclude_builtin_failover(shown)
     fault = str(first["fault"]).replace("-", " ")
     stopped, short = _describe_outage(run, managers)
     listed = list(iter_rows(shown))
     summary = Answer(
         question=QUESTION,
         says=f"{fault[0].upper()}{fault[1:]}: {stopped}.",
-        adds=_describe_worst_effect(all_cells, managers),
+        adds=_describe_split_brain_or_loss(all_cells, managers),
         short=f"{fault}: {short}",
         setup=f"{first['fault']}, {first['mode']}/{first['level']}"
-        + f", preset {_shared_preset(run)}" * bool(_shared_preset(run)),
-        rows=tuple(map(_row, listed if len(listed) <= _MAX_ROWS else [*listed[:3], *listed[-3:]])),
-        doubts=tuple(_warnings(run, managers)),
-        next=(_loss_follow_up(all_cells), _split_brain_follow_up(all_cells), _fastest_follow_up(run)),
-        notes=tuple(_notes(run, all_cells, managers)),
+        + f", preset {_find_shared_preset(run)}" * bool(_find_shared_preset(run)),
+        rows=tuple(map(_build_outage_row, listed if len(listed) <= _MAX_ROWS else [*listed[:3], *listed[-3:]])),
+        doubts=tuple(_build_summary_warnings(run, managers)),
+        next=(
+            _build_loss_follow_up(all_cells),
+            _build_split_brain_follow_up(all_cells),
+            _build_fastest_manager_follow_up(run),
+        ),
+        notes=tuple(_build_summary_notes(run, all_cells, managers)),
     )
     return own_cluster_summary.answer(run, summary) if own_cluster_summary.uses_own_cluster(run) else summary
 
 
-def _shared_preset(run: Run) -> str:
+def _find_shared_preset(run: Run) -> str:
     """Return the preset that all managers were tested with if there is exactly one, and otherwise an empty string."""
-    tried = _without_builtin(cells(run)).groupby("manager")["preset"]
+    tried = _exclude_builtin_failover(cells(run)).groupby("manager")["preset"]
     shared = set.intersection(*(set(presets) for _, presets in tried))
     return str(shared.pop()) if len(shared) == 1 else ""
 
 
-def _with_display_names(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
-    """Drop the shared preset from the arm names: `Patroni fastest` next to the longest bar would mislead."""
-    names = rows["arm"].str.removesuffix(f" {_shared_preset(run)}")
+def _apply_display_names(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
+    """Remove the shared preset from the arm names, because a label like `Patroni fastest` reads as a ranking."""
+    names = rows["arm"].str.removesuffix(f" {_find_shared_preset(run)}")
     return rows.assign(arm=names.mask(rows["manager"] == BUILTIN_MANAGER, "the built-in failover"))
 
 
-def _without_builtin(rows: pd.DataFrame) -> pd.DataFrame:
+def _exclude_builtin_failover(rows: pd.DataFrame) -> pd.DataFrame:
     """Drop the rows of the built-in failover, unless there are no other rows."""
     managers = rows[rows["manager"] != BUILTIN_MANAGER]
     return managers if len(managers) else rows
 
 
-def _panels(all_cells: pd.DataFrame) -> list[pd.DataFrame]:
+def _select_cells_of_main_fault(all_cells: pd.DataFrame) -> list[pd.DataFrame]:
     """Return one fault's cells as one frame per mode, sorted by outage, with the built-in failover last.
 
     The fault and the first mode are those with the most timed managers. Ties go to `node-killed` and to synchronous
@@ -92,7 +96,7 @@ def _panels(all_cells: pd.DataFrame) -> list[pd.DataFrame]:
     """
     has_managers = (all_cells["manager"] != BUILTIN_MANAGER).any()
 
-    def rank(group: pd.DataFrame) -> tuple[int, ...]:
+    def rank_cell_group(group: pd.DataFrame) -> tuple[int, ...]:
         managers, first = group[(group["manager"] != BUILTIN_MANAGER) | (not has_managers)], group.iloc[0]
         timed = managers.loc[managers["timed"] > 0, "manager"].nunique()
         kind = first["fatal"], first["fault"] == _PREFERRED_FAULT, managers["stopped"].any(), is_synchronous(group)[0]
@@ -101,7 +105,9 @@ def _panels(all_cells: pd.DataFrame) -> list[pd.DataFrame]:
     ordered = all_cells.assign(floor=all_cells["manager"] == BUILTIN_MANAGER).sort_values(
         ["floor", "net_p50_ms"], kind="stable"
     )
-    groups = sorted((group for _, group in ordered.groupby(["fault", "mode", "level"])), key=rank, reverse=True)
+    groups = sorted(
+        (group for _, group in ordered.groupby(["fault", "mode", "level"])), key=rank_cell_group, reverse=True
+    )
     return [group for group in groups if group["fault"].iloc[0] == groups[0]["fault"].iloc[0]]
 
 
@@ -118,11 +124,12 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
     ended, endless = timed[np.isfinite(timed["net_p50_ms"])], timed[np.isinf(timed["net_p50_ms"])]
     clauses, short = [], []
     if len(ended):
-        named = _group_by_name(run, ended)
+        named = _group_by_display_name(run, ended)
         clauses.append(
-            "stopped for " + ", ".join(f"{_format_span(group['net_p50_ms'])} ({name})" for name, group in named)
+            "stopped for "
+            + ", ".join(f"{_format_duration_range(group['net_p50_ms'])} ({name})" for name, group in named)
         )
-        short.append(f"no writes for {_format_span(pd.concat(group for _, group in named)['net_p50_ms'])}")
+        short.append(f"no writes for {_format_duration_range(pd.concat(group for _, group in named)['net_p50_ms'])}")
     if len(endless):
         never = f"did not {'always ' * bool((endless['endless'] < endless['timed']).any())}come back"
         clauses.append(f"{never} with {', '.join(endless['arm'])}")
@@ -130,13 +137,13 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
     return f"writes {', and '.join(clauses)}", ", ".join(short)
 
 
-def _group_by_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.DataFrame]]:
+def _group_by_display_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.DataFrame]]:
     """Group the cells under the names that the heading shows.
 
     Use only the shared preset if every manager has it. Name each arm if there are few, or one per manager; otherwise
     group the arms by manager.
     """
-    shared = rows[rows["preset"] == _shared_preset(run)]
+    shared = rows[rows["preset"] == _find_shared_preset(run)]
     if shared["manager"].nunique() == rows["manager"].nunique():
         rows = shared
     if len(rows) <= _MAX_NAMED_ARMS or rows["manager"].is_unique:
@@ -145,11 +152,11 @@ def _group_by_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.DataFrame
     return [(titles.get(str(name), str(name)), group) for name, group in rows.groupby("manager", sort=False)]
 
 
-def _format_span(times: pd.Series[float]) -> str:
+def _format_duration_range(times: pd.Series[float]) -> str:
     return formatting.min_to_max(times.tolist(), formatting.duration)
 
 
-def _describe_worst_effect(all_cells: pd.DataFrame, shown: pd.DataFrame) -> str:
+def _describe_split_brain_or_loss(all_cells: pd.DataFrame, shown: pd.DataFrame) -> str:
     """Describe the worst split brain or data loss, preferring the trials that the heading covers."""
     if split_brains := int(shown["divided"].sum()):
         return f"Two primaries took writes in {split_brains} of {count(int(shown['trials'].sum()), 'trial')}."
@@ -158,7 +165,7 @@ def _describe_worst_effect(all_cells: pd.DataFrame, shown: pd.DataFrame) -> str:
     if shown["unknown"].any():
         return "Whether rows were lost is unknown."
     lost = all_cells[all_cells["losing"] > 0]
-    lost_by_managers = lost[lost["manager"].isin(_without_builtin(all_cells)["manager"])]
+    lost_by_managers = lost[lost["manager"].isin(_exclude_builtin_failover(all_cells)["manager"])]
     if len(same := lost_by_managers[lost_by_managers["fault"].isin(shown["fault"])]):
         return f"With {' and '.join(sorted(set(same['mode'])))}, rows were lost."
     if len(lost):
@@ -172,22 +179,27 @@ def _describe_worst_effect(all_cells: pd.DataFrame, shown: pd.DataFrame) -> str:
     return "Other trials have no verdict." if all_cells["unknown"].any() else "No row was lost."
 
 
-def _label(row: Any) -> str:
+def _format_arm_label(row: Any) -> str:
     return "labkit (lower bound)" if row.manager == BUILTIN_MANAGER else str(row.arm)
 
 
-def _row(row: Any) -> KeyFigure:
+def _build_outage_row(row: Any) -> KeyFigure:
     value, low, high = (formatting.finite_or_none(ms / 1e3) for ms in (row.net_p50_ms, row.net_low_ms, row.net_high_ms))
     remarks = [f"{row.timed} of {count(row.trials, 'trial')} timed"]
     remarks += [f"{row.endless} without an end"] * bool(row.endless)
     remarks += [f"{row.losing} with lost rows"] * bool(row.losing)
     low = None if high is None else low
     return KeyFigure(
-        label=_label(row), measure="median outage, s", value=value, low=low, high=high, remark=", ".join(remarks)
+        label=_format_arm_label(row),
+        measure="median outage, s",
+        value=value,
+        low=low,
+        high=high,
+        remark=", ".join(remarks),
     )
 
 
-def _warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
+def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
     all_trials, timed, warnings = trials(run), shown[shown["timed"] > 0], []
     if len(endless := all_trials[np.isinf(all_trials["rto_ms"])]):
         least = formatting.duration(float(endless["watched_ms"].min()), math.floor)
@@ -215,20 +227,20 @@ def _warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
     return warnings
 
 
-def _worst_arm_and_fault(rows: pd.DataFrame, column: str) -> str:
+def _name_worst_arm_and_fault(rows: pd.DataFrame, column: str) -> str:
     """Name the arm and fault with the largest total in `column`."""
     summed = rows[rows[column] > 0].groupby(["arm", "fault"], sort=False)[column].sum().reset_index()
     most = summed.sort_values(column, ascending=False, kind="stable").iloc[0]
     return f"{most['arm']}, {most['fault']}" + ", and elsewhere" * (len(summed) > 1)
 
 
-def _loss_follow_up(all_cells: pd.DataFrame) -> FollowUp:
+def _build_loss_follow_up(all_cells: pd.DataFrame) -> FollowUp:
     waits, clauses = is_synchronous(all_cells), []
     for group, kind in ((all_cells[waits], "waited for a replica"), (all_cells[~waits], "did not wait")):
         if judged := int(group["judged"].sum()):
             losing = int(group["losing"].sum())
             # Name the arm and fault of a loss that synchronous replication should have prevented.
-            place = f" ({_worst_arm_and_fault(group, 'losing')})" if losing and is_synchronous(group).all() else ""
+            place = f" ({_name_worst_arm_and_fault(group, 'losing')})" if losing and is_synchronous(group).all() else ""
             clauses.append(f"in {losing} of {count(judged, 'trial')} where commits {kind}{place}")
     words = f"I{'; '.join(clauses)[1:]}." if clauses else "Unknown: no trial has a verdict."
     if clauses and not all_cells["losing"].any():
@@ -237,7 +249,7 @@ def _loss_follow_up(all_cells: pd.DataFrame) -> FollowUp:
 
 
 def _describe_loss_bound(all_cells: pd.DataFrame) -> str:
-    """State the upper bound of the loss rate. It holds per manager, fault and mode, so cells are not pooled."""
+    """State the upper confidence bound of the loss rate, which applies to each manager, fault and mode separately."""
     if not all_cells["failovers"].any():
         return "No trial had a failover."
     fewest = int(all_cells.loc[all_cells["failovers"] > 0, "failovers"].min())
@@ -245,13 +257,13 @@ def _describe_loss_bound(all_cells: pd.DataFrame) -> str:
     return f"With {count(fewest, 'failover')} per setting, up to {bound} could still lose rows."
 
 
-def _split_brain_follow_up(all_cells: pd.DataFrame) -> FollowUp:
+def _build_split_brain_follow_up(all_cells: pd.DataFrame) -> FollowUp:
     tried, split_brains = count(int(all_cells["trials"].sum()), "trial"), all_cells[all_cells["divided"] > 0]
     text = f"In none of {tried} did two nodes acknowledge rows at the same time."
     if len(split_brains):
         survived = float(split_brains["by_two_survived"].sum(skipna=False))
         kept = "how many survived is unknown" if np.isnan(survived) else f"{survived:,.0f} survived"
-        place = f" ({_worst_arm_and_fault(split_brains, 'divided')})" * (len(all_cells) > 1)
+        place = f" ({_name_worst_arm_and_fault(split_brains, 'divided')})" * (len(all_cells) > 1)
         text = (
             f"In {split_brains['divided'].sum()} of {tried}{place}. They acknowledged "
             f"{count(int(split_brains['by_two'].sum()), 'row')} meanwhile; {kept}."
@@ -259,17 +271,17 @@ def _split_brain_follow_up(all_cells: pd.DataFrame) -> FollowUp:
     return FollowUp(question="Did writers reach two primaries?", answer=text, section="Were there two primaries?")
 
 
-def _fastest_follow_up(run: Run) -> FollowUp:
-    question, all_arms = "Which manager recovers first?", _with_display_names(run, arms(run))
+def _build_fastest_manager_follow_up(run: Run) -> FollowUp:
+    question, all_arms = "Which manager recovers first?", _apply_display_names(run, arms(run))
     soonest = [choice for choice in recommend_managers(all_arms) if choice.want == SHORTEST_OUTAGE_GOAL]
     if not soonest:
         text = "A ranking needs two managers, timed after the same primary failure."
         return FollowUp(question=question, answer=text, command="labkit run managed-failover -p trials=6")
     text = f"After the worst fault of each: {soonest[0].take}."
     if soonest[0].take == UNDECIDED:
-        worst = _without_builtin(all_arms[all_arms["timed"] > 0]).sort_values("net_p50_ms").iloc[[0, -1]]
+        worst = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0]).sort_values("net_p50_ms").iloc[[0, -1]]
         ends = " to ".join(f"{_format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(worst))
-        few = _without_builtin(all_arms[all_arms["timed"] > 0])["net_low_ms"].isna().any()
+        few = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0])["net_low_ms"].isna().any()
         why = "there are too few trials to rank them" if few else "their confidence intervals overlap"
         text = f"No clear winner: {why}. Their worst faults took from {ends}."
     return FollowUp(question=question, answer=text, section="Which one to choose?")
@@ -279,13 +291,13 @@ def _format_outage(ms: float) -> str:
     return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.duration(ms)
 
 
-def _notes(run: Run, all_cells: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
+def _build_summary_notes(run: Run, all_cells: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
     notes = []
     if disturbed := int(all_cells["disturbed"].sum()):
         notes.append(f"Times exclude the {count(disturbed, 'trial')} that other programs disturbed.")
     if (
         all_cells["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS
-    ):  # else a warning says so
+    ):  # Otherwise the summary already has a warning about this delay.
         later = formatting.duration(float(all_cells["client_ms"].max()))
         notes.append(f"Writers found the new primary up to {later} later (a median). The times here exclude that.")
     could_serve = all_cells[all_cells["able"]]
@@ -306,13 +318,19 @@ def picture(run: Run) -> Chart | None:
     """Chart each manager's outage after the heading's fault, next to the same chart for a second mode."""
     if own_cluster_summary.uses_own_cluster(run):
         return own_cluster_summary.picture(run)
-    panels = [list(iter_rows(panel)) for panel in _panels(_with_display_names(run, cells(run)))[:2]]
+    panels = [
+        list(iter_rows(panel)) for panel in _select_cells_of_main_fault(_apply_display_names(run, cells(run)))[:2]
+    ]
     times = [ms for rows in panels for row in rows for ms in (row.net_p50_ms, row.net_high_ms) if np.isfinite(ms)]
-    return SideBySide([_outage_bars(rows, max(times), _shared_preset(run)) for rows in panels]) if times else None
+    return (
+        SideBySide([_build_outage_bar_chart(rows, max(times), _find_shared_preset(run)) for rows in panels])
+        if times
+        else None
+    )
 
 
-def _outage_bars(rows: Sequence[Any], most: float, preset: str) -> BarChart:
-    # Split the bars only if all trials were failovers (a restart has other phases) with a logged detection time.
+def _build_outage_bar_chart(rows: Sequence[Any], most: float, preset: str) -> BarChart:
+    # Split the bars only if every trial was a failover with a logged detection time. A restart has other phases.
     split = all(
         row.fatal and row.failovers == row.trials and np.isfinite([row.detected_ms, row.net_p50_ms]).all()
         for row in rows
@@ -320,13 +338,13 @@ def _outage_bars(rows: Sequence[Any], most: float, preset: str) -> BarChart:
     )
     bars = [
         Bar(
-            _label(row),
+            _format_arm_label(row),
             row.net_p50_ms,
             _format_outage(row.net_p50_ms),
             low=row.net_low_ms,
             high=row.net_high_ms,
             tone="grey" if row.manager == BUILTIN_MANAGER else "blue",
-            parts=_bar_parts(row) if split and row.manager != BUILTIN_MANAGER else (),
+            parts=_split_bar_at_failure_detection(row) if split and row.manager != BUILTIN_MANAGER else (),
         )
         for row in rows
     ]
@@ -337,7 +355,7 @@ def _outage_bars(rows: Sequence[Any], most: float, preset: str) -> BarChart:
     return BarChart(f"Commits wait for {waits}", bars, hint, most)
 
 
-def _bar_parts(row: Any) -> list[Segment]:
+def _split_bar_at_failure_detection(row: Any) -> list[Segment]:
     noticed = float(np.clip(row.detected_ms - row.silent_ms, 0, row.net_p50_ms))
     rest = row.net_p50_ms - noticed
     return [

@@ -175,7 +175,7 @@ class UserCommandTrial:
         Raises ClusterError or LoadError if there was no fault to evaluate.
         """
         observer, p = self._observer, self._p
-        # The manager has just acted, so a fixed delay would always hit the same point of its check cycle.
+        # Randomize the delay, or the fault would always occur at the same point of the manager's health check cycle.
         observer.keep_writing(p.before_s * (1 + random.Random(observer.seed).random()))
         if wait_healthy(self._cluster, observer.replication, p.return_s) is not observer.old:
             raise ClusterError(f"{observer.old.name} is no longer the primary, though fault_command was not run yet")
@@ -184,10 +184,10 @@ class UserCommandTrial:
             tail.read_new()
             observer.record_fault(observer.old, SignalTiming(time.monotonic_ns()))
             try:
-                self._fault.run(self._command_environment() | node_variables("LABKIT_PRIMARY", observer.old))
-                self._wait_out_fault(tail)
+                self._fault.run(self._build_command_environment() | node_variables("LABKIT_PRIMARY", observer.old))
+                self._keep_writing_during_fault(tail)
                 if observer.old.name in (claiming := observer.claims.current_primaries()) and len(claiming) > 1:
-                    observer.read_other_primary(observer.old)  # the repair may rewind the old primary
+                    observer.read_other_primary(observer.old)  # Read it now, because the repair may rewind it.
             except BaseException:
                 self._repair_after_abort()
                 raise
@@ -198,10 +198,10 @@ class UserCommandTrial:
             observer.run.note(events.ClusterHealthy(block=observer.block, lacks=error.reason))
             self.error = error
 
-    def _command_environment(self) -> dict[str, str]:
+    def _build_command_environment(self) -> dict[str, str]:
         return {"LABKIT_TRIAL": str(self._observer.block), **node_variables("LABKIT_OLD_PRIMARY", self._observer.old)}
 
-    def _wait_out_fault(self, tail: ledger.LedgerTail) -> None:
+    def _keep_writing_during_fault(self, tail: ledger.LedgerTail) -> None:
         """Keep writing while the fault lasts, which is `watch_s` if that is set.
 
         Otherwise wait until the fault has had an effect and writes have then succeeded for `after_s`, but at most for
@@ -247,9 +247,11 @@ class UserCommandTrial:
                 primary = None
                 try:
                     primary = newest_primary(self._cluster)
-                finally:  # querying a dead host takes seconds, and Ctrl-C may arrive meanwhile
+                finally:  # Repair even if Ctrl-C interrupts the query, which takes seconds on a dead host.
                     self.healed_ns = observer.run.now_ns()
-                    repair.run(self._command_environment() | node_variables("LABKIT_PRIMARY", primary), finish=True)
+                    repair.run(
+                        self._build_command_environment() | node_variables("LABKIT_PRIMARY", primary), finish=True
+                    )
             observer.run.note(events.FaultRemoved(block=observer.block, node=observer.old.name))
 
     def _repair_after_abort(self) -> None:

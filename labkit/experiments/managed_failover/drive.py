@@ -1,6 +1,6 @@
 """The runner of `managed-failover`: it tests every manager, preset, fault and mode under write load, in rounds.
 
-With `at_once`, several clusters are tested in parallel. Each runs in a lane, with its own thread and load generator.
+With `at_once`, several clusters are tested in parallel. Each has a worker (a lane): a thread and a load generator.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ RecreateCluster = Callable[[TrialKind, str], ManagedCluster]
 Arm = tuple[Manager, str]
 """A manager and its preset. Each cluster is created for one arm."""
 Plan = Sequence[tuple[int, TrialKind]]
-"""The number and cell of each trial."""
+"""Each trial's number and its combination of manager, preset, fault and mode."""
 
 
 def managed_failover(parameters: ManagedFailover) -> Run:
@@ -62,7 +62,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         p = ManagedFailover.build(resumed.parameters)
     elif EXTERNAL in p.manager:
         return run_attached_trials(p)
-    versions, missing = _check_installed(p)
+    versions, missing = _check_managers_installed(p)
     plan = [(number, cell) for number, cell in enumerate(p.cells * p.trials) if cell.manager in versions]
     names = cluster_names(p)
     doing = f"{count(len(plan), 'trial')}: a fault, then waiting for the manager"
@@ -78,7 +78,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         bar.update(len(done))
         queue = TrialQueue([(number, cell) for number, cell in plan if number not in done], len(p.cells), len(names))
 
-        def work(lane: TrialWorker) -> None:
+        def run_queued_trials(lane: TrialWorker) -> None:
             while trials := queue.take(lane.arm):
                 for number, cell in trials:
                     if queue.closed:
@@ -86,7 +86,9 @@ def managed_failover(parameters: ManagedFailover) -> Run:
                     _run_trial(p, number, cell, run, lane, recreate)
                     bar.update(len(run.blocks))
 
-        run_trial_workers([TrialWorker(name, workers.enter_context(GeneratorPool())) for name in names], work, queue)
+        run_trial_workers(
+            [TrialWorker(name, workers.enter_context(GeneratorPool())) for name in names], run_queued_trials, queue
+        )
     return run
 
 
@@ -137,7 +139,7 @@ def _run_trial(
         return
 
 
-def _check_installed(p: ManagedFailover) -> tuple[dict[Manager, str], list[SkippedCase]]:
+def _check_managers_installed(p: ManagedFailover) -> tuple[dict[Manager, str], list[SkippedCase]]:
     """Return the installed managers' versions, and the missing ones. Raises ProviderUnavailable if all are missing."""
     versions: dict[Manager, str] = {}
     missing: dict[Manager, ProviderUnavailable] = {}
@@ -182,10 +184,10 @@ def _describe_manager(manager: Manager, preset: str, version: str) -> ManagerPre
 
 
 class TrialQueue:
-    """The remaining trials, handed out round by round. Within a round, all cells of an arm go to one cluster.
+    """The remaining trials, handed out round by round. In a round, one cluster runs all of a manager preset's trials.
 
-    If there is a lane for every arm, each cluster stays with its arm across rounds. Slow periods of the machine then
-    affect all arms anyway, and creating a cluster would take CPU from the failovers in other lanes.
+    If there is a worker for every arm, each cluster stays with its arm across rounds. Slow periods of the machine then
+    affect all arms anyway, and creating a cluster would take CPU from the other workers' failovers.
     """
 
     def __init__(self, plan: Plan, cells: int, lanes: int = 1) -> None:
@@ -218,20 +220,20 @@ class TrialWorker:
 
     name: str
     generators: GeneratorPool
-    cluster: ManagedCluster | None = None  # None: the next trial creates a new cluster
+    cluster: ManagedCluster | None = None  # If this is None, the next trial creates a new cluster.
     arm: Arm | None = None
     others: list[TrialWorker] = field(default_factory=list)
     ended: bool = False
-    """True once another lane has failed or the run was interrupted. The cluster is then removed and not recreated."""
+    """True once another worker has failed or the run was interrupted. The cluster is then removed and not recreated."""
 
 
 class OtherWorkerPids(Sequence[int]):
-    """The postmaster PIDs of the other lanes' clusters, including those still starting. Read anew on every access."""
+    """The postmaster PIDs of the other workers' clusters, including those still starting. They are never cached."""
 
     def __init__(self, lane: TrialWorker) -> None:
         self._lane = lane
 
-    def _pids(self) -> Iterator[int]:
+    def _iter_postmaster_pids(self) -> Iterator[int]:
         for other in self._lane.others:
             known = state.read(paths.clusters(), other.name)
             for node in known.nodes if known else ():
@@ -239,13 +241,13 @@ class OtherWorkerPids(Sequence[int]):
                     yield running.pid
 
     def __getitem__(self, index: int) -> int:  # type: ignore[override]
-        return list(self._pids())[index]
+        return list(self._iter_postmaster_pids())[index]
 
     def __iter__(self) -> Iterator[int]:
-        return self._pids()
+        return self._iter_postmaster_pids()
 
     def __len__(self) -> int:
-        return len(list(self._pids()))
+        return len(list(self._iter_postmaster_pids()))
 
 
 def cluster_names(p: ManagedFailover) -> list[str]:
@@ -254,7 +256,7 @@ def cluster_names(p: ManagedFailover) -> list[str]:
 
 
 def run_trial_workers(lanes: Sequence[TrialWorker], work: Callable[[TrialWorker], None], queue: TrialQueue) -> None:
-    """Call `work` for all lanes in parallel. If one fails, stop the others, wait for them, and re-raise its error."""
+    """Call `work` for all workers in parallel. If one fails, stop and await the others, then re-raise its error."""
     if len(lanes) == 1:
         work(lanes[0])
         return
@@ -267,11 +269,11 @@ def run_trial_workers(lanes: Sequence[TrialWorker], work: Callable[[TrialWorker]
                 future.result()
         except BaseException:
             queue.close()
-            with interrupts.defer_sigterm():  # unblock the lanes that still wait for a cluster or a writer
+            with interrupts.defer_sigterm():  # Unblock the workers that still wait for a cluster or a writer.
                 for lane in lanes:
                     lane.ended = True
                     lane.generators.kill()
                 for lane in lanes:
-                    with contextlib.suppress(ClusterError):  # still starting; removed at the end of the run
+                    with contextlib.suppress(ClusterError):  # A starting cluster is removed when the run ends.
                         providers.get_provider("embedded").down(lane.name, purge=True)
             raise

@@ -40,7 +40,7 @@ _SEGMENT_COLOURS = dict(zip(PHASES, (VERMILLION, ORANGE, SKY), strict=True)) | {
     "it takes writes": BLUE,
     "first row": GREY,
 }
-"""The event that ends each segment of an outage bar -> the segment's colour."""
+"""The colour of each segment of an outage bar, keyed by the event that ends the segment."""
 
 
 _NO_OUTAGE = "None of these faults stopped writes."
@@ -59,21 +59,21 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
     timed = shown[["arm", "fault", "mode", "level"]].merge(timed)
     timed["note"] = np.where(timed["restarted"], [f" ({outcome})" for outcome in outcomes(timed)], "")
     panels = {
-        str(fault): sorted((lane for _, lane in group.groupby(["arm", "note"], sort=False)), key=_sort_key)
+        str(fault): sorted((lane for _, lane in group.groupby(["arm", "note"], sort=False)), key=_rank_by_median_outage)
         for fault, group in timed.groupby("fault", sort=False)
     }
     with style_context():
         if not panels:
             of_kind = cells[cells["fatal"] == fatal]
             if of_kind.empty:
-                return _placeholder_sheet("No fault of this kind was tested.")
-            return _placeholder_sheet(
+                return _build_placeholder_figure("No fault of this kind was tested.")
+            return _build_placeholder_figure(
                 _NO_OUTAGE if of_kind["timed"].any() else "How long writes stopped is unknown: see the table."
             )
         lanes = [len(arms) for arms in panels.values()]
         sheet = Sheet(figsize=(WIDTH_IN, _ROW_HEIGHT_IN * sum(lanes) + 0.45 * len(lanes) + 0.9), layout="constrained")
         axes = sheet.subplots(len(lanes), 1, sharex=True, squeeze=False, height_ratios=lanes)[:, 0]
-        end_s = _axis_end_s(pd.concat([arm for arms in panels.values() for arm in arms]))
+        end_s = _compute_axis_end_s(pd.concat([arm for arms in panels.values() for arm in arms]))
         for ax, (fault, arms) in zip(axes, panels.items(), strict=True):
             _draw_outage_bars(ax, arms, end_s)
             _draw_documented_ranges(ax, arms, shown[shown["fault"] == fault], end_s)
@@ -93,18 +93,18 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
     return sheet
 
 
-def _arm_label(row: Any) -> str:
+def _format_arm_label(row: Any) -> str:
     """Return the axis label of a manager and preset."""
     return f"{row.arm}{' (lower bound)' * (row.manager == BUILTIN_MANAGER)}"
 
 
-def _sort_key(trials: pd.DataFrame) -> tuple[bool, float]:
+def _rank_by_median_outage(trials: pd.DataFrame) -> tuple[bool, float]:
     return trials["manager"].iloc[0] == BUILTIN_MANAGER, float(
         (trials["rto_ms"] - trials["client_ms"].fillna(0)).median()
     )
 
 
-def _axis_end_s(timed: pd.DataFrame) -> float:
+def _compute_axis_end_s(timed: pd.DataFrame) -> float:
     """Return the end of the axis: the longest outage, counting an unfinished one for as long as it was watched."""
     rto = timed["rto_ms"].where(np.isfinite(timed["rto_ms"]), timed["watched_ms"])
     return max(float(rto.max()), 1.0) / 1e3
@@ -114,7 +114,7 @@ def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
     for lane, trials in enumerate(arms):
         rto_s = trials["rto_ms"].to_numpy(dtype=float) / 1e3
         begins = 0.0
-        for name, until in _phase_ends_ms(trials).items():
+        for name, until in _compute_phase_ends_ms(trials).items():
             upto = min(until / 1e3, end_s)
             ax.barh(lane, upto - begins, 0.62, left=begins, color=_SEGMENT_COLOURS[name], linewidth=0)
             begins = upto
@@ -124,13 +124,13 @@ def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
         farthest = end_s if (~ends).any() else float(rto_s.max())
         words = format_seconds_with_unit(float(np.median(rto_s)) * 1e3) + trials["note"].iloc[0]
         ax.annotate(words, (farthest, lane), (5, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
-    ax.set_yticks(range(len(arms)), [_arm_label(trials.iloc[0]) for trials in arms])
+    ax.set_yticks(range(len(arms)), [_format_arm_label(trials.iloc[0]) for trials in arms])
     ax.set_ylim(len(arms) - 0.4, -0.6)
     ax.grid(visible=False, axis="y")
 
 
-def _phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
-    """Return phase -> median ms from the outage's start to the phase's end. An unlogged phase joins the next one."""
+def _compute_phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
+    """Return each phase's median end, in ms since the outage began. An unlogged phase is merged into the next."""
     rto = trials["rto_ms"]
     reached = pd.DataFrame({name: trials[f"{name}_ms"] - trials["silent_ms"] for name in PHASES})
     reached["it takes writes"] = rto - trials["client_ms"]
@@ -165,12 +165,14 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
         outage, false, lost = sheet.subplots(1, 3, sharey=True, width_ratios=[1.1, 1, 1])
         for lane, row in enumerate(iter_rows(ordered)):
             _draw_median_outage(outage, lane, row)
-            _draw_share(false, lane, row.false_failovers, row.watched_over, GREY)
+            _draw_proportion_bar(false, lane, row.false_failovers, row.watched_over, GREY)
             if row.judged:
-                _draw_share(lost, lane - 0.2, row.losing, row.judged, mode_colour(ASYNC), 0.36)
+                _draw_proportion_bar(lost, lane - 0.2, row.losing, row.judged, mode_colour(ASYNC), 0.36)
             if row.judged_waiting:
-                _draw_share(lost, lane + 0.2, row.losing_waiting, row.judged_waiting, mode_colour("ANY 1"), 0.36)
-        outage.set_yticks(range(len(ordered)), [_arm_label(row) for row in iter_rows(ordered)])
+                _draw_proportion_bar(
+                    lost, lane + 0.2, row.losing_waiting, row.judged_waiting, mode_colour("ANY 1"), 0.36
+                )
+        outage.set_yticks(range(len(ordered)), [_format_arm_label(row) for row in iter_rows(ordered)])
         outage.set_ylim(len(ordered) - 0.4, -0.6)
         outage.set_xlim(0, None)
         if not np.isfinite(ordered["net_p50_ms"]).any():
@@ -198,7 +200,7 @@ def _draw_median_outage(ax: Axes, lane: int, row: Any) -> None:
     ax.annotate(words, (at, lane), (3, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
 
 
-def _draw_share(ax: Axes, lane: float, hits: int, total: int, colour: str, height: float = 0.62) -> None:
+def _draw_proportion_bar(ax: Axes, lane: float, hits: int, total: int, colour: str, height: float = 0.62) -> None:
     share = hits / total if total else 0.0
     ax.barh(lane, share, height, color=colour)
     words = f"{hits}/{total}" if total else UNKNOWN
@@ -216,18 +218,24 @@ def _draw_share(ax: Axes, lane: float, hits: int, total: int, colour: str, heigh
 def plot_split_brain(block: ManagedBlock) -> Sheet:
     """Plot when each node reported itself as primary, and when it acknowledged rows, in one trial.
 
-    `block` is usually `findings.most_divided(run)`.
+    `block` is usually `findings.worst_split_brain_trial(run)`.
     """
     nodes = sorted({claim.node for claim in block.claims} | {span.node for span in block.acknowledged})
     with style_context():
         if not nodes:
-            return _placeholder_sheet("The primary is unknown: no node reported that role or acknowledged a row.")
+            return _build_placeholder_figure(
+                "The primary is unknown: no node reported that role or acknowledged a row."
+            )
         sheet = Sheet(figsize=(WIDTH_IN, 0.62 * len(nodes) + 1.55), layout="constrained")
         ax = sheet.subplots()
         for lane, node in enumerate(nodes):
             colour = node_style(node)["color"]
-            claimed = [_seconds_since_fault(block, claim) for claim in block.claims if claim.node == node]
-            served = [_seconds_since_fault(block, span) for span in block.acknowledged if span.node == node]
+            claimed = [
+                _convert_span_to_seconds_since_fault(block, claim) for claim in block.claims if claim.node == node
+            ]
+            served = [
+                _convert_span_to_seconds_since_fault(block, span) for span in block.acknowledged if span.node == node
+            ]
             _draw_spans(ax, lane - 0.24, 0.2, claimed, colour, _PALE_ALPHA)
             _draw_spans(ax, lane + 0.1, 0.42, served, colour)
         marks = [
@@ -235,13 +243,13 @@ def plot_split_brain(block: ManagedBlock) -> Sheet:
             Patch(color=GREY, label="acknowledges rows"),
         ]
         if block.split_brain:
-            begins, ends = _seconds_since_fault(block, block.split_brain)
+            begins, ends = _convert_span_to_seconds_since_fault(block, block.split_brain)
             ax.axvspan(begins, ends, color=BLACK, alpha=0.14, linewidth=0, zorder=0)
             marks.append(Patch(color=BLACK, alpha=0.14, linewidth=0, label="two at once"))
         ax.axvline(0, color=BLACK, linewidth=1)
-        ax.set_yticks(range(len(nodes)), [_node_label(block, node) for node in nodes])
+        ax.set_yticks(range(len(nodes)), [_format_node_label(block, node) for node in nodes])
         ax.set_ylim(len(nodes) - 0.5, -0.5)
-        ax.set_xlim(_seconds_since_fault(block, block))
+        ax.set_xlim(_convert_span_to_seconds_since_fault(block, block))
         ax.grid(visible=False, axis="y")
         ax.set_xlabel(f"time since {block.fault}, s")
         sheet.suptitle(f"{wrap_text(_describe_primaries(block), 66)}\n{block.cell}", x=0.01, ha="left", fontsize=10)
@@ -257,14 +265,14 @@ def _draw_spans(
     ax.barh([at] * len(spans), widths, height, left=begins, color=colour, alpha=alpha, linewidth=0)
 
 
-def _seconds_since_fault(
+def _convert_span_to_seconds_since_fault(
     block: ManagedBlock, span: PrimaryClaim | AcknowledgementSpan | SplitBrain | ManagedBlock
 ) -> tuple[float, float]:
     """Return the start and end of a span, in seconds since the fault."""
     return (span.from_ns - block.fault_ns) / 1e9, (span.to_ns - block.fault_ns) / 1e9
 
 
-def _node_label(block: ManagedBlock, node: str) -> str:
+def _format_node_label(block: ManagedBlock, node: str) -> str:
     spans = [span for span in block.acknowledged if span.node == node]
     rows, survived = sum(span.rows for span in spans), [span.survived for span in spans]
     lost = None if None in survived else rows - sum(rows_kept or 0 for rows_kept in survived)
@@ -272,7 +280,7 @@ def _node_label(block: ManagedBlock, node: str) -> str:
 
 
 def _describe_primaries(block: ManagedBlock) -> str:
-    """Say in a few words whether the trial had two primaries."""
+    """Describe briefly whether the trial had two primaries."""
     if both := block.split_brain:
         rows = sum(both.acknowledged.values())
         return f"Two nodes acknowledged {count(rows, 'row')} at the same time"
@@ -282,7 +290,7 @@ def _describe_primaries(block: ManagedBlock) -> str:
     return "One primary at a time"
 
 
-def _placeholder_sheet(words: str) -> Sheet:
+def _build_placeholder_figure(words: str) -> Sheet:
     sheet = Sheet(figsize=(WIDTH_IN, 0.8), layout="constrained")
     draw_message(sheet.subplots(), words)
     sheet.alt = words

@@ -1,4 +1,4 @@
-"""Results of a `managed-failover` run: outages, lost rows, split brain, and the managers that they recommend."""
+"""Results of a `managed-failover` run: outages, lost rows, split brain, and manager recommendations."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ _SINCE_FAULT = ("silent", *PHASES, "writable", "written", "back")
 _RTO_COLUMNS = ("rto_p50_ms", "rto_low_ms", "rto_high_ms")
 _NET_COLUMNS = ("net_p50_ms", "net_low_ms", "net_high_ms")
 _NOT_RECOMMENDED = (BUILTIN_MANAGER, "external")
-"""Never recommended: the built-in failover is only a lower bound, and an attached cluster's manager is given."""
+"""Managers that are never recommended. The built-in failover is only a lower bound, and `external` is not a choice."""
 
 SHORTEST_OUTAGE_GOAL = "Writes back soonest"
 UNDECIDED = "these trials cannot tell"
@@ -94,11 +94,11 @@ def cells(run: Run) -> pd.DataFrame:
     return summarize_by_cell(
         trials(run).sort_values("block"),
         _CELL_COLUMNS,
-        lambda group: _count_columns(group) | _time_columns(group, known),
+        lambda group: _compute_trial_counts(group) | _compute_timing_columns(group, known),
     )
 
 
-def _count_columns(group: pd.DataFrame) -> dict[str, Any]:
+def _compute_trial_counts(group: pd.DataFrame) -> dict[str, Any]:
     failover_losses = loss_statistics(group[group["failed_over"]])
     return {
         "fatal": bool(group["fatal"].iloc[0]),
@@ -119,7 +119,7 @@ def _count_columns(group: pd.DataFrame) -> dict[str, Any]:
     }
 
 
-def _time_columns(group: pd.DataFrame, managers: dict[tuple[str, str], ManagerPreset]) -> dict[str, Any]:
+def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str], ManagerPreset]) -> dict[str, Any]:
     declaration = managers.get((group["manager"].iloc[0], group["preset"].iloc[0]))
     timed = group[~group["disturbed"] & group["rto_ms"].notna()]
     rto = timed["rto_ms"].to_numpy(dtype=float)
@@ -160,9 +160,9 @@ def arms(run: Run) -> pd.DataFrame:
     losing_waiting, where commits waited; failovers_waiting, where commits waited and a failover happened.
     """
     groups = [group for _, group in cells(run).groupby(["manager", "preset"], sort=False)]
-    common = set.intersection(*(_tested_settings(group[group["fatal"]]) for group in groups))
+    common = set.intersection(*(_collect_tested_settings(group[group["fatal"]]) for group in groups))
     managers = [group for group in groups if group["manager"].iloc[0] != BUILTIN_MANAGER] or groups
-    survived = set.intersection(*(_tested_settings(group[group["able"]]) for group in managers))
+    survived = set.intersection(*(_collect_tested_settings(group[group["able"]]) for group in managers))
     return pd.DataFrame([_summarize_arm(group, common, survived) for group in groups])
 
 
@@ -176,7 +176,7 @@ def _summarize_arm(
     return {
         "manager": group["manager"].iloc[0],
         "arm": group["arm"].iloc[0],
-        **_worst_cell(group, common),
+        **_find_longest_outage_cell(group, common),
         "watched_over": int(able["watched_over"].sum()),
         "false_failovers": int(able["false_failovers"].sum()),
         "judged": int(group.loc[~waits, "judged"].sum()),
@@ -187,11 +187,11 @@ def _summarize_arm(
     }
 
 
-def _tested_settings(group: pd.DataFrame) -> set[tuple[str, str, str]]:
+def _collect_tested_settings(group: pd.DataFrame) -> set[tuple[str, str, str]]:
     return {(row.fault, row.mode, row.level) for row in iter_rows(group)}
 
 
-def _worst_cell(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
+def _find_longest_outage_cell(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
     """Return the cell in `common` with the longest median outage. An unknown outage counts as the longest."""
     candidates = [row for row in iter_rows(group) if (row.fault, row.mode, row.level) in common]
     if not candidates:
@@ -240,12 +240,12 @@ def worst_split_brain_trial(run: Run) -> ManagedBlock:
     RunUnreadable if the run has no trial.
     """
 
-    def divided(block: ManagedBlock) -> tuple[int, int]:
+    def rank_split_brain_severity(block: ManagedBlock) -> tuple[int, int]:
         both = block.split_brain.acknowledged.values() if block.split_brain else ()
         return sum(both), longest_overlap_ns(block.claims)
 
     trials(run)
-    return max(run.blocks_of(ManagedBlock), key=divided)
+    return max(run.blocks_of(ManagedBlock), key=rank_split_brain_severity)
 
 
 def table(run: Run) -> pd.DataFrame:
@@ -318,7 +318,11 @@ def recommend_managers(arms: pd.DataFrame) -> list[ManagerRecommendation]:
     candidates = arms[~arms["manager"].isin(_NOT_RECOMMENDED)]
     if len(candidates) < 2:
         return []
-    return [*_recommend_fastest(candidates), *_recommend_lossless(candidates), *_recommend_stable(candidates)]
+    return [
+        *_recommend_fastest(candidates),
+        *_recommend_lossless(candidates),
+        *_recommend_fewest_needless_failovers(candidates),
+    ]
 
 
 def _recommend_fastest(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
@@ -356,7 +360,7 @@ def _recommend_lossless(candidates: pd.DataFrame) -> list[ManagerRecommendation]
     ]
 
 
-def _recommend_stable(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
+def _recommend_fewest_needless_failovers(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
     """Recommend by the share of trials that failed over although the old primary could still serve."""
     tried = [row for row in iter_rows(candidates) if row.watched_over]
     if len(tried) < 2:
@@ -364,7 +368,7 @@ def _recommend_stable(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
     ordered = sorted(tried, key=lambda row: row.false_failovers / row.watched_over)
     best, worst = ordered[0], ordered[-1]
     at_most = proportion_upper_bound(best.false_failovers, best.watched_over)
-    tied = [row for row in ordered if at_most >= _share_at_least(row.false_failovers, row.watched_over)]
+    tied = [row for row in ordered if at_most >= _compute_proportion_lower_bound(row.false_failovers, row.watched_over)]
     because = (
         f"of trials in which the old primary could serve: {best.false_failovers} of {best.watched_over} with "
         f"{best.arm}, {worst.false_failovers} of {worst.watched_over} with {worst.arm}"
@@ -372,7 +376,7 @@ def _recommend_stable(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
     return [ManagerRecommendation("No needless failover", _name_best_arms(tied, ordered, candidates), because)]
 
 
-def _share_at_least(hits: int, total: int) -> float:
+def _compute_proportion_lower_bound(hits: int, total: int) -> float:
     """Return the lower confidence bound of a proportion, the counterpart of `proportion_upper_bound`."""
     return 1 - proportion_upper_bound(total - hits, total)
 

@@ -51,26 +51,29 @@ def answer(run: Run, general: Answer) -> Answer:
         says=says,
         short=f"no writes for {outage}" if math.isfinite(cell.rto_p50_ms) else "outage unknown",
         setup=f"{cell.mode}/{cell.level}" + f", through {through}" * bool(through),
-        rows=[row.changed(label="your cluster", **_median_with_interval_s(cell)) for row in general.rows],
-        doubts=[*_warnings(run, cell), *(each for each in general.doubts if each.tag in ("no end", "no writes"))],
-        next=(lost, split_brain, _longest_outage_follow_up(cell)),
+        rows=[row.changed(label="your cluster", **_get_median_outage_with_ci(cell)) for row in general.rows],
+        doubts=[
+            *_build_summary_warnings(run, cell),
+            *(each for each in general.doubts if each.tag in ("no end", "no writes")),
+        ],
+        next=(lost, split_brain, _build_longest_outage_follow_up(cell)),
         notes=[f"Times exclude the {count(cell.disturbed, 'trial')} that other programs disturbed."]
         * bool(cell.disturbed),
     )
 
 
-def _median_with_interval_s(cell: Any) -> dict[str, float | None]:
+def _get_median_outage_with_ci(cell: Any) -> dict[str, float | None]:
     value, low, high = (
         formatting.finite_or_none(ms / 1e3) for ms in (cell.rto_p50_ms, cell.rto_low_ms, cell.rto_high_ms)
     )
     return {"value": value, "low": None if high is None else low, "high": high}
 
 
-def _warnings(run: Run, cell: Any) -> list[Caveat]:
+def _build_summary_warnings(run: Run, cell: Any) -> list[Caveat]:
     warnings, tried = [], count(cell.trials, "trial")
     if stayed := int((~trials(run)["failed_over"]).sum()):
         warnings.append(Caveat(phrase=f"In {stayed} of {tried} no other server became primary", tag="no failover"))
-    # For each outage that ended after the repair began: did it also start after the repair began?
+    # For each outage that ended after the repair began, record whether it also started after that time.
     late = [
         (block.last_before_ns or 0) > block.healed_ns
         for block in run.blocks_of(ManagedBlock)
@@ -89,7 +92,7 @@ def _warnings(run: Run, cell: Any) -> list[Caveat]:
     return warnings
 
 
-def _longest_outage_follow_up(cell: Any) -> FollowUp:
+def _build_longest_outage_follow_up(cell: Any) -> FollowUp:
     text = "Unknown: no trial was timed."
     if cell.timed:
         # No trial exceeded the longest outage, so the bound for zero observed events applies.
@@ -115,11 +118,11 @@ def picture(run: Run) -> Chart | None:
         return None
     indexes = np.linspace(0, len(timed) - 1, min(len(timed), _MAX_BARS)).round().astype(int)
     some = f"; {len(indexes)} of {len(timed)} trials, from the shortest to the longest" * (len(indexes) < len(timed))
-    bars = [_trial_bar(timed[index]) for index in indexes]
+    bars = [_build_trial_bar(timed[index]) for index in indexes]
     return BarChart("The outage in each trial", bars, f"time without an acknowledged row{some}")
 
 
-def _trial_bar(trial: Any) -> Bar:
+def _build_trial_bar(trial: Any) -> Bar:
     parts = []
     if np.isfinite(later := trial.client_ms):
         first = trial.rto_ms - later

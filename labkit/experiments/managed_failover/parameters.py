@@ -129,7 +129,7 @@ class ManagedFailover(ServerParameters):
                 problems.append("at_once: attached servers are a single cluster")
             if self.provider != "attach":
                 problems.append(f"manager: external needs provider attach, not {self.provider}")
-            return problems + self._external_conflicts()
+            return problems + self._find_external_manager_conflicts()
         problems += [
             f"{name}: requires manager=external"
             for name in sensitive_parameters.CALLER_ONLY_PARAMETERS
@@ -143,16 +143,16 @@ class ManagedFailover(ServerParameters):
             problems.append("stores: etcd tolerates no more failures with 2 members than with 1; use 1 or 3")
         problems += [
             f"presets: {preset!r} is not a preset of {join_list(self.manager)}; the presets "
-            f"are: {join_list(self._available_presets())}"
+            f"are: {join_list(self._list_available_presets())}"
             for preset in self.presets
-            if preset not in self._available_presets()
+            if preset not in self._list_available_presets()
         ]
         problems += sync_mode_problems("modes", self.modes, self.replicas)
         if not problems and not self.cells:
             problems += [f"{skipped.what}: {skipped.reason}" for skipped in self.left_out]
         return problems
 
-    def _external_conflicts(self) -> list[str]:
+    def _find_external_manager_conflicts(self) -> list[str]:
         texts = {name: getattr(self, name) for name in sensitive_parameters.COMMAND_PARAMETERS}
         problems = [f"{name}: contains only whitespace" for name, text in texts.items() if text.isspace()]
         problems += [
@@ -176,7 +176,7 @@ class ManagedFailover(ServerParameters):
             return f"Next: {count(self.trials, 'trial')} with your commands, each as long as your cluster needs."
         return f"Next: write to your servers, prompt you to cause the fault, and watch for {self.watched_s:g} s."
 
-    def _available_presets(self) -> list[str]:
+    def _list_available_presets(self) -> list[str]:
         return list(dict.fromkeys(preset for name in self.manager for preset in MANAGER_DECLARATIONS[name].presets))
 
     @property
@@ -187,7 +187,7 @@ class ManagedFailover(ServerParameters):
     def drawn(self, number: int, cell: TrialKind) -> tuple[float, int]:
         """Return the random values of trial `number`: the seconds of writing before its fault, and its seed."""
         rng = random.Random(f"{self.seed}:{number}")
-        # The manager has just acted, so a fixed delay would always hit the same point of its check cycle.
+        # Randomize the delay, or the fault would always occur at the same point of the manager's health check cycle.
         spread_s = max(self.before_s / 2, MANAGER_DECLARATIONS[cell.manager].presets[cell.preset].check_interval_s)
         return self.before_s + spread_s * rng.random(), rng.randrange(2**31)
 
@@ -213,7 +213,7 @@ class ManagedFailover(ServerParameters):
             skipped += [
                 SkippedCase(what=f"{declared.title} {preset}", reason="the manager has no preset of that name")
                 for preset in self.presets
-                # Managers without a fenced preset always fence, so the preset with the same timings covers it.
+                # A manager without a fenced preset always fences, so its plain preset counts as the fenced one.
                 if preset not in declared.presets
                 and preset.removesuffix(FENCED_SUFFIX) not in declared.presets.keys() & set(self.presets)
             ]

@@ -37,7 +37,7 @@ def outages(run: Run) -> pd.DataFrame:
             "without an end": f"{row.endless}" if row.timed else UNKNOWN,
             "writers add, s": format_seconds(row.client_ms),
             "promised, s": _format_range(number(row.promised_low_s), number(row.promised_high_s)),
-            "outside": _describe_outliers(row) or "none" if _has_documented_range(row) else UNKNOWN,
+            "outside": _describe_outages_outside_range(row) or "none" if _has_documented_range(row) else UNKNOWN,
         },
     )
 
@@ -79,7 +79,7 @@ def phases(run: Run) -> pd.DataFrame:
     """
     known = manager_declarations(run)
 
-    def of_cell(row: Any) -> dict[str, str]:
+    def format_phase_times(row: Any) -> dict[str, str]:
         declaration = known.get((row.manager, row.preset))
         promised = declaration.phases.get(row.fault, {}) if declaration else {}
         reached: dict[str, str] = {phase: format_seconds(getattr(row, f"{phase}_ms")) for phase in PHASES}
@@ -94,7 +94,7 @@ def phases(run: Run) -> pd.DataFrame:
             "first write": format_seconds(row.written_ms),
         }
 
-    return build_cell_table(run, of_cell)
+    return build_cell_table(run, format_phase_times)
 
 
 def split_brain_counts(run: Run) -> pd.DataFrame:
@@ -159,7 +159,7 @@ def _has_documented_range(row: Any) -> bool:
     return not np.isnan(row.promised_high_s) and row.timed > 0
 
 
-def _describe_outliers(row: Any) -> str:
+def _describe_outages_outside_range(row: Any) -> str:
     """Describe how many of a cell's outages were shorter or longer than documented; empty if none was."""
     return " and ".join(f"{many} {how}" for many, how in ((row.shorter, "shorter"), (row.longer, "longer")) if many)
 

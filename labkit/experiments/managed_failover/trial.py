@@ -132,12 +132,12 @@ class ManagedTrial(TrialObserver):
         with self.writing(cluster, generators, workload):
             self.keep_writing(self._before_s)
             old, node = self.old, cluster.fault_target(cell.fault)
-            sampler.sample_now()  # a server's resource usage cannot be read after it is killed
+            sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
             began_s = time.time()
             self.record_fault(node, cluster.inject(cell.fault, node))
-            self._wait_out_fault()
+            self._keep_writing_during_fault()
             self._read_second_primary(old)
-            problem, healed_ns = self._heal(node)
+            problem, healed_ns = self._undo_fault(node)
             problem = problem or self._wait_until_healthy(old)
             back_ns, returned = self.run.now_ns(), not problem or self._is_streaming(old)
             self._wait_for_writes(self.p.timeout_s + _RECONNECT_S)
@@ -146,7 +146,7 @@ class ManagedTrial(TrialObserver):
         if problem:
             self.run.note(events.ClusterHealthy(block=self.block, lacks=problem))
             self._rejoin_manually(old)
-        last, why_none = self._final_primary()
+        last, why_none = self._find_final_primary()
         failed_over = last is not None and last is not old
         others = [
             claim for claim in self.claims.list_claims() if claim.node != old.name and claim.to_ns > self.fault_ns
@@ -158,7 +158,7 @@ class ManagedTrial(TrialObserver):
             preset=cell.preset,
             timings=MANAGER_DECLARATIONS[cell.manager].timings(cell.preset),
             healed_ns=healed_ns,
-            phases=self._logged_phases(began_s),
+            phases=self._read_logged_phases(began_s),
             false_failover=cell.fault.kind.keeps_serving and bool(others),
             by_itself=returned if failed_over else None,
             back_ns=back_ns if failed_over and not problem else None,
@@ -166,7 +166,7 @@ class ManagedTrial(TrialObserver):
 
     # --- while writers write ------------------------------------------------------------------------------------------
 
-    def _wait_out_fault(self) -> None:
+    def _keep_writing_during_fault(self) -> None:
         """Keep writing for a fixed time if the primary survives the fault, and otherwise until writes resume."""
         fault = self.cell.fault
         if fault.kind.keeps_serving:
@@ -175,7 +175,7 @@ class ManagedTrial(TrialObserver):
             self.keep_writing(self.p.after_s)
 
     def _wait_for_writes(self, deadline_s: float) -> bool:
-        """Wait for more acknowledgements than there were writes in flight, and return whether they arrived."""
+        """Wait until writes resume, and return whether they did. One acknowledgement per writer may be from before."""
         with contextlib.suppress(WaitTimeout):
             self.load.wait_acknowledged(self.p.writers + 1, deadline_s)
             return True
@@ -187,7 +187,7 @@ class ManagedTrial(TrialObserver):
         if old.name in claiming and len(claiming) > 1:
             self.read_other_primary(old)
 
-    def _heal(self, node: Node) -> tuple[str, int | None]:
+    def _undo_fault(self, node: Node) -> tuple[str, int | None]:
         """Undo the fault. Return the error text (empty on success) and the time, None if nothing was undone."""
         fault = self.cell.fault
         if fault.name == "postgres-killed":
@@ -209,7 +209,7 @@ class ManagedTrial(TrialObserver):
             except ClusterError as error:
                 if left_s <= _WAIT_SLICE_S or is_abandoned(self.cluster, old):
                     return error.reason
-                time.sleep(_RETRY_PAUSE_S)  # some errors are raised immediately, so avoid a busy loop
+                time.sleep(_RETRY_PAUSE_S)  # Some errors are raised immediately, so avoid a busy loop.
             else:
                 self.healthy = True
                 self.run.note(events.ClusterHealthy(block=self.block))
@@ -233,7 +233,7 @@ class ManagedTrial(TrialObserver):
         else:
             self.healthy = True
 
-    def _final_primary(self) -> tuple[Node | None, str]:
+    def _find_final_primary(self) -> tuple[Node | None, str]:
         """Return the final primary (the manager's leader if there are two), or None and the reason."""
         try:
             return self.cluster.primary(), ""
@@ -245,7 +245,7 @@ class ManagedTrial(TrialObserver):
             return None, f"{why_none}; {error.reason}"
         return (self.cluster.node(leader), "") if leader else (None, why_none)
 
-    def _logged_phases(self, since_s: float) -> list[PhaseReached]:
+    def _read_logged_phases(self, since_s: float) -> list[PhaseReached]:
         """Return the failover phases from the manager's log, converted to the run's clock."""
         ahead_ns = time.time_ns() - self.run.now_ns()
         return [

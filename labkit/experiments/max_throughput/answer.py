@@ -22,7 +22,8 @@ _TRIALS_SECTION = "Which rates held the limit?"
 _HIGHER_RATE_QUESTION = FollowUp(
     question="Would a higher rate pass?", answer="To find out, raise `rate_high`.", section=_TRIALS_SECTION
 )
-_DOMINANT_SHARE = 0.6  # service time or queueing counts as the main part of a latency above this share
+_DOMINANT_SHARE = 0.6
+"""Service time or queueing counts as the main cause of the latency if it exceeds this share of it."""
 _TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = (
     (True, "trial passed", "blue"),
     (False, "trial failed", "red"),
@@ -31,24 +32,28 @@ _TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = (
 
 def answer(run: Run) -> Answer:
     """Summarize the confirmed rate, and the lowest rate above it at which a trial failed."""
-    rate, trials = _confirmed_rate(run), blocks(run)
-    failing = _lowest_failing_trials(trials, rate)
+    rate, trials = _get_confirmed_rate(run), blocks(run)
+    failing = _select_trials_at_lowest_failing_rate(trials, rate)
     failed = next(iter_rows(failing[~failing["holds"]]), None)
     says, adds, short = (
-        _heading_without_rate(run, trials) if rate is None else _heading_with_rate(run, trials, rate, failed)
+        _describe_unsuccessful_search(run, trials)
+        if rate is None
+        else _describe_successful_search(run, trials, rate, failed)
     )
     rows = (
         []
         if rate is None
-        else _rate_rows("highest that passed", _trials_at_rate(trials, rate), findings.headline(run)["p99_ms"].max())
+        else _build_rate_rows(
+            "highest that passed", _select_trials_at_rate(trials, rate), findings.headline(run)["p99_ms"].max()
+        )
     )
     if failed is not None:
-        rows += _rate_rows("lowest that failed", failing, failed.p99_ms)
+        rows += _build_rate_rows("lowest that failed", failing, failed.p99_ms)
     seconds = formatting.duration(1e3 * run.parameter("trial_s", float))
     caveat = f"Each trial lasted {seconds}. Longer trials would hit more latency spikes, so leave a margin."
     workload = _describe_workload(run, trials["workload"].iloc[0])
     return Answer(
-        question=f"Up to which rate are 99 % of the requests served within {_format_limit(run)}?",
+        question=f"Up to which rate are 99 % of the requests served within {_format_p99_limit(run)}?",
         says=says,
         adds=adds,
         short=short,
@@ -58,7 +63,7 @@ def answer(run: Run) -> Answer:
         next=(
             FollowUp(question="How sure is this?", answer=caveat, section=_TRIALS_SECTION),
             *(
-                [_failure_question(failed)]
+                [_build_failed_rate_follow_up(failed)]
                 if failed is not None
                 else [_HIGHER_RATE_QUESTION]
                 if rate is not None
@@ -75,7 +80,7 @@ def answer(run: Run) -> Answer:
 
 def picture(run: Run) -> Chart | None:
     """Chart the p99 latency of every trial against its offered rate."""
-    rate, trials = _confirmed_rate(run), blocks(run)
+    rate, trials = _get_confirmed_rate(run), blocks(run)
     if not (trials["p99_ms"] > 0).any():
         return None
     series = [
@@ -83,7 +88,7 @@ def picture(run: Run) -> Chart | None:
         for holds, name, tone in _TRIAL_SERIES
         if len(subset := trials[trials["holds"] == holds])
     ]
-    marks = [Annotation(f"limit: {_format_limit(run)}", y=run.parameter("p99_limit_ms", float), tone="red")]
+    marks = [Annotation(f"limit: {_format_p99_limit(run)}", y=run.parameter("p99_limit_ms", float), tone="red")]
     if rate is not None:
         marks.append(Annotation(f"{formatting.number(rate)}/s", x=rate, tone="blue"))
     x, y = Axis("offered rate", "requests/s"), Axis("p99", "ms", log=True)
@@ -97,32 +102,32 @@ def _describe_workload(run: Run, workload: str) -> str:
     return f"searches of which {formatting.percent(hits)} find a user" if hits else "searches that find no user"
 
 
-def _format_limit(run: Run) -> str:
+def _format_p99_limit(run: Run) -> str:
     return f"{run.parameter('p99_limit_ms', float):,g} ms"
 
 
-def _confirmed_rate(run: Run) -> float | None:
+def _get_confirmed_rate(run: Run) -> float | None:
     """Return the rate that the search found; None if there is none, or if the run no longer has its trials."""
     return run.record.found_per_s if len(findings.headline(run)) else None
 
 
-def _trials_at_rate(trials: pd.DataFrame, rate: float) -> pd.DataFrame:
+def _select_trials_at_rate(trials: pd.DataFrame, rate: float) -> pd.DataFrame:
     return trials[pd.Series(findings.is_at_rate(trials["offered_per_s"], rate), trials.index, dtype=bool)]
 
 
-def _lowest_failing_trials(trials: pd.DataFrame, above: float | None) -> pd.DataFrame:
+def _select_trials_at_lowest_failing_rate(trials: pd.DataFrame, above: float | None) -> pd.DataFrame:
     """Return all trials at the lowest failing rate that exceeds `above`. Interrupted trials are not failures."""
     ended = trials[trials["reasons"] != "interrupted"]
     if above is not None:
-        ended = ended[ended["offered_per_s"] > above].drop(_trials_at_rate(ended, above).index, errors="ignore")
-    return _trials_at_rate(ended, ended.loc[~ended["holds"], "offered_per_s"].min())
+        ended = ended[ended["offered_per_s"] > above].drop(_select_trials_at_rate(ended, above).index, errors="ignore")
+    return _select_trials_at_rate(ended, ended.loc[~ended["holds"], "offered_per_s"].min())
 
 
 def _describe_pass_count(trials: pd.DataFrame) -> str:
     return f"passed {int(trials['holds'].sum())} of {count(len(trials), 'trial')}"
 
 
-def _rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[KeyFigure]:
+def _build_rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[KeyFigure]:
     rate = float(trials["offered_per_s"].iloc[0])
     return [
         KeyFigure(label=label, measure="requests/s", value=rate, better="more", remark=_describe_pass_count(trials)),
@@ -130,13 +135,13 @@ def _rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[KeyFigur
     ]
 
 
-def _heading_with_rate(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
+def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
     """Return the summary's `says`, `adds` and `short` for a search that confirmed a rate."""
-    rate_text, held = formatting.number(rate), _describe_pass_count(_trials_at_rate(trials, rate))
-    short = f"{rate_text}/s with a p99 within {_format_limit(run)}"
+    rate_text, held = formatting.number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
+    short = f"{rate_text}/s with a p99 within {_format_p99_limit(run)}"
     if failed is None:
         return f"At least {rate_text} requests/s.", f"That rate {held}; no higher rate failed.", f"at least {short}"
-    how = "sometimes failed" if _trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
+    how = "sometimes failed" if _select_trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
     return (
         f"Up to {rate_text} requests/s.",
         f"That rate {held}; {formatting.number(failed.offered_per_s)}/s {how}.",
@@ -144,7 +149,7 @@ def _heading_with_rate(run: Run, trials: pd.DataFrame, rate: float, failed: Any)
     )
 
 
-def _heading_without_rate(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
+def _describe_unsuccessful_search(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
     """Return the summary's `says`, `adds` and `short` for a search that confirmed no rate."""
     held = trials.loc[trials["holds"], "offered_per_s"]
     if run.status not in ("measured", "complete"):
@@ -162,7 +167,7 @@ def _heading_without_rate(run: Run, trials: pd.DataFrame) -> tuple[str, str, str
     return "No rate passed reliably.", f"From {lowest} requests/s up, all failed on repetition.", "no rate confirmed"
 
 
-def _failure_question(failed: Any) -> FollowUp:
+def _build_failed_rate_follow_up(failed: Any) -> FollowUp:
     text = f"The reason: {failed.reasons or 'unknown'}."
     if failed.p99_ms > 0 and failed.reasons.startswith("p99"):
         text = f"The {failed.reasons.replace('p99', 'p99 was', 1)}."

@@ -46,7 +46,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
             cell = PlanPosition(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
             arrivals = OpenLoop(rate, p.arrival, p.max_in_flight)
             block = blocks.run_block(PlannedBlock(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
-            reasons = _failure_reasons(run, block, p.p99_limit_ms)
+            reasons = _list_failure_reasons(run, block, p.p99_limit_ms)
             run.note_block(block.changed(holds=not reasons, reasons=reasons))
             return not reasons
 
@@ -54,7 +54,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
     return run
 
 
-def _failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[str]:
+def _list_failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[str]:
     """Return the reasons why a trial did not sustain its rate; empty if it did."""
     latency, offered_per_s = read_latencies_ms(run, block), block.offered_per_s
     assert offered_per_s is not None
@@ -74,7 +74,7 @@ def _failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[str]:
 
 
 def _search_highest_rate(holds: Callable[[float, str], bool], p: MaxThroughput) -> float | None:
-    """Return the highest rate that holds, or None.
+    """Return the highest rate at which trials pass, or None.
 
     Doubles the rate until a trial fails, bisects on a logarithmic scale down to `precision`, then repeats the best rate
     to confirm it.
@@ -94,7 +94,7 @@ def _search_highest_rate(holds: Callable[[float, str], bool], p: MaxThroughput) 
             good = rate
         else:
             bad = rate
-    # One trial may have held by luck: most of the repeats must hold too, or the next lower rate is tried.
+    # One trial may pass by chance, so most repeats must pass too. Otherwise try the next lower rate.
     while sum(holds(good, "confirmation") for _ in range(p.confirm)) * 2 <= p.confirm:
         good /= 1 + p.precision
         if good < p.rate_low:

@@ -33,7 +33,7 @@ def validity(run: Run) -> list[str]:
 def headline(run: Run) -> pd.DataFrame:
     """Return the pooled trials at the rate that was found, with the columns of `frames.headline`.
 
-    The frame is empty if no rate held.
+    The frame is empty if no rate passed.
     """
     rate = run.record.found_per_s
     rows = []

@@ -28,17 +28,17 @@ _CHART_COLUMNS = 100
 
 def answer(run: Run) -> Answer:
     """Summarize the two blocks in which the server stalled. The other pitfalls become follow-up questions."""
-    loads = _headline_by_arm(run)
+    loads = _index_results_by_arm(run)
     stalls = {arm: when for arm in loads if (when := findings.stall(run, arm))}
-    noise_question, notes = _noise_question(run)
-    others = (*_averaging_questions(run, loads), noise_question)
-    if reason := _why_incomparable(loads, stalls):
+    noise_question, notes = _build_false_positive_follow_up(run)
+    others = (*_build_averaged_p99_follow_ups(run, loads), noise_question)
+    if reason := _explain_incomparable_loads(loads, stalls):
         return Answer(
             question="Does a load test show that the server stalled?",
             says="Inconclusive.",
             adds=reason,
             short="inconclusive: no stall measured",
-            doubts=_littles_law_warnings(run),
+            doubts=_warn_of_littles_law_deviation(run),
             next=others,
             notes=notes,
         )
@@ -47,7 +47,7 @@ def answer(run: Run) -> Answer:
     slow = [findings.count_slower_than(run, arm, slow_ms) for arm in _ARM_LABELS]
     closed, open_load = loads[CLOSED], loads[OPEN]
     p99 = [formatting.duration(load.p99_ms) for load in (closed, open_load)]
-    says, adds = _stall_heading(closed.p99_ms, open_load.p99_ms, slow_ms)
+    says, adds = _describe_stall_in_p99(closed.p99_ms, open_load.p99_ms, slow_ms)
     slow_counts = (
         f"{slow[0]:,} of the loop's {closed.requests:,} requests were slow, and {slow[1]:,} of {open_load.requests:,} "
         "at a constant rate. Waiting users send no requests."
@@ -58,16 +58,16 @@ def answer(run: Run) -> Answer:
         adds=adds,
         short=f"p99 of a stall: closed loop {p99[0]}, constant rate {p99[1]}",
         rows=(
-            _comparison_row("latency", "p99, ms", closed.p99_ms, open_load.p99_ms),
-            _comparison_row("service time", "p99, ms", closed.service_p99_ms, open_load.service_p99_ms),
+            _build_comparison_row("latency", "p99, ms", closed.p99_ms, open_load.p99_ms),
+            _build_comparison_row("service time", "p99, ms", closed.service_p99_ms, open_load.service_p99_ms),
             KeyFigure(
                 label=f"slower than {formatting.duration(slow_ms)}", measure="requests", before=slow[0], value=slow[1]
             ),
             KeyFigure(label="all", measure="requests", before=int(closed.requests), value=int(open_load.requests)),
-            _comparison_row("stall", "ms", *stall_ms),
+            _build_comparison_row("stall", "ms", *stall_ms),
         ),
         sides=(_ARM_LABELS[CLOSED], _ARM_LABELS[OPEN]),
-        doubts=_littles_law_warnings(run),
+        doubts=_warn_of_littles_law_deviation(run),
         next=(
             FollowUp(question="How many requests hit the stall?", answer=slow_counts, section="Coordinated omission"),
             *others,
@@ -78,7 +78,7 @@ def answer(run: Run) -> Answer:
 
 def picture(run: Run) -> Chart | None:
     """Chart the maximum latency over time for both workloads on one scale, and mark the stall and the p99."""
-    loads = {arm: load for arm, load in _headline_by_arm(run).items() if load.requests}
+    loads = {arm: load for arm, load in _index_results_by_arm(run).items() if load.requests}
     y = Axis(unit="ms", high=1.2 * max((load.max_ms for load in loads.values()), default=0))
     plots = []
     for arm, load in loads.items():
@@ -93,13 +93,13 @@ def picture(run: Run) -> Chart | None:
     return SideBySide(plots) if plots else None
 
 
-def _headline_by_arm(run: Run) -> dict[str, Any]:
+def _index_results_by_arm(run: Run) -> dict[str, Any]:
     """Return the `frames.headline` rows of the closed and the open workload by arm, omitting any not measured."""
     by_arm = {row.arm: row for row in iter_rows(frames.headline(run))}
     return {arm: by_arm[arm] for arm in _ARM_LABELS if arm in by_arm}
 
 
-def _why_incomparable(loads: dict[str, Any], stalls: dict[str, tuple[float, float]]) -> str:
+def _explain_incomparable_loads(loads: dict[str, Any], stalls: dict[str, tuple[float, float]]) -> str:
     """Return the reason why the two workloads cannot be compared; empty if they can."""
     if len(loads) < len(_ARM_LABELS):
         return "The run was interrupted before both loads were measured."
@@ -108,24 +108,24 @@ def _why_incomparable(loads: dict[str, Any], stalls: dict[str, tuple[float, floa
     return "" if all(load.requests for load in loads.values()) else "One of the two load tests got no correct response."
 
 
-def _stall_heading(closed_ms: float, open_ms: float, slow_ms: float) -> tuple[str, str]:
+def _describe_stall_in_p99(closed_ms: float, open_ms: float, slow_ms: float) -> tuple[str, str]:
     closed, opened = formatting.duration(closed_ms), formatting.duration(open_ms)
     if max(closed_ms, open_ms) <= slow_ms:
         return "Neither p99 shows the stall.", f"The p99 was {closed} in a closed loop and {opened} at a constant rate."
     if closed_ms <= slow_ms:
         return f"A closed loop hides the stall: its p99 was {closed}.", f"At a constant rate the p99 was {opened}."
-    if closed_ms < open_ms / 2:  # if the stall is short, even a normal p99 exceeds `slow_ms`
+    if closed_ms < open_ms / 2:  # If the stall is short, even a normal p99 exceeds `slow_ms`.
         return f"A closed loop hides most of the stall: its p99 was {closed}.", f"At a constant rate: {opened}."
     return f"The closed loop did not hide the stall: its p99 was {closed}.", f"At a constant rate: {opened}."
 
 
-def _comparison_row(label: str, measure: str, closed: float, opened: float) -> KeyFigure:
+def _build_comparison_row(label: str, measure: str, closed: float, opened: float) -> KeyFigure:
     return KeyFigure(
         label=label, measure=measure, before=formatting.finite_or_none(closed), value=formatting.finite_or_none(opened)
     )
 
 
-def _averaging_questions(run: Run, loads: dict[str, Any]) -> list[FollowUp]:
+def _build_averaged_p99_follow_ups(run: Run, loads: dict[str, Any]) -> list[FollowUp]:
     if OPEN not in loads or not loads[OPEN].requests:
         return []
     worst = max(
@@ -139,7 +139,7 @@ def _averaging_questions(run: Run, loads: dict[str, Any]) -> list[FollowUp]:
     return [FollowUp(question="Can I average percentiles?", answer=text, section="Percentiles are not averaged")]
 
 
-def _littles_law_warnings(run: Run) -> tuple[Caveat, ...]:
+def _warn_of_littles_law_deviation(run: Run) -> tuple[Caveat, ...]:
     """Warn if Little's law does not hold in the blocks that check it, whose arms are named like `16 users`."""
     checks = frames.littles_law(run)
     deviations = checks.loc[checks["arm"].str.fullmatch(r"[0-9,]+ users?") & ~checks["ok"], "deviation_percent"].abs()
@@ -151,7 +151,7 @@ def _littles_law_warnings(run: Run) -> tuple[Caveat, ...]:
     )
 
 
-def _noise_question(run: Run) -> tuple[FollowUp, tuple[str, ...]]:
+def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]]:
     """Return a follow-up question on false positives in the self-comparisons, and a note on the detectable effect."""
     comparisons, notes = findings.self_comparisons(run), []
     false_positives, max_by_chance = int(comparisons["differs"].sum()), max_count_by_chance(len(comparisons))

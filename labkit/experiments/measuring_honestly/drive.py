@@ -60,7 +60,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
         # Match the open workload's rate, so that the only difference is that users wait for their responses.
         loop = ClosedLoop(p.vus, think_s=p.vus / p.rate)
         for arm, arrivals in ((CLOSED, loop), (OPEN, paced)):
-            with _scheduled_stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):
+            with _schedule_server_stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):
                 run_block(arm, arrivals, p.block_s)
         for users in p.little_levels:
             run_block(count(users, "user"), ClosedLoop(users, think_s=0.01), p.block_s / 2)
@@ -71,7 +71,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
 
 
 @contextlib.contextmanager
-def _scheduled_stall(node: Node, after_s: float, for_s: float, run: Run) -> Iterator[None]:
+def _schedule_server_stall(node: Node, after_s: float, for_s: float, run: Run) -> Iterator[None]:
     """Pause a node for `for_s` seconds, starting `after_s` seconds into the with-block.
 
     Raises BadInput if the node's provider cannot pause a server.
@@ -81,18 +81,18 @@ def _scheduled_stall(node: Node, after_s: float, for_s: float, run: Run) -> Iter
         raise BadInput(f"{node.name}: its provider cannot pause a server, so there is no stall to measure")
     ended = threading.Event()
 
-    def stall() -> None:
+    def pause_and_resume_server() -> None:
         if ended.wait(after_s):
             return
         control.pause()
         began_ns = run.now_ns()
         try:
-            time.sleep(for_s)  # a fixed sleep on purpose: this is the stall
+            time.sleep(for_s)  # This sleep is the stall itself, so its length is fixed.
         finally:
             control.resume()
         run.note(Stall(node=node.name, from_ns=began_ns, to_ns=run.now_ns()))
 
-    thread = threading.Thread(target=stall, name="labkit-stall")
+    thread = threading.Thread(target=pause_and_resume_server, name="labkit-stall")
     thread.start()
     try:
         yield

@@ -36,12 +36,12 @@ def table(run: Run) -> pd.DataFrame:
 
 
 WARM_AFTER_S = 1.0
-"""The first seconds after a restart, which `cold_table` shows separately."""
+"""The first seconds after a restart, which `cold_start_table` shows separately."""
 
 
 def cold_start_table(run: Run) -> pd.DataFrame:
     """Tabulate the latencies of the first second after the restart, and of the rest of that block."""
-    parts = list(_block_of_arm(run, COLD).rows())
+    parts = list(_find_block_of_arm(run, COLD).rows())
     latency = np.concatenate([rows.successful_ms("latency") for rows in parts])
     due_s = np.concatenate([rows.due_s[rows.ok] for rows in parts])
     rows = {}
@@ -69,7 +69,7 @@ def averaged_p99_table(run: Run) -> pd.DataFrame:
 COLD = "cold start"
 
 
-def _block_of_arm(run: Run, arm: str) -> MeasuredBlock:
+def _find_block_of_arm(run: Run, arm: str) -> MeasuredBlock:
     for block in read_measured_blocks(run):
         if block.facts.arm == arm:
             return block
@@ -83,7 +83,7 @@ def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFra
     maximum without the wait for a connection. The latencies are NaN for spans without requests.
     """
     records = []
-    for span, rows in _block_of_arm(run, arm).spans(width_s, asked=True):
+    for span, rows in _find_block_of_arm(run, arm).spans(width_s, asked=True):
         latency, service = rows.successful_ms("latency"), rows.successful_ms("service")
         if len(latency):
             figures = (float(np.median(latency)), float(latency.max()), float(service.max()))
@@ -97,7 +97,7 @@ def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFra
 
 def count_slower_than(run: Run, arm: str, than_ms: float) -> int:
     """Count the correct responses in an arm's block whose latency exceeded `than_ms`."""
-    return sum(int((rows.successful_ms("latency") > than_ms).sum()) for rows in _block_of_arm(run, arm).rows())
+    return sum(int((rows.successful_ms("latency") > than_ms).sum()) for rows in _find_block_of_arm(run, arm).rows())
 
 
 def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
@@ -106,7 +106,7 @@ def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
     One row per span length: span_s: float. averaged_ms: float, the mean of the spans' p99. pooled_ms: float, the p99 of
     all requests, the same in every row.
     """
-    block, rows = _block_of_arm(run, arm), []
+    block, rows = _find_block_of_arm(run, arm), []
     (pooled_ms,) = pooled_percentiles([block], {"latency": [99]})["latency"]
     for width_s in (0.1, 0.25, 0.5, 1.0):
         spans = (span.successful_ms("latency") for _, span in block.spans(width_s, asked=True) if span.ok.any())
@@ -117,7 +117,7 @@ def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
 
 def stall(run: Run, arm: str = OPEN) -> tuple[float, float] | None:
     """Return the start and end of the stall in an arm's block, in seconds after the warm-up; None if there was none."""
-    facts = _block_of_arm(run, arm).facts
+    facts = _find_block_of_arm(run, arm).facts
     for event in run.events_of(Stall):
         if facts.warm_until_ns <= event.from_ns < facts.to_ns:
             begin, end = ((at - facts.warm_until_ns) / 1e9 for at in (event.from_ns, event.to_ns))

@@ -46,21 +46,21 @@ def answer(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=count(len(attempts), "state of standby.signal", "states of standby.signal"),
-        rows=tuple(_row(block) for block in attempts),
+        rows=tuple(_build_attempt_row(block) for block in attempts),
         doubts=(Caveat(phrase=skipped, tag=f"{len(left_out)} not tried"),) if left_out else (),
-        next=(_client_message_follow_up(crashed), _preflight_follow_up(tried), _AVOIDANCE_FOLLOW_UP)
+        next=(_build_client_message_follow_up(crashed), _build_preflight_follow_up(tried), _AVOIDANCE_FOLLOW_UP)
         if tried
         else (_AVOIDANCE_FOLLOW_UP,),
         notes=tuple(f"Not tried, {_CAUSE_LABELS[block.cause]}: {block.reason}." for block in left_out),
     )
 
 
-def _row(block: PromotionAttemptBlock) -> KeyFigure:
+def _build_attempt_row(block: PromotionAttemptBlock) -> KeyFigure:
     crashes, remark = (int(block.crashed), findings.describe_outcome(block)) if block.tried else (None, "not tried")
     return KeyFigure(label=_CAUSE_LABELS[block.cause], measure="crashes", value=crashes, remark=remark)
 
 
-def _client_message_follow_up(crashed: list[PromotionAttemptBlock]) -> FollowUp:
+def _build_client_message_follow_up(crashed: list[PromotionAttemptBlock]) -> FollowUp:
     same = sum(findings.ORIGINAL_REPORT_ERROR in block.client for block in crashed)
     text = f"In {same} of {count(len(crashed), 'crash', 'crashes')}: “{findings.ORIGINAL_REPORT_ERROR}”."
     return FollowUp(
@@ -70,7 +70,7 @@ def _client_message_follow_up(crashed: list[PromotionAttemptBlock]) -> FollowUp:
     )
 
 
-def _preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
+def _build_preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
     failed = [block for block in tried if not block.promoted]
     warned, repaired = sum(bool(b.preflight) for b in failed), sum(b.repaired == "primary" for b in failed)
     text = (
@@ -86,13 +86,15 @@ def _preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
 
 def picture(run: Run) -> Chart | None:
     """Return a grid with the outcome of each set-up."""
-    rows = {_CAUSE_LABELS[block.cause]: _grid_cells(block) for block in run.blocks_of(PromotionAttemptBlock)}
+    rows = {
+        _CAUSE_LABELS[block.cause]: _build_outcome_grid_cells(block) for block in run.blocks_of(PromotionAttemptBlock)
+    }
     return GridChart(
         "What was done to standby.signal, and what happened", ["pg_promote()", "preflight", "after a repair"], rows
     )
 
 
-def _grid_cells(block: PromotionAttemptBlock) -> list[GridCell]:
+def _build_outcome_grid_cells(block: PromotionAttemptBlock) -> list[GridCell]:
     if not block.tried:
         return [GridCell("not tried"), GridCell(UNKNOWN), GridCell(UNKNOWN)]
     tone: Tone = "green" if block.promoted else "red" if block.crashed else "yellow"

@@ -28,7 +28,7 @@ from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.store import Run
 
 _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
-    # cause -> (command that does the damage, command that undoes it whether or not the server has crashed)
+    # Each cause has a command that does the damage, and one that undoes it even if the server has crashed.
     "deleted": ("rm standby.signal", ""),
     "mounted": (
         "touch ../mounted.signal; chown {owner} ../mounted.signal; mount --bind ../mounted.signal standby.signal",
@@ -58,18 +58,18 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
     with run_on_fresh_clusters(p) as (run, recreate), bar:
         run.update(planned=dict.fromkeys(p.causes, 1))
         for number, cause in enumerate(p.causes):
-            run.note_block(_test_cause(number, cause, recreate(1)))
+            run.note_block(_test_crash_cause(number, cause, recreate(1)))
             bar.update(number + 1)
     return run
 
 
-def _test_cause(number: int, cause: TamperingCause, cluster: Cluster) -> PromotionAttemptBlock:
+def _test_crash_cause(number: int, cause: TamperingCause, cluster: Cluster) -> PromotionAttemptBlock:
     replica = cluster.replicas()[0]
     try:
         with damaged_standby_signal(replica, cause):
             with replica.session() as connection:
                 warnings = [f"{replica.name}: {problem}" for problem in promotion.preflight_problems(connection)]
-            if not warnings:  # the preflight has replaced the damaged file with an ordinary one
+            if not warnings:  # The preflight replaced the damaged file with an ordinary one, so damage it again.
                 damage_standby_signal(replica, cause)
             result = attempt_promotion(replica)
             alive = replica.control.running()
@@ -111,7 +111,7 @@ class DamageNotPermitted(Exception):
 def damaged_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[None]:
     """Damage the replica's standby.signal as `cause` says, and undo the damage when the with-block ends.
 
-    Raises NotAllowed or BadInput, and ClusterError if the damage cannot be undone.
+    Raises DamageNotPermitted or BadInput, and ClusterError if the damage cannot be undone.
     """
     if cause not in CAUSES:
         raise BadInput(f"cause: {cause!r} is not among {', '.join(CAUSES)}")
@@ -121,7 +121,7 @@ def damaged_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[Non
     try:
         damage_standby_signal(replica, cause)
     except ClusterError as error:
-        with contextlib.suppress(ClusterError):  # the damage may have been applied in part
+        with contextlib.suppress(ClusterError):  # The damage may have been applied in part.
             _undo_damage(replica, cause)
         raise DamageNotPermitted(error.reason) from error
     try:

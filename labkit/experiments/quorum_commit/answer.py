@@ -31,7 +31,7 @@ _BENEFIT_FOLLOW_UP = FollowUp(
 
 def answer(run: Run) -> Answer:
     """Compare each synchronous setting with `async/local`, paired by round."""
-    wide, waiting = findings.latency_by_round(run), _synchronous_rows(run)
+    wide, waiting = findings.latency_by_round(run), _compare_sync_settings_with_async(run)
     rows = waiting or [
         KeyFigure(label=name, measure=_MEASURE, value=paired_changes.geometric_mean(wide[name]))
         for name in wide.columns
@@ -48,12 +48,12 @@ def answer(run: Run) -> Answer:
         rows=_limit_rows(rows),
         sides=("no waiting", "waiting") if waiting else ("", ""),
         doubts=(*few_rounds, *unflushed_commits(run)),
-        next=(_largest_step_follow_up(run), *(_stopped_replica_follow_ups(run) or [_BENEFIT_FOLLOW_UP])),
-        notes=_prediction_note(run),
+        next=(_build_costliest_level_follow_up(run), *(_build_stopped_replica_follow_ups(run) or [_BENEFIT_FOLLOW_UP])),
+        notes=_build_prediction_note(run),
     )
 
 
-def _synchronous_rows(run: Run) -> list[KeyFigure]:
+def _compare_sync_settings_with_async(run: Run) -> list[KeyFigure]:
     wide = findings.latency_by_round(run)
     names = [name for name in wide.columns if not name.startswith(ASYNC)] if BASELINE_SETTING in wide else []
     return [paired_changes.paired_row(name, _MEASURE, "less", wide[BASELINE_SETTING], wide[name]) for name in names]
@@ -97,7 +97,7 @@ def _limit_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
     return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MAX_ROWS - 2], rows[-1]
 
 
-def _largest_step_follow_up(run: Run) -> FollowUp:
+def _build_costliest_level_follow_up(run: Run) -> FollowUp:
     steps = list(iter_rows(findings.latency_cost_per_level(run)))
     text = "No step from one level to the next has a significant cost."
     if costly := [step for step in steps if step.low > 1]:
@@ -112,7 +112,7 @@ def _largest_step_follow_up(run: Run) -> FollowUp:
     return FollowUp(question="Where is the largest step?", answer=text, section="What does each level cost?")
 
 
-def _stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
+def _build_stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
     """Return follow-up questions about the commits with stopped replicas; none if the run ended before them."""
     demonstrations, follow_ups = run.record.demonstrations, []
     if one_stopped := [commit for commit in demonstrations if len(commit.stopped) == 1]:
@@ -137,7 +137,7 @@ def _stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
     return follow_ups
 
 
-def _prediction_note(run: Run) -> tuple[str, ...]:
+def _build_prediction_note(run: Run) -> tuple[str, ...]:
     """Return a note that compares the user's prediction, `expect_times`, with the measurement."""
     expected = float(run.parameters.get("expect_times") or 0)
     if not expected or frames.disturbed_blocks(run) or not (times := findings.slowdown_limits(run)):
@@ -148,7 +148,7 @@ def _prediction_note(run: Run) -> tuple[str, ...]:
 
 def picture(run: Run) -> Chart | None:
     """Chart each setting's commit latency in a typical round, with its confidence interval."""
-    wide, change = findings.latency_by_round(run), {row.label: row for row in _synchronous_rows(run)}
+    wide, change = findings.latency_by_round(run), {row.label: row for row in _compare_sync_settings_with_async(run)}
     bars = []
     for name in wide.columns if len(wide) else ():
         _, low, high = map(float, intervals.paired_ratio(np.ones(len(wide)), wide[name]))

@@ -114,7 +114,7 @@ def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[Sto
                 result = StoppedReplicaCommit(
                     mode=str(replication),
                     stopped=[node.name for node in stopped],
-                    states=_sync_states(primary),
+                    states=_read_sync_states(primary),
                     commit_ms=waited_ms,
                     key=key,
                 )
@@ -164,7 +164,7 @@ def _stop_replicas(nodes: list[Node], primary: Node) -> None:
     for node in nodes:
         node.control.stop("fast")
     names = {node.name for node in nodes}
-    wait_until(lambda: not names & _sync_states(primary).keys(), _DEADLINE_S, "the primary to notice", primary)
+    wait_until(lambda: not names & _read_sync_states(primary).keys(), _DEADLINE_S, "the primary to notice", primary)
 
 
 def _start_replicas(nodes: list[Node], cluster: Cluster) -> None:
@@ -176,7 +176,7 @@ def _start_replicas(nodes: list[Node], cluster: Cluster) -> None:
     cluster.wait_for_catchup(_DEADLINE_S)
 
 
-def _sync_states(primary: Node) -> dict[str, str]:
+def _read_sync_states(primary: Node) -> dict[str, str]:
     with primary.session() as connection:
         return {row["application_name"]: row["sync_state"] for row in sql.stat_replication(connection)}
 

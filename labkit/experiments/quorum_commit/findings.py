@@ -18,7 +18,7 @@ from labkit.results.store import Run
 deprecation.names(__name__)
 
 _SAFETY: dict[Level, tuple[str, str, str, str]] = {
-    # synchronous_commit -> what may be lost after each failure; the replica with the most WAL is promoted.
+    # Whether each failure can lose commits at each level, assuming that the replica with the most WAL is promoted.
     # Source: PostgreSQL's documentation of synchronous_commit, and its description of recovery.
     "off": ("may lose", "may lose", "may lose", "may lose"),
     "local": ("safe", "may lose", "may lose", "may lose"),
@@ -93,7 +93,7 @@ def latency_by_round(run: Run) -> pd.DataFrame:
 
 
 def step_table(run: Run) -> pd.DataFrame:
-    """Return `steps`, formatted for display."""
+    """Return `latency_cost_per_level`, formatted for display."""
     rows = {
         (row.before, row.after): {
             "a commit takes, times": number(row.ratio),

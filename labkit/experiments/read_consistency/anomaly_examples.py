@@ -63,10 +63,10 @@ def find_worst_example(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = N
         return None
     block, worst = max(examples, key=lambda example: (example[0].scenario == "steady", example[1].worst_ms or 0))
     moments = sorted(worst.witness, key=lambda moment: moment.start_ns if moment.did == "wrote" else moment.end_ns)
-    return AnomalyExample(anomaly, block.policy, _node_roles(block, moments), tuple(moments))
+    return AnomalyExample(anomaly, block.policy, _determine_node_roles(block, moments), tuple(moments))
 
 
-def _node_roles(block: ConsistencyBlock, moments: Sequence[ExampleOperation]) -> dict[str, str]:
+def _determine_node_roles(block: ConsistencyBlock, moments: Sequence[ExampleOperation]) -> dict[str, str]:
     """Return each node's role when its operations ended; "replica, then primary" if it was promoted between them."""
     promoted_ns = math.inf if block.promoted_ns is None else block.promoted_ns
     after_promotion = any(moment.end_ns >= promoted_ns for moment in moments)

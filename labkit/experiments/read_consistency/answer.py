@@ -49,11 +49,11 @@ _SCENARIO_PHRASES = {
 
 
 def answer(run: Run) -> Answer:
-    """Summarize the first scenario: round-robin if it missed own writes, or else the policy that missed the most."""
+    """Summarize read-your-writes violations in the first scenario: round-robin's if any, else the worst policy's."""
     all_anomalies = anomalies(run)
     first = first_scenario(all_anomalies)
-    own = _ranked_rows(first, _STALE_OWN_WRITE)
-    says, adds, short = _heading(run, own)
+    own = _rank_rows_by_anomaly_rate(first, _STALE_OWN_WRITE)
+    says, adds, short = _describe_read_your_writes_result(run, own)
     block, think_s = blocks(run)[0], float(run.parameters.get("think_s") or 0)
     when = f"after a pause of {formatting.duration(1e3 * think_s)}" if think_s else "at once"
     setup = [block.scenario, block.mode, f"synchronous_commit = {own[0].levels}", f"sessions read {when}"]
@@ -65,19 +65,19 @@ def answer(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=", ".join([*setup, *([] if block.workload == REGISTERS else [f"with {block.workload}"])]),
-        rows=tuple(map(_summary_row, own[:MAX_ROWS])),
+        rows=tuple(map(_build_summary_row, own[:MAX_ROWS])),
         doubts=(
-            *_violation_warnings(all_anomalies),
-            *_sample_size_warnings(first if block.observers else first[first["anomaly"] != _LONG_FORK]),
-            *_busy_generator_warnings(run),
+            *_warn_of_violated_guarantees(all_anomalies),
+            *_warn_of_small_samples(first if block.observers else first[first["anomaly"] != _LONG_FORK]),
+            *_warn_of_busy_generator(run),
             *unflushed_commits(run),
         ),
         next=(
-            _best_policy_question(run, own),
-            _commit_order_question(_ranked_rows(first, _LONG_FORK), block.observers),
-            _fault_question(run, all_anomalies),
+            _build_best_policy_follow_up(run, own),
+            _build_long_fork_follow_up(_rank_rows_by_anomaly_rate(first, _LONG_FORK), block.observers),
+            _build_fault_follow_up(run, all_anomalies),
         ),
-        notes=(*_remote_apply_notes(run), *_sticky_replica_notes(first)) if block.observers else (),
+        notes=(*_build_remote_apply_notes(run), *_build_sticky_replica_notes(first)) if block.observers else (),
     )
 
 
@@ -89,11 +89,11 @@ def picture(run: Run) -> Chart | None:
         for name in ANOMALIES
         if name == _STALE_OWN_WRITE or (_filter_anomaly(first, name)["verdict"] != "absent").any()
     ]
-    levels = _ranked_rows(first, _STALE_OWN_WRITE)[0].levels
+    levels = _rank_rows_by_anomaly_rate(first, _STALE_OWN_WRITE)[0].levels
     rows = {
         str(policy)
         + ("" if (policy_levels := policy_rows["levels"].iloc[0]) == levels else f" (level {policy_levels})"): [
-            _grid_cell(row) for row in iter_rows(policy_rows) if row.anomaly in shown
+            _build_anomaly_grid_cell(row) for row in iter_rows(policy_rows) if row.anomaly in shown
         ]
         for policy, policy_rows in first.groupby("policy", sort=False)
     }
@@ -107,7 +107,7 @@ def _filter_anomaly(rows: pd.DataFrame, anomaly: Anomaly) -> pd.DataFrame:
     return rows[rows["anomaly"] == anomaly]
 
 
-def _ranked_rows(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any]:
+def _rank_rows_by_anomaly_rate(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any]:
     """Return the rows of one anomaly, sorted by descending rate, with the control policy last."""
     return sorted(
         iter_rows(_filter_anomaly(rows, anomaly)),
@@ -115,18 +115,18 @@ def _ranked_rows(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any]:
     )
 
 
-def _grid_cell(row: Any) -> GridCell:
+def _build_anomaly_grid_cell(row: Any) -> GridCell:
     if row.verdict == "seen":
         return GridCell(formatting.percent(row.share), tone="red")
     return GridCell("none", tone="blue") if row.verdict == "absent" else GridCell("unknown")
 
 
-def _summary_row(row: Any) -> KeyFigure:
+def _build_summary_row(row: Any) -> KeyFigure:
     known = row.verdict != "unknown"
     value, low, high = (
         formatting.finite_or_none(100 * share) if known else None for share in (row.share, row.low, row.high)
     )
-    if not row.count:  # the upper bound assumes independent reads, and may be many times too low
+    if not row.count:  # Omit the upper bound: it assumes independent reads, and may be far too low.
         low = high = None
     remark = "not counted" if row.spoiled else f"{row.count:,} of {row.chances:,}, level {row.levels}"
     return KeyFigure(
@@ -134,7 +134,7 @@ def _summary_row(row: Any) -> KeyFigure:
     )
 
 
-def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
+def _describe_read_your_writes_result(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
     """Return the summary's `says`, `adds` and `short`."""
     tried = [row for row in own if row.policy != PRIMARY_ONLY]
     seen, clean = ([row for row in tried if row.verdict == verdict] for verdict in ("seen", "absent"))
@@ -147,7 +147,7 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
         return "Inconclusive.", "There were too few reads after a write.", "inconclusive: too few reads"
     if not seen:
         alike = [row for row in clean if row.levels == clean[0].levels]
-        # Without the policy it would read as if replicas never missed a write.
+        # Name the policies, or the sentence would suggest that replicas never serve stale reads.
         policies = join_and(row.policy for row in alike) if len(alike) < 3 else f"these {len(alike)} policies"
         none = f"With {policies}, none of {sum(row.chances for row in alike):,} reads missed them"
         at = f"synchronous_commit = {clean[0].levels}"
@@ -165,7 +165,7 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
 
 
 def _describe_rates_by_level(run: Run, main: Any) -> str:
-    """List the rate of missed first reads per synchronous_commit level, since a mixed rate applies to no level."""
+    """Describe how often the first read after a write was stale, separately for each synchronous_commit level."""
     frame = stale_first_read_rates(run)
     policy_rows = frame[(frame["scenario"] == main.scenario) & (frame["policy"] == main.policy)]
     shares = [
@@ -174,8 +174,8 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
     return f"First reads missed: {', '.join(shares)}." if len(shares) > 1 else ""
 
 
-def _best_policy_question(run: Run, own: Sequence[Any]) -> FollowUp:
-    """Build the follow-up question that names the fastest policy under which no session missed its own write."""
+def _build_best_policy_follow_up(run: Run, own: Sequence[Any]) -> FollowUp:
+    """Build the follow-up question that names the fastest policy without a read-your-writes violation."""
     clean = [row.policy for row in own if row.verdict == "absent" and row.policy != PRIMARY_ONLY]
     candidates = first_scenario(costs(run))
     candidates = candidates[candidates["policy"].isin(clean)]
@@ -183,7 +183,7 @@ def _best_policy_question(run: Run, own: Sequence[Any]) -> FollowUp:
         text = "No policy that reads from replicas was shown to avoid missed writes."
     elif summarize_disturbance(run):
         text = f"{join_and(clean)} missed no writes. Not ranked, as other programs were running."
-    elif run.parameters.get("think_s"):  # with think time, all policies have about the same throughput
+    elif run.parameters.get("think_s"):  # Think time equalizes throughput, so rank the policies by latency.
         best = next(iter_rows(candidates.sort_values("read_p50_ms", kind="stable")))
         text = f"{best.policy} missed no writes, at the lowest median latency: {formatting.duration(best.read_p50_ms)}."
     else:
@@ -201,7 +201,7 @@ def _describe_cost_ratio(cost: Any) -> str:
     return f": {formatting.change_interval(cost.ratio_low - 1, cost.ratio_high - 1)} % against the primary alone"
 
 
-def _commit_order_question(forks: Sequence[Any], observers: int) -> FollowUp:
+def _build_long_fork_follow_up(forks: Sequence[Any], observers: int) -> FollowUp:
     seen = [row for row in forks if row.verdict == "seen"]
     if seen:
         worst = seen[0]
@@ -221,10 +221,10 @@ def _commit_order_question(forks: Sequence[Any], observers: int) -> FollowUp:
     return FollowUp(question="Do all readers see the same commit order?", answer=text, section=section)
 
 
-def _fault_question(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
+def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
     """Build the follow-up question on the highest rate of missed writes and the longest stall during a fault."""
     question = "What if a replica lags or fails?"
-    own = _ranked_rows(all_anomalies[all_anomalies["scenario"] != "steady"], _STALE_OWN_WRITE)
+    own = _rank_rows_by_anomaly_rate(all_anomalies[all_anomalies["scenario"] != "steady"], _STALE_OWN_WRITE)
     if not own:
         command = "labkit run read-consistency -p scenarios=steady,replay-held"
         return FollowUp(question=question, answer="This run injected no faults.", command=command)
@@ -246,10 +246,10 @@ def _fault_question(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
     return FollowUp(question=question, answer=text, section="And when a replica is in trouble?")
 
 
-def _violation_warnings(all_anomalies: pd.DataFrame) -> list[Caveat]:
+def _warn_of_violated_guarantees(all_anomalies: pd.DataFrame) -> list[Caveat]:
     """Warn of each policy that showed an anomaly that it should rule out.
 
-    The control is left out here, because an anomaly there makes the whole run invalid.
+    The control policy, primary-only, is left out: an anomaly under it makes the whole run invalid.
     """
     return [
         Caveat(
@@ -266,7 +266,7 @@ def _violation_warnings(all_anomalies: pd.DataFrame) -> list[Caveat]:
     ]
 
 
-def _sample_size_warnings(first: pd.DataFrame) -> list[Caveat]:
+def _warn_of_small_samples(first: pd.DataFrame) -> list[Caveat]:
     few = first[first["more"] > 0]
     if few.empty:
         return []
@@ -274,14 +274,14 @@ def _sample_size_warnings(first: pd.DataFrame) -> list[Caveat]:
     return [Caveat(phrase=phrase, tag="few reads")]
 
 
-def _busy_generator_warnings(run: Run) -> list[Caveat]:
+def _warn_of_busy_generator(run: Run) -> list[Caveat]:
     """Warn if the load generator was nearly saturated, which would make all policies look equally fast."""
     busy = any((block.generator_cpu_percent or 0) > MAX_GENERATOR_CPU_PERCENT for block in blocks(run))
     phrase = "The load generator's core was nearly saturated, so it may limit the reads per second"
     return [Caveat(phrase=phrase, tag="busy generator")] if busy else []
 
 
-def _remote_apply_notes(run: Run) -> list[str]:
+def _build_remote_apply_notes(run: Run) -> list[str]:
     """Return a note on whether remote-apply has fewer long forks than round-robin, which reads from the same nodes."""
     if run.parameters.get("apply_reads") == "own-replica":
         return []
@@ -298,13 +298,13 @@ def _remote_apply_notes(run: Run) -> list[str]:
     verdict = "were rarer" if high < 1 else "were more frequent" if low > 1 else "were not significantly rarer"
     before, after = pairs[0]
     differs = f"{before.levels[0]} → {after.levels[0]}"
-    # FIRST and ANY are the same where they name all replicas.
+    # Compare only k, because FIRST k and ANY k are equivalent when k includes all replicas.
     if Replication.parse(before.mode).k != Replication.parse(after.mode).k:
         differs = f"two things differ, {differs} and {before.mode} → {after.mode}"
     times = f"{formatting.number(low, 2, math.floor)} to {formatting.number(high, 2, math.ceil)} times as many"
     return [f"With {_REMOTE_APPLY}, long forks {verdict} than with {ROUND_ROBIN} ({times}; {differs})."]
 
 
-def _sticky_replica_notes(first: pd.DataFrame) -> list[str]:
+def _build_sticky_replica_notes(first: pd.DataFrame) -> list[str]:
     has_sticky_replica = (first["policy"] == "sticky-replica").any()
     return ["With sticky-replica no snapshot is taken on the primary."] if has_sticky_replica else []

@@ -65,8 +65,8 @@ def read_consistency(parameters: ReadConsistency) -> Run:
     ]
     with (
         run_on_cluster(p) as (run, cluster),
-        _registers_cleanup(p, cluster),
-        _apply_delay(p, cluster),
+        _drop_registers_on_exit(p, cluster),
+        _delay_replica_replay(p, cluster),
         GeneratorPool() as generators,
     ):
         check_sessions(p, cluster)
@@ -94,7 +94,7 @@ def _run_block(
     policy: ReadPolicy,
 ) -> ConsistencyBlock:
     """Run the sessions under one read policy during one scenario, and check their operations for anomalies."""
-    replication = _set_replication(p, cluster, policy)
+    replication = _set_sync_replication(p, cluster, policy)
     registers.create_table(cluster, p.registers + p.sessions, DEADLINE_S)
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
     levels: list[Level] = ["remote_apply"] if policy == "remote-apply" else list(p.levels)
@@ -103,13 +103,15 @@ def _run_block(
     observed = observed if p.observers else []
     # All policies of a round use the same seed, and so get the same requests.
     work = replace(SessionWorkload.from_parameters(p, p.seed + r, scripts), levels=tuple(levels))
-    started = _postmaster_start_times(cluster) if scenario == "steady" else {}
+    started = _read_postmaster_start_times(cluster) if scenario == "steady" else {}
     positions = WalPositionRecorder(cluster.nodes, run, number) if scenario == "failover" else contextlib.nullcontext()
     with positions, background_sessions(cluster, run, generators, route, work, number, observed) as load:
         injector = Scenario(scenario, cluster, run.now_ns, load.follow)
         injector.play(p.warmup_s + p.block_s)
     injector.repair()
-    gone = sorted(name for name, _ in started.items() - _postmaster_start_times(cluster).items()) if started else []
+    gone = (
+        sorted(name for name, _ in started.items() - _read_postmaster_start_times(cluster).items()) if started else []
+    )
     result = load.result
     assert result is not None
     primary_since = {primary: 0}
@@ -141,7 +143,7 @@ def _run_block(
     )
 
 
-def _postmaster_start_times(cluster: Cluster) -> dict[str, object]:
+def _read_postmaster_start_times(cluster: Cluster) -> dict[str, object]:
     """Return `pg_postmaster_start_time()` of each reachable node, by name."""
     start_times: dict[str, object] = {}
     for node in cluster.nodes:
@@ -150,7 +152,7 @@ def _postmaster_start_times(cluster: Cluster) -> dict[str, object]:
     return start_times
 
 
-def _set_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPolicy) -> Replication:
+def _set_sync_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPolicy) -> Replication:
     """Set synchronous replication for the policy, and return the setting. Leave attached servers unchanged."""
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         with cluster.primary().session() as connection:
@@ -164,7 +166,7 @@ def _set_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPolicy) -
 
 
 @contextlib.contextmanager
-def _registers_cleanup(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
+def _drop_registers_on_exit(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
     """On exit, drop the registers table and restore the synchronous replication setting.
 
     On attached servers the table is dropped even if the run fails or is interrupted.
@@ -178,14 +180,14 @@ def _registers_cleanup(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
         try:
             yield
         except BaseException:
-            with interrupts.defer_sigterm(), contextlib.suppress(ClusterError):  # report the original error
+            with interrupts.defer_sigterm(), contextlib.suppress(ClusterError):  # Raise the original error.
                 registers.drop_table(cluster)
             raise
         registers.drop_table(cluster)
 
 
 @contextlib.contextmanager
-def _apply_delay(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
+def _delay_replica_replay(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
     """Set recovery_min_apply_delay to `delay_s` on every replica, and reset it on exit, even after an error."""
     delayed_replicas = cluster.replicas() if p.delay_s else []
     try:
@@ -195,7 +197,7 @@ def _apply_delay(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
     finally:
         with interrupts.defer_sigterm():
             for node in delayed_replicas:
-                with contextlib.suppress(ClusterError):  # the node is down, which the run already reports
+                with contextlib.suppress(ClusterError):  # The run already reports a node that is down.
                     node.configure({_APPLY_DELAY_SETTING: None})
 
 
@@ -204,10 +206,10 @@ def _check_servers(p: ReadConsistency) -> None:
     if PROVIDER_DECLARATIONS[p.provider].owns_servers:
         existing = up_down.find(p.cluster, provider=p.provider)
         version = existing.version if existing else binaries.find().version if p.provider == EMBEDDED.name else ""
-        problems = _version_problems(p, version)
+        problems = _check_wait_for_lsn_version(p, version)
     else:
-        attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # only connects to them
-        problems = _version_problems(p, attached.version)
+        attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # This only connects.
+        problems = _check_wait_for_lsn_version(p, attached.version)
         registers.check_table(attached)
         stall_diagnosis.check_sync_replicas(attached.primary())
         with attached.primary().session() as connection:
@@ -223,7 +225,7 @@ def _check_servers(p: ReadConsistency) -> None:
         print_notice(f"labkit writes one table on the attached servers, {registers.TABLE}, and drops it at the end")
 
 
-def _version_problems(p: ReadConsistency, version: str) -> list[str]:
+def _check_wait_for_lsn_version(p: ReadConsistency, version: str) -> list[str]:
     """Return a problem if wait-for-lsn needs a newer PostgreSQL. `version` is empty if it is not known yet."""
     major = version.split(".")[0]
     if "wait-for-lsn" not in p.policies or not major.isdigit() or int(major) >= _MIN_WAIT_FOR_LSN_VERSION:

@@ -46,9 +46,10 @@ class Scenario:
     def play(self, duration_s: float) -> None:
         """Run for `duration_s` seconds, with the fault active in the middle half. Raises ClusterError, WaitTimeout."""
         if self.kind == "steady":
-            time.sleep(duration_s)  # a fixed sleep on purpose: this is the duration of the block
+            time.sleep(duration_s)  # This sleep is the block's duration, so its length is fixed.
             return
-        primary, replica = self.cluster.primary(), self.cluster.replicas()[-1]  # slow, so look them up first
+        # Looking up the roles is slow, so do it before the timed part begins.
+        primary, replica = self.cluster.primary(), self.cluster.replicas()[-1]
         time.sleep(duration_s / 4)
         ends = time.monotonic() + duration_s / 2
         match self.kind:

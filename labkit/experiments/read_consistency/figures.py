@@ -91,7 +91,7 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
         steps = (1,) if len(places) and places.max() > 30 * places.min() else (1, 2, 5)
         set_log_axis(axes[2], "x", FuncFormatter(lambda value, _: f"{100 * value:g}"), steps)
         if len(places):
-            axes[2].set_xlim(places.min() / 5, None)  # a lower limit may be close to zero
+            axes[2].set_xlim(places.min() / 5, None)  # Ignore lower CI limits, which may be close to zero.
         axes[2].set_xlabel("% of operations with the anomaly")
         axes[0].set_yticks(range(len(policies)), policies)
         axes[0].set_ylim(len(policies) - 0.5, -0.5)
@@ -149,7 +149,7 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
                 place,
                 nodes.index(moment.node) - 0.25,
                 label,
-                _commit_labels(found, moment),
+                _build_commit_labels(found, moment),
                 0.36 if max_registers == 1 else 0.25,
             )
         ax.set_xlim(-0.55, max(len(found.moments), 2) - 0.45)
@@ -186,7 +186,7 @@ def _draw_operation(
         )
 
 
-def _commit_labels(found: AnomalyExample, moment: ExampleOperation) -> list[tuple[str, str]]:
+def _build_commit_labels(found: AnomalyExample, moment: ExampleOperation) -> list[tuple[str, str]]:
     if moment.did == "wrote":
         answers = found.anomaly == "reply-before-original" and "B" in found.seen(moment)
         return [("B replies to A" if answers else f"commits {commit}", BLUE) for commit in found.seen(moment)]

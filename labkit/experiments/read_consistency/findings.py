@@ -46,10 +46,10 @@ def validity(run: Run) -> list[str]:
         f"{row.anomaly} was found in {row.count:,} of {row.chances:,} operations of the control, where the primary "
         "alone was read"
         for row in iter_rows(in_control)
-    ] + _unexpected_failures(run)
+    ] + _list_unexpected_failures(run)
 
 
-def _unexpected_failures(run: Run) -> list[str]:
+def _list_unexpected_failures(run: Run) -> list[str]:
     """Describe the failures that no scenario caused. For each unavailable server, only the first block is named."""
     first = {name: block for block in reversed(blocks(run)) for name in unavailable_nodes(run, block)}
     lost = [

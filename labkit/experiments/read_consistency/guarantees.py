@@ -27,14 +27,14 @@ _SESSION_ANOMALIES: Set[Anomaly] = {"stale-own-write", "older-than-before", "rep
 _RULED_OUT_BY_POLICY: Mapping[ReadPolicy, Set[Anomaly]] = {
     PRIMARY_ONLY: frozenset(ANOMALIES),
     "round-robin": frozenset(),
-    # Holds while the session's replica is up: all replicas show commits in WAL order, and no read goes to the primary.
+    # While a session's replica is up, the session never reads the primary, and replicas show commits in WAL order.
     "sticky-replica": {"older-than-before", "reply-before-original", "long-fork"},
-    "primary-after-write": frozenset(),  # assumes a maximum replica lag, which nothing enforces
+    "primary-after-write": frozenset(),  # This policy assumes a maximum replica lag, which nothing enforces.
     "token-skip": _SESSION_ANOMALIES,
     "token-wait": _SESSION_ANOMALIES,
     "wait-for-lsn": _SESSION_ANOMALIES,
     "token-any": frozenset(),
-    "remote-apply": frozenset(),  # unless commits wait for all replicas; see `ruled_out`
+    "remote-apply": frozenset(),  # `ruled_out_anomalies` handles commits that wait for all replicas.
 }
 _RULED_OUT_BY_REMOTE_APPLY: Set[Anomaly] = {"stale-own-write", "unseen-write"}
 
@@ -49,7 +49,7 @@ def ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
     if block.policy == "remote-apply":
         all_apply = Replication.parse(block.mode, "remote_apply").guaranteed_replicas == len(block.nodes) - 1
         return _RULED_OUT_BY_REMOTE_APPLY if all_apply else frozenset()
-    if block.on_primary:  # the primary may not yet show a commit that is already visible on a replica
+    if block.on_primary:  # The primary may not yet show a commit that is already visible on a replica.
         return {
             anomaly
             for anomaly in _RULED_OUT_BY_POLICY[block.policy]

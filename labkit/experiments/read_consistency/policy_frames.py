@@ -67,7 +67,7 @@ def describe_failures(block: ConsistencyBlock) -> str:
 def _has_failures(run: Run, group: Iterable[ConsistencyBlock]) -> bool:
     """Return whether failed operations or an unavailable node make the blocks' anomaly counts meaningless.
 
-    Without its replicas a policy reads from the primary and misses no writes. The control needs no replicas.
+    If replicas are down, a policy reads from the primary and so hides its anomalies. primary-only is unaffected.
     """
     return any(
         describe_failures(block) or (block.policy != PRIMARY_ONLY and unavailable_nodes(run, block)) for block in group
@@ -85,12 +85,12 @@ def anomalies(run: Run) -> pd.DataFrame:
     none was missed. spoiled: bool, a server was unavailable or operations failed, so nothing is counted.
     """
     rows = []
-    for (scenario, policy), group in _group_blocks(run).items():
+    for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
         spoiled = _has_failures(run, group)
         counted = [] if spoiled else group
         for anomaly in ANOMALIES:
             found = pool_anomaly_counts(counted, anomaly)
-            rounds = _counts_per_block(counted, anomaly)
+            rounds = _collect_anomaly_counts_per_block(counted, anomaly)
             low, high = intervals.clustered_proportion_interval([r.count for r in rounds], [r.chances for r in rounds])
             more = max(0, intervals.trials_needed(ABSENT_BELOW_RATE) - found.chances)
             verdict = "seen" if found.count else "unknown" if more else "absent"
@@ -124,7 +124,7 @@ def stale_first_read_rates(run: Run) -> pd.DataFrame:
     frame is empty if the run did not count first reads.
     """
     rows = []
-    for (scenario, policy), group in _group_blocks(run).items():
+    for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
         counts = [first for block in group for first in block.first_reads if not _has_failures(run, group)]
         for level, at_level in group_by(counts, lambda first: first.level).items():
             reads, missed = [first.reads for first in at_level], [first.missed for first in at_level]
@@ -142,14 +142,14 @@ def anomaly_rate_ratio(
 
     Adds 0.5 to each count, so that a round without the anomaly also has a ratio.
     """
-    sides = (_counts_per_block(side, anomaly) for side in zip(*pairs, strict=True))
+    sides = (_collect_anomaly_counts_per_block(side, anomaly) for side in zip(*pairs, strict=True))
     before, after = ([(found.count + 0.5) / (found.chances + 1) for found in side] for side in sides)
     return tuple(map(float, intervals.paired_ratio(before, after)))
 
 
 def pool_anomaly_counts(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> AnomalySummary:
     """Sum an anomaly's counts over several blocks, and keep the witness of the first block that has one."""
-    per_block = _counts_per_block(group, anomaly)
+    per_block = _collect_anomaly_counts_per_block(group, anomaly)
     worst = [found.worst_ms for found in per_block if found.worst_ms is not None]
     return AnomalySummary(
         anomaly=anomaly,
@@ -162,7 +162,7 @@ def pool_anomaly_counts(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> 
     )
 
 
-def _counts_per_block(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> list[AnomalySummary]:
+def _collect_anomaly_counts_per_block(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> list[AnomalySummary]:
     return [found for block in group for found in block.found if found.anomaly == anomaly]
 
 
@@ -175,22 +175,21 @@ def staleness(run: Run) -> pd.DataFrame:
     rounded up to the bounds of the run's histogram buckets.
     """
     rows = []
-    for (scenario, policy), group in _group_blocks(run).items():
-        found = pool_anomaly_counts(
-            group, "unseen-write"
-        )  # its histograms cover every stale read, regardless of bound_ms
+    for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
+        # The histograms of `unseen-write` cover every stale read, regardless of bound_ms.
+        found = pool_anomaly_counts(group, "unseen-write")
         reads = sum(span.operations for block in group for span in block.served if span.what == "reads")
         worst = np.nan if found.worst_ms is None else found.worst_ms
         row = {"scenario": scenario, "policy": policy, "ms_worst": worst}
         row["share"] = sum(found.versions.values()) / reads if reads else np.nan
         for percent in (50, 99):
-            row[f"versions_p{percent}"] = _histogram_percentile(found.versions, percent)
-            row[f"ms_p{percent}"] = min(_histogram_percentile(found.ms, percent), worst)
+            row[f"versions_p{percent}"] = _compute_histogram_percentile(found.versions, percent)
+            row[f"ms_p{percent}"] = min(_compute_histogram_percentile(found.ms, percent), worst)
         rows.append(row)
     return pd.DataFrame(rows)
 
 
-def _histogram_percentile(counts: Mapping[Any, int], percent: int) -> float:
+def _compute_histogram_percentile(counts: Mapping[Any, int], percent: int) -> float:
     """Return a percentile of a histogram that maps upper bucket bounds to counts; NaN if it is empty."""
     if not counts:
         return np.nan
@@ -208,7 +207,7 @@ def costs(run: Run) -> pd.DataFrame:
     primary alone, over paired rounds.
     """
     rows = []
-    cells = _group_blocks(run)
+    cells = _group_by_scenario_and_policy(run)
     for (scenario, policy), group in cells.items():
         row = {"workload": group[0].workload, "scenario": scenario, "policy": policy, "rounds": len(group)}
         for name in MEASURES:
@@ -259,6 +258,6 @@ def pauses(block: ConsistencyBlock, what: Literal["reads", "commits"]) -> list[S
     return [*gaps, (reached, block.to_ns)] if block.to_ns - reached > PAUSE_NS else gaps
 
 
-def _group_blocks(run: Run) -> dict[tuple[str, str], list[ConsistencyBlock]]:
+def _group_by_scenario_and_policy(run: Run) -> dict[tuple[str, str], list[ConsistencyBlock]]:
     """Group the blocks by scenario and policy, in the order in which each pair was first measured."""
     return group_by(blocks(run), lambda block: (block.scenario, block.policy))

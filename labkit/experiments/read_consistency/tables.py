@@ -32,7 +32,7 @@ _LEVEL_COLUMN = "synchronous_commit"
 
 def table(run: Run) -> pd.DataFrame:
     """Tabulate each policy's cost and anomaly rates in the first scenario."""
-    return _table_by_policy(
+    return _build_table_by_policy(
         run,
         lambda row, seen: (
             {
@@ -63,12 +63,12 @@ def policy_costs(run: Run) -> pd.DataFrame:
             "rounds": str(row.rounds),
         }
 
-    return _table_by_policy(run, format_policy)
+    return _build_table_by_policy(run, format_policy)
 
 
 def anomaly_rates(run: Run) -> pd.DataFrame:
     """Tabulate each anomaly's rate with its 95 % confidence interval, or an upper bound if it never occurred."""
-    return _table_by_policy(
+    return _build_table_by_policy(
         run,
         lambda _, seen: {
             ANOMALY_LABELS[anomaly]: _format_verdict_with_interval(seen[anomaly]) for anomaly in ANOMALIES
@@ -123,7 +123,7 @@ def guarantees_and_anomalies(run: Run) -> pd.DataFrame:
             ),
         }
 
-    return _table_by_policy(run, format_policy)
+    return _build_table_by_policy(run, format_policy)
 
 
 @dataclass(frozen=True)
@@ -244,7 +244,7 @@ def anomaly_example_operations(found: AnomalyExample | None) -> pd.DataFrame:
     return TextTable(pd.DataFrame(rows))
 
 
-def _table_by_policy(
+def _build_table_by_policy(
     run: Run, format_row: Callable[[Any, dict[str, Any]], dict[str, str]], only: str | None = None
 ) -> pd.DataFrame:
     """Build a table with one row per policy, or per scenario and policy if there are several and `only` is None.
@@ -283,7 +283,7 @@ def _format_rate(row: Any, occurrences: int, total: int) -> str:
     limits = formatting.value_interval(100 * row.low, 100 * row.high)
     if limits.startswith("below"):
         return f"{occurrences:,} in {total:,} ({limits} %)"
-    is_narrow = row.high - row.low <= row.high / 10  # then its limits have three digits
+    is_narrow = row.high - row.low <= row.high / 10  # A narrow CI is shown with three digits, so the rate is too.
     return f"{formatting.number(100 * row.share, 3 if is_narrow else 2)} % ({limits} %)"
 
 

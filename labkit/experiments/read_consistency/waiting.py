@@ -16,7 +16,7 @@ from labkit.analysis.statistics import intervals
 
 FILE = "wait_for_lsn_blocks.csv"
 FEW_SESSIONS, MANY_SESSIONS = 2, 16
-"""Numbers of sessions: few enough that none queues behind another, and enough to saturate the machine."""
+"""With `FEW_SESSIONS` no session queues behind another, while `MANY_SESSIONS` saturate the machine."""
 POLICY_LABELS = {
     "primary-only": "the primary",
     "sticky-replica": "a replica, no wait",
@@ -53,7 +53,7 @@ def picture() -> Chart:
         ("Reads per second", MANY_SESSIONS, "reads_per_s"),
     ):
         sides = {
-            f"{title}: {state}": _policy_bars(load_recorded_blocks(sessions, delay_s), measure)
+            f"{title}: {state}": _build_policy_bars(load_recorded_blocks(sessions, delay_s), measure)
             for state, delay_s in (("replica keeps up", 0), ("replica 10 ms behind", 0.01))
         }
         axis_max = max(bar.high or 0 for bars in sides.values() for bar in bars)
@@ -65,7 +65,7 @@ def picture() -> Chart:
     return Stacked(rows)
 
 
-def _policy_bars(blocks: pd.DataFrame, measure: str) -> list[Bar]:
+def _build_policy_bars(blocks: pd.DataFrame, measure: str) -> list[Bar]:
     bars = []
     for policy, name in POLICY_LABELS.items():
         middle, low, high = estimate_with_interval(blocks, policy, measure)

@@ -22,7 +22,7 @@ from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
 _MAX_UNCHANGED = 0.15
-"""A confidence interval that includes zero and a relative change larger than this is inconclusive."""
+"""A result is inconclusive if its confidence interval includes both zero and a relative change larger than this."""
 _UNCHANGED = "did not change significantly"
 _MIN_BUSY_PERCENT = 5.0
 _WHEN_REPLICAS_HELP = FollowUp(
@@ -43,9 +43,9 @@ def answer(run: Run) -> Answer:
 
 @read_load_summary.inconclusive_on_failure
 def _build_summary(run: Run) -> Answer:
-    pair = _main_comparison(run)
+    pair = _select_main_comparison(run)
     if pair is None:
-        return _summary_without_comparison(run)
+        return _summarize_without_comparison(run)
     # The throughput of an open workload is fixed by the offered rate.
     metrics = ["p99_ms"] if frames.is_open(run) else ["requests_per_s", "p99_ms"]
     first, *others = (paired_changes.arm_rows(run, pair.arm, pair.against, metric) for metric in metrics)
@@ -69,26 +69,28 @@ def _build_summary(run: Run) -> Answer:
         setup=read_load_summary.describe_load(run),
         rows=(*first, *(row for rows in others for row in rows)),
         sides=(arm_label(pair.against), arm),
-        doubts=(*caveats.confounded_arms(run), *_cpu_limit_warnings(run), *caveats.load_warnings(run)),
-        next=_add_explanation(run, pair, [*first, *(row for rows in others for row in rows)], follow_ups),
+        doubts=(*caveats.confounded_arms(run), *_warn_of_cpu_limit(run), *caveats.load_warnings(run)),
+        next=_add_speed_difference_follow_up(
+            run, pair, [*first, *(row for rows in others for row in rows)], follow_ups
+        ),
         notes=(
             *read_load_summary.early_stopping_notes(run),
             *read_load_summary.skipped_turns_notes(run),
-            *_more_connections_notes(run, pair, metrics[0]),
-            *_script_latency_notes(run),
+            *_build_more_connections_notes(run, pair, metrics[0]),
+            *_build_script_latency_notes(run),
             *(f"EXPLAIN of {each.measured.statement}: {each}" for each in slowdown_causes.explanations(run)),
             *map(slowdown_causes.describe_missing_explain, run.events_of(ExplainSkipped)),
-            *_original_report_notes(run, pair),
+            *_build_original_report_notes(run, pair),
         ),
     )
     if run.record.interleaved and (pair.against, pair.arm) == (PRIMARY_ONLY, REPLICAS) and not frames.is_open(run):
-        summary = _with_interleaved_heading(run, summary, first)
-    if left_out := _describe_skipped_quota(run):  # it takes the place of the heading's third result
+        summary = _rewrite_heading_for_interleaved_run(run, summary, first)
+    if left_out := _describe_skipped_quota(run):  # Show the reason in place of the CPU quota result.
         summary = summary.model_copy(update={"adds": f"{summary.adds} {left_out}".strip()})
     return summary
 
 
-def _with_interleaved_heading(run: Run, summary: Answer, throughput: list[KeyFigure]) -> Answer:
+def _rewrite_heading_for_interleaved_run(run: Run, summary: Answer, throughput: list[KeyFigure]) -> Answer:
     """Rewrite the heading to report the primary's CPU, throughput on shared cores, and throughput under a quota.
 
     The primary's CPU is the most certain result and normally comes first. A large change of throughput matters more,
@@ -97,8 +99,8 @@ def _with_interleaved_heading(run: Run, summary: Answer, throughput: list[KeyFig
     results = [_describe_primary_cpu(run), _describe_throughput(run, throughput)]
     if any(map(_is_large_change, throughput)):
         results.reverse()
-    says, *adds = filter(None, (*results, _describe_quota(run)))
-    quota_rows = list(filter(None, [_quota_row(run)]))
+    says, *adds = filter(None, (*results, _describe_cpu_quota_result(run)))
+    quota_rows = list(filter(None, [_build_cpu_quota_row(run)]))
     rows = [*throughput, *quota_rows, *summary.rows[len(throughput) :]]
     changed = summary.model_copy(update={"says": says, "adds": " ".join(adds), "rows": tuple(rows)})
     if not quota_rows or quota_rows[0].change is None:
@@ -121,7 +123,7 @@ def picture(run: Run) -> Chart | None:
     return ChangeChart(paired_changes.rows_to_plot(summary.rows), summary.sides)
 
 
-def _add_explanation(
+def _add_speed_difference_follow_up(
     run: Run, pair: Comparison, rows: list[KeyFigure], follow_ups: list[FollowUp]
 ) -> tuple[FollowUp, ...]:
     """Add the explanation of a difference between primary and replicas to the follow-up questions.
@@ -144,14 +146,14 @@ def _add_explanation(
     ) if slowdown_causes.has_slower_replica(run) else _WHEN_REPLICAS_HELP
 
 
-def _main_comparison(run: Run) -> Comparison | None:
+def _select_main_comparison(run: Run) -> Comparison | None:
     """Return the first measured comparison whose arms use different nodes, or else the first measured one."""
     measured = set(compare.arms(run)[["arm", "against"]].itertuples(index=False, name=None))
     pairs = [pair for pair in compare.comparisons(run) if (pair.arm, pair.against) in measured]
     return min(pairs, key=lambda pair: NODES not in [what.thing for what in pair.differs], default=None)
 
 
-def _summary_without_comparison(run: Run) -> Answer:
+def _summarize_without_comparison(run: Run) -> Answer:
     figures = frames.headline(run)
     alone = figures["arm"].nunique() == 1
     rows = [
@@ -179,11 +181,11 @@ def _summary_without_comparison(run: Run) -> Answer:
             ),
             _WHEN_REPLICAS_HELP,
         ),
-        notes=tuple(_script_latency_notes(run)),
+        notes=tuple(_build_script_latency_notes(run)),
     )
 
 
-def _more_connections_notes(run: Run, pair: Comparison, metric: str) -> list[str]:
+def _build_more_connections_notes(run: Run, pair: Comparison, metric: str) -> list[str]:
     """Return a note on the effect of giving the primary more connections, if that arm was measured."""
     if pair.arm == PRIMARY_ONLY_MORE or not (
         rows := paired_changes.arm_rows(run, PRIMARY_ONLY_MORE, pair.against, metric)
@@ -192,7 +194,7 @@ def _more_connections_notes(run: Run, pair: Comparison, metric: str) -> list[str
     return [f"More connections to the primary alone, {rows[0].measure}: {paired_changes.list_changes(rows)}."]
 
 
-def _script_latency_notes(run: Run) -> list[str]:
+def _build_script_latency_notes(run: Run) -> list[str]:
     """Return a note for each arm with the latency of each script in the mix."""
     notes = []
     for arm, rows in frames.scripts(run).dropna(subset="p50_ms").groupby("arm", sort=False):
@@ -204,7 +206,7 @@ def _script_latency_notes(run: Run) -> list[str]:
     return notes
 
 
-def _original_report_notes(run: Run, pair: Comparison) -> list[str]:
+def _build_original_report_notes(run: Run, pair: Comparison) -> list[str]:
     """Return a note with the result of the original report, if this run is comparable with it."""
     if (
         (pair.against, pair.arm) != compare.ARMS
@@ -237,16 +239,20 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
     parts, is_named, rows = [], len(rows) > 1, [row for row in rows if row.low is not None]
     for number, row in enumerate(rows):
         name = row.label.partition(",")[0] if is_named else ""
-        verb = "" if number and _change_verb(row) == _change_verb(rows[number - 1]) else _change_verb(row)
+        verb = (
+            ""
+            if number and _choose_verb_for_change(row) == _choose_verb_for_change(rows[number - 1])
+            else _choose_verb_for_change(row)
+        )
         size = f"({formatting.change(row.change)}, {'95 % CI' if not number else 'CI'} {formatting.row_interval(row)})"
         parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
-    joined = " or " if {_change_verb(row) for row in rows} == {_UNCHANGED} else " and "
+    joined = " or " if {_choose_verb_for_change(row) for row in rows} == {_UNCHANGED} else " and "
     return f"{_describe_cpu_conditions(run)} throughput {joined.join(parts)}."
 
 
-def _quota_row(run: Run) -> KeyFigure | None:
-    """Return the comparison under a CPU quota, whose rates are those of its turns; None if there is none."""
-    result = _quota_comparison(run)
+def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
+    """Return the throughput comparison under a CPU quota, from its interleaved blocks; None if there is none."""
+    result = _find_cpu_quota_comparison(run)
     rates = result and interleaved_turns.paired_rates(run, result.workload, REPLICAS, PRIMARY_ONLY)
     if not result or not rates:
         return None
@@ -256,9 +262,9 @@ def _quota_row(run: Run) -> KeyFigure | None:
     )
 
 
-def _describe_quota(run: Run) -> str:
+def _describe_cpu_quota_result(run: Run) -> str:
     """Describe what the replicas served with a CPU quota on each node; empty if that was not measured."""
-    result, row = _quota_comparison(run), _quota_row(run)
+    result, row = _find_cpu_quota_comparison(run), _build_cpu_quota_row(run)
     if result is None or row is None or row.change is None:
         return ""
     replicas = count(len(result.arms[REPLICAS].nodes), "replica")
@@ -266,7 +272,7 @@ def _describe_quota(run: Run) -> str:
     start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
     if row.shows == "nothing" or not _is_large_change(row):
         return (
-            f"{start} {name}throughput {_change_verb(row)} ({formatting.change(row.change)}, "
+            f"{start} {name}throughput {_choose_verb_for_change(row)} ({formatting.change(row.change)}, "
             f"CI {formatting.row_interval(row)})."
         )
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
@@ -277,28 +283,28 @@ def _is_large_change(row: KeyFigure) -> bool:
     return (row.low or 0.0) > _MAX_UNCHANGED or (row.high or 0.0) < -_MAX_UNCHANGED
 
 
-def _cpu_limit_warnings(run: Run) -> list[Caveat]:
+def _warn_of_cpu_limit(run: Run) -> list[Caveat]:
     """Warn if the main comparison ran on nodes that already had a small CPU limit."""
-    cpus = _main_cpu_limit(run)
+    cpus = _get_main_comparison_cpu_limit(run)
     phrase = "Gains are overstated: nodes had a CPU limit, and the primary had more connections than each replica"
     return [Caveat(phrase=f"{phrase}; use cpu-budget", tag="CPU limit")] if cpus and cpus < 1 else []
 
 
 def _describe_skipped_quota(run: Run) -> str:
     """Explain why the comparison under a CPU quota was skipped; empty if it ran or was not requested."""
-    result = _quota_comparison(run)
+    result = _find_cpu_quota_comparison(run)
     return (
         f"The comparison with a CPU quota per node was skipped: {result.skipped}." if result and result.skipped else ""
     )
 
 
-def _quota_comparison(run: Run) -> InterleavedResult | None:
+def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
     """Return the extra comparison that `quota_cpus` requests: the one without blocks of continuous load."""
     workloads = {block.workload for block in counted_blocks(run)}
     return next((each for each in run.record.interleaved if each.node_cpus and each.workload not in workloads), None)
 
 
-def _main_cpu_limit(run: Run) -> float | None:
+def _get_main_comparison_cpu_limit(run: Run) -> float | None:
     """Return the CPU limit that the nodes had in the main comparison."""
     workloads = {block.workload for block in counted_blocks(run)}
     return next((each.node_cpus for each in run.record.interleaved if each.workload in workloads), None)
@@ -307,11 +313,11 @@ def _main_cpu_limit(run: Run) -> float | None:
 def _describe_cpu_conditions(run: Run) -> str:
     if run.record.provider == "attach":
         return "On these servers"
-    cpus = _main_cpu_limit(run)
+    cpus = _get_main_comparison_cpu_limit(run)
     return f"With {cpus:g} CPU per node" if cpus else "On shared cores"
 
 
-def _change_verb(row: KeyFigure) -> str:
+def _choose_verb_for_change(row: KeyFigure) -> str:
     if row.shows != "nothing":
         return "rose" if row.shows == "better" else "fell"
     return _UNCHANGED if max(-(row.low or 0.0), row.high or 0.0) <= _MAX_UNCHANGED else "gave an inconclusive result"

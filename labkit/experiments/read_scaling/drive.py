@@ -36,7 +36,7 @@ _PairedRates = tuple[list[float], list[float]]
 
 
 def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> Run:
-    """Measure read loads against the primary only and against the replicas, in rounds and in interleaved turns.
+    """Measure read loads on the primary alone and on the replicas, in rounds and in short interleaved blocks.
 
     Starts the cluster, seeds it, runs every block and restores the cluster's previous state (`keep_cluster` keeps it
     running). With `run_id`, returns that recorded run and measures nothing. The load comes from `processes` on this
@@ -57,8 +57,8 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         watched = cluster.nodes if isinstance(reads.own, ScriptWorkload) else []
         before = explain_statements.read_buffer_counts(watched)
         if may_end_early:
-            widened = dataclasses.replace(reads, widened_by=_widening_factor(p))
-            measure_rounds_incrementally(widened, _rounds_until_early_stop(reads, plan, p), p.repeat_disturbed)
+            widened = dataclasses.replace(reads, widened_by=_get_ci_widening_factor(p))
+            measure_rounds_incrementally(widened, _yield_rounds_until_early_stop(reads, plan, p), p.repeat_disturbed)
         else:
             measure_rounds(reads, plan, p.repeat_disturbed)
         pages = before, explain_statements.read_buffer_counts(watched)
@@ -71,13 +71,13 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
 
 
 def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> None:
-    """Compare primary and replicas in interleaved turns with a CPU quota per node, or record why that was skipped."""
+    """Compare primary and replicas in interleaved blocks with a CPU quota per node, or record why that was skipped."""
     (name, load), *_ = reads.loads.items()
     workload, cpus = cpu_quota.workload_label(name, p.quota_cpus), p.quota_cpus
     serving = {arm: reads.serving[arm] for arm in (PRIMARY_ONLY, REPLICAS) if arm in reads.serving}
     reason = f"it needs the arms {PRIMARY_ONLY} and {REPLICAS}"
     if len(serving) < 2 or (reason := cpu_quota.why_unavailable(p.provider, len(serving[REPLICAS].nodes), cpus)):
-        _record_skipped(reads.run, workload, cpus, reason)
+        _record_skipped_quota_comparison(reads.run, workload, cpus, reason)
         return
     per_node = cpu_quota.connections_per_node(serving, cpus, p.generators)
     arrivals = arrivals_of(p)
@@ -94,13 +94,13 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
     with cpu_quota.adjustable_cpu_limits(cluster) as limit:
         try:
             limit(cpus)
-        except ClusterError as error:  # such as an engine whose kernel has no CFS quota
-            _record_skipped(reads.run, workload, cpus, error.reason)
+        except ClusterError as error:  # For example, the Docker host's kernel may lack CFS quotas.
+            _record_skipped_quota_comparison(reads.run, workload, cpus, error.reason)
             return
         run_interleaved_turns(reads, arms, p)
 
 
-def _record_skipped(run: Run, workload: str, cpus: float, reason: str) -> None:
+def _record_skipped_quota_comparison(run: Run, workload: str, cpus: float, reason: str) -> None:
     run.update(
         interleaved=[*run.record.interleaved, InterleavedResult(workload=workload, node_cpus=cpus, skipped=reason)]
     )
@@ -134,11 +134,12 @@ def _run_explain(
         return
     with show_waiting("running EXPLAIN on the primary and on a replica", about_s=explain_statements.EXPLAIN_BUDGET_S):
         explain_statements.record_explain_results(run, reads.own, primary, replica, p.timeout_s, per_s)
-        crowds = owns or not (p.rate or p.think_s)  # else the load may have left their CPU idle
+        # Run the concurrent CPU test on attached servers only if the load was not limited by `rate` or `think_s`.
+        crowds = owns or not (p.rate or p.think_s)
         explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=crowds)
 
 
-def _rounds_until_early_stop(
+def _yield_rounds_until_early_stop(
     reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], p: ReadScaling
 ) -> Iterator[Sequence[PlannedBlock[TargetProvider]]]:
     """Yield the plan one round at a time, until the change is known precisely enough or time runs out.
@@ -146,19 +147,19 @@ def _rounds_until_early_stop(
     The caller must run each round before it requests the next. Progress shows only the width of the confidence
     interval: an early verdict could be overturned, and a user who saw every interval could stop at a favourable one.
     """
-    run, began_s = reads.run, _elapsed_s(reads.run)
+    run, began_s = reads.run, _get_elapsed_s(reads.run)
     rates: dict[str, _PairedRates] = {name: ([], []) for name in reads.loads}
     for done in range(1, p.rounds + 1):
         yield [planned for planned in plan if planned.cell.round == done - 1]
         pair = _add_round_rates(run, done - 1, rates)
-        next_ends_s = _elapsed_s(run) + (_elapsed_s(run) - began_s) / done
-        why = _reason_to_stop(p, done, rates, next_ends_s)
+        next_ends_s = _get_elapsed_s(run) + (_get_elapsed_s(run) - began_s) / done
+        why = _find_reason_to_stop(p, done, rates, next_ends_s)
         rows = [
-            paired_changes.paired_row(name, "requests/s", "more", *both, _widening_factor(p))
+            paired_changes.paired_row(name, "requests/s", "more", *both, _get_ci_widening_factor(p))
             for name, both in rates.items()
         ]
         widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
-        elapsed = f"{count(done, 'round')} after {_elapsed_s(run):.0f} s"
+        elapsed = f"{count(done, 'round')} after {_get_elapsed_s(run):.0f} s"
         if pair is None or len(widths) < len(rows) or p.rate:
             print_outside_report(f"{elapsed}.")
         else:
@@ -167,12 +168,14 @@ def _rounds_until_early_stop(
             run.note(RoundsEnded(why=why, rounds=done))
             reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)
             return
-        if p.time_limit_s:  # the bar counts seconds of load, which are fewer than wall-clock seconds
-            left_s = (p.time_limit_s - _elapsed_s(run)) * reads.bar.done / (_elapsed_s(run) - began_s)
+        if p.time_limit_s:  # Convert the remaining wall-clock time to seconds of load, which the bar counts.
+            left_s = (p.time_limit_s - _get_elapsed_s(run)) * reads.bar.done / (_get_elapsed_s(run) - began_s)
             reads.bar.add_to_total(min(0.0, reads.bar.done + max(left_s, 0.0) - reads.bar.total))
 
 
-def _reason_to_stop(p: ReadScaling, done: int, rates: dict[str, _PairedRates], next_ends_s: float) -> StopReason | None:
+def _find_reason_to_stop(
+    p: ReadScaling, done: int, rates: dict[str, _PairedRates], next_ends_s: float
+) -> StopReason | None:
     if p.within_percent and all(intervals.can_stop_early(*both, p.within_percent / 100) for both in rates.values()):
         return "within_percent"
     if done == p.rounds:
@@ -187,14 +190,14 @@ def _add_round_rates(run: Run, number: int, rates: dict[str, _PairedRates]) -> C
     pair = min(pairs, key=lambda pair: NODES not in [what.thing for what in pair.differs], default=None)
     for block in run.blocks_of(LoadBlock):
         if pair and block.round == number and block.arm in (pair.against, pair.arm):
-            rates[block.workload][block.arm == pair.arm].append(_block_throughput(run, block))
+            rates[block.workload][block.arm == pair.arm].append(_compute_block_throughput(run, block))
     return pair
 
 
-def _block_throughput(run: Run, block: LoadBlock) -> float:
+def _compute_block_throughput(run: Run, block: LoadBlock) -> float:
     """Return correct responses per second, as the report counts them.
 
-    Returns 0, which gives no confidence interval, if too many requests failed.
+    If too many requests failed, return 0, so that no confidence interval is computed.
     """
     if offered_load.has_too_many_errors([block]) or not block.measured_s:
         return 0.0
@@ -205,7 +208,7 @@ def _block_throughput(run: Run, block: LoadBlock) -> float:
     return responses / block.measured_s
 
 
-def _widening_factor(p: ReadScaling) -> float:
+def _get_ci_widening_factor(p: ReadScaling) -> float:
     """Return the factor by which confidence intervals are widened to allow for early stopping.
 
     A time limit does not depend on the results, so it needs no widening.
@@ -213,5 +216,5 @@ def _widening_factor(p: ReadScaling) -> float:
     return intervals.EARLY_STOP_WIDENING if p.within_percent else 1.0
 
 
-def _elapsed_s(run: Run) -> float:
+def _get_elapsed_s(run: Run) -> float:
     return run.now_ns() / 1e9

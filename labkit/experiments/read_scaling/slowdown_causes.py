@@ -17,7 +17,7 @@ from labkit.results.store import Run
 
 REPORT_SECTION = "Why do your queries differ?"
 _REPLAY_CONFLICT_SQLSTATE = "40001"
-"""On a replica, where nothing is written or serializable, this SQLSTATE has no other cause."""
+"""On a replica this SQLSTATE always means a recovery conflict, because no transaction writes or is serializable."""
 _MIN_MISS_RATIO_GAP, _MIN_PAGES = 0.1, 1000
 _MIN_CPU_SLOWDOWN = 1.15
 _MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE = 0.2, 0.1
@@ -36,7 +36,7 @@ class SlowdownCause:
     """A cause that makes one server slower, with its evidence in one sentence."""
 
     cause: str
-    is_replica: bool  # whether the slower server is the replica
+    is_replica: bool  # This is True if the slower server is the replica.
     says: str
 
 
@@ -51,7 +51,7 @@ def explanations(run: Run) -> list[Explanation]:
 def explain_difference(run: Run, *, replicas_lost: bool) -> FollowUp:
     """Build the follow-up question on why the replicas were slower or faster, or on why no cause was found."""
     evidence: dict[str, str] = {}
-    for item in _all_causes(run):
+    for item in _find_all_causes(run):
         if item.is_replica == replicas_lost:
             evidence.setdefault(item.cause, item.says)
     ranked = sorted(evidence.items(), key=lambda item: item[0] != "replay conflicts")
@@ -65,19 +65,19 @@ def explain_difference(run: Run, *, replicas_lost: bool) -> FollowUp:
 
 def has_slower_replica(run: Run) -> bool:
     """Return whether any cause was found that slows a replica, even if the arms do not differ significantly."""
-    return any(cause.is_replica for cause in _all_causes(run))
+    return any(cause.is_replica for cause in _find_all_causes(run))
 
 
-def _all_causes(run: Run) -> list[SlowdownCause]:
-    return [*replay_conflicts(run), *_statement_causes(run), *server_causes(run)]
+def _find_all_causes(run: Run) -> list[SlowdownCause]:
+    return [*replay_conflicts(run), *_find_causes_from_explain(run), *server_causes(run)]
 
 
 def server_causes(run: Run) -> Iterator[SlowdownCause]:
     """Yield the server-wide causes: less CPU, a colder cache, a longer round trip."""
     for compared in run.events_of(ServersCompared):
-        yield from _cpu_causes(compared)
-        yield from _cache_causes(compared)
-    yield from _round_trip_causes(run)
+        yield from _find_cpu_causes(compared)
+        yield from _find_cache_causes(compared)
+    yield from _find_round_trip_causes(run)
 
 
 def replay_conflicts(run: Run) -> list[SlowdownCause]:
@@ -95,7 +95,7 @@ def replay_conflicts(run: Run) -> list[SlowdownCause]:
     return [SlowdownCause("replay conflicts", True, f"{sentence}: {hint}.")] if cancelled else []
 
 
-def _statement_causes(run: Run) -> Iterator[SlowdownCause]:
+def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
     """Yield the causes that EXPLAIN found, starting with the statement whose execution times differ most."""
     for each in run.events_of(ExplainSkipped):
         if each.is_conflict:
@@ -112,7 +112,7 @@ def _statement_causes(run: Run) -> Iterator[SlowdownCause]:
             yield SlowdownCause("replay conflicts", True, f"Replay conflicts cancelled {cancelled}.")
         if explained.is_held_up and not (
             differs and explained.ratio > 1
-        ):  # at best the replica may even be the faster one
+        ):  # The replica is slower on average, but its fastest executions may beat the primary's.
             causes.remove("less CPU")
             yield SlowdownCause(
                 "less CPU", True, f"{replica.node} gets less CPU: on average {name} takes longer there."
@@ -128,7 +128,7 @@ def _statement_causes(run: Run) -> Iterator[SlowdownCause]:
             )
 
 
-def _cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
+def _find_cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
     for slow, fast in ((compared.replica, compared.primary), (compared.primary, compared.replica)):
         if not slow.crowd_ms:
             return
@@ -142,7 +142,7 @@ def _cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
             yield SlowdownCause("less CPU", slow is compared.replica, sentence)
 
 
-def _cache_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
+def _find_cache_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
     """Yield a cause if one server read clearly more of its pages from outside shared_buffers during the load.
 
     EXPLAIN cannot show this: it reads the same pages repeatedly, while the load varies its parameter values.
@@ -164,12 +164,12 @@ def _cache_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
         )
 
 
-def _round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
+def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
     """Yield a cause if one server has a clearly longer network round trip, which EXPLAIN's timings exclude."""
     explained = run.events_of(StatementExplained)
     if not explained or explained[0].primary.round_trip_ms is None:
         return
-    first = explained[0]  # a statement of the most frequent script
+    first = explained[0]  # The first statement belongs to the most frequent script.
     near, far = sorted((first.primary, first.replica), key=lambda side: side.round_trip_ms or 0.0)
     near_ms, far_ms = near.round_trip_ms or 0.0, far.round_trip_ms or 0.0
     if far_ms - near_ms > max(_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE * (near_ms + min(near.took_ms))):

@@ -35,7 +35,7 @@ def answer(run: Run) -> Answer:
     route_stats = cost_per_route(run)
     condition = "alike" if (route_stats["condition"] == "alike").any() else str(route_stats["condition"].iloc[0])
     workloads = route_stats.loc[route_stats["condition"] == condition, "workload"].unique()
-    rows = sorted(_throughput_rows(run, condition), key=lambda row: not is_balancer(row.label))
+    rows = sorted(_compare_routes_with_round_robin(run, condition), key=lambda row: not is_balancer(row.label))
     balancers = [row for row in rows if is_balancer(row.label)]
     compared, bad_s = balancers or rows, disrupted_seconds(run)
     load = f" ({workloads[0].rpartition(', ')[0]})" if len(workloads) > 1 else ""
@@ -53,10 +53,14 @@ def answer(run: Run) -> Answer:
         setup=read_load_summary.describe_load(run),
         rows=tuple(_add_disruption_remark(row, bad_s) for row in rows[:_MAX_ROWS]),
         sides=(ROUND_ROBIN, "this route"),
-        doubts=(*_no_interval_warning(compared), *caveats.generator_busy(run), *_few_trials_warning(run)),
-        next=(*_slow_replica_follow_up(run), *_disruption_follow_up(run), *_stale_reads_follow_up(run))
+        doubts=(*_warn_of_missing_ci(compared), *caveats.generator_busy(run), *_warn_of_few_trials(run)),
+        next=(
+            *_build_slow_replica_follow_up(run),
+            *_build_disruption_follow_up(run),
+            *_build_stale_reads_follow_up(run),
+        )
         or (read_load_summary.precision_follow_up(rows, _STEADY_STATE_SECTION),),
-        notes=(*mutex.summary_notes(run), *_skipped_notes(run)),
+        notes=(*mutex.summary_notes(run), *_build_skipped_case_notes(run)),
     )
 
 
@@ -83,7 +87,7 @@ def picture(run: Run) -> Chart | None:
     return Plot("Seconds in which reads failed or hung", dots, cpu, Axis(unit="s"), hint=hint, height=15)
 
 
-def _throughput_rows(run: Run, condition: str) -> list[KeyFigure]:
+def _compare_routes_with_round_robin(run: Run, condition: str) -> list[KeyFigure]:
     """Compare each route with round-robin in the same rounds, under the first workload."""
     route_stats, rounds = cost_per_route(run), frames.rounds(run)
     selected = rounds[
@@ -148,19 +152,19 @@ def _format_seconds(seconds: float) -> str:
     return f"{formatting.number(seconds, 2)} s"
 
 
-def _no_interval_warning(rows: Sequence[KeyFigure]) -> list[Caveat]:
+def _warn_of_missing_ci(rows: Sequence[KeyFigure]) -> list[Caveat]:
     return [caveats.too_few_rounds(len(row.rounds)) for row in rows if row.low is None][:1]
 
 
-def _few_trials_warning(run: Run) -> list[Caveat]:
+def _warn_of_few_trials(run: Run) -> list[Caveat]:
     if (summary := failure_summary(run)).empty:
         return []
     trials = count(int(summary["trials"].min()), "trial")
     return [Caveat(phrase=f"Disruption times come from {trials} per failure, and have no CI", tag=trials)]
 
 
-def _slow_replica_follow_up(run: Run) -> list[FollowUp]:
-    if not (rows := _throughput_rows(run, "slowed")):
+def _build_slow_replica_follow_up(run: Run) -> list[FollowUp]:
+    if not (rows := _compare_routes_with_round_robin(run, "slowed")):
         return []
     text = f"No significant gain over {ROUND_ROBIN} on any route."
     if better := [row for row in rows if row.shows == "better"]:
@@ -172,26 +176,28 @@ def _slow_replica_follow_up(run: Run) -> list[FollowUp]:
     return [FollowUp(question="What if one replica is slow?", answer=text, section=_STEADY_STATE_SECTION)]
 
 
-def _disruption_follow_up(run: Run) -> list[FollowUp]:
+def _build_disruption_follow_up(run: Run) -> list[FollowUp]:
     if len(bad_s := disrupted_seconds(run)) < 2:
         return []
-    ends = _describe_extremes({route: (value, _format_seconds(value)) for route, value in bad_s.items()})
+    ends = _describe_best_and_worst_routes({route: (value, _format_seconds(value)) for route, value in bad_s.items()})
     text = f"{_describe_trials(run)}, reads failed or hung for {ends}."
     return [FollowUp(question="Which route was disrupted least?", answer=text, section=_FAILURE_SECTION)]
 
 
-def _stale_reads_follow_up(run: Run) -> list[FollowUp]:
+def _build_stale_reads_follow_up(run: Run) -> list[FollowUp]:
     summary = failure_summary(run)
     behind = summary[(summary["trouble"] == "behind") & summary["misled"].notna()]
     if behind.empty:
         return []
-    shares = _describe_extremes({row.route: (row.misled, formatting.percent(row.misled)) for row in iter_rows(behind)})
+    shares = _describe_best_and_worst_routes(
+        {row.route: (row.misled, formatting.percent(row.misled)) for row in iter_rows(behind)}
+    )
     text = f"The share of reads that went to a lagging replica: {shares}."
     return [FollowUp(question="How many reads are stale?", answer=text, section=_FAILURE_SECTION)]
 
 
-def _describe_extremes(figures: dict[str, tuple[float, str]]) -> str:
-    """Name the routes with the lowest and the highest value, given route -> (value, formatted value).
+def _describe_best_and_worst_routes(figures: dict[str, tuple[float, str]]) -> str:
+    """Name the routes with the lowest and the highest value, given each route's (value, formatted value).
 
     Routes with the same formatted value are named together.
     """
@@ -202,6 +208,6 @@ def _describe_extremes(figures: dict[str, tuple[float, str]]) -> str:
     )
 
 
-def _skipped_notes(run: Run) -> list[str]:
+def _build_skipped_case_notes(run: Run) -> list[str]:
     left_out = [f"{part.what} ({part.reason})" for part in run.record.left_out]
     return [f"Not tried: {'; '.join(left_out)}."] if left_out else []

@@ -43,7 +43,7 @@ def check_requirements(p: Routing) -> list[SkippedCase]:
     They are skipped if Patroni is not installed, if the second cluster would lack the tables for the user's queries, or
     if its name belongs to one of the user's clusters.
     """
-    reason, name = "", _cluster_name(p)
+    reason, name = "", _get_patroni_cluster_name(p)
     if not p.makes_tables and not (p.own and p.own.is_built_in):
         reason = "your queries need tables on a second cluster; `setup` creates them"
     if up_down.find(name, provider=p.provider) and not find_abandoning_run(p.provider, name):
@@ -58,7 +58,7 @@ def check_requirements(p: Routing) -> list[SkippedCase]:
     return [SkippedCase(what="failover by Patroni", reason=reason)]
 
 
-def _cluster_name(p: Routing) -> str:
+def _get_patroni_cluster_name(p: Routing) -> str:
     return f"{p.cluster}-patroni"
 
 
@@ -68,10 +68,10 @@ def start_cluster(p: Routing, reads: ReadLoad, pids: Sequence[int]) -> Iterator[
 
     The cluster is removed on exit. `pids` are the balancers' process IDs. Raises ClusterError, WaitTimeout.
     """
-    run, name = reads.run, _cluster_name(p)
+    run, name = reads.run, _get_patroni_cluster_name(p)
     provider = providers.get_provider(p.provider)
     with reserve_cluster(p.provider, name), ensure_teardown_if_killed(p.provider, run.id, name):
-        provider.down(name, purge=True)  # left over if an earlier run was killed
+        provider.down(name, purge=True)  # Remove the cluster that a killed run may have left behind.
         try:
             cluster = managers.get_manager(PATRONI.name).up(ManagedSpec(name, p.replicas, preset=FASTEST_PRESET))
             try:
@@ -110,7 +110,9 @@ def routing(parameters: Routing) -> Run:
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *no_patroni])
         beside = ExtraSampling(pids={SERVICE: pids})
         doing = f"measuring {count(len(routes), 'route')}"
-        with prepare_read_load(p, run, cluster, _estimate_seconds(p, len(routes)), beside=beside, doing=doing) as reads:
+        with prepare_read_load(
+            p, run, cluster, _estimate_run_duration_s(p, len(routes)), beside=beside, doing=doing
+        ) as reads:
             _check_reads_only(reads)
             with open_routes(run, cluster, routes, p, max(p.connections, p.pool), pids) as active:
                 measure_routes(reads, routes, active, p)
@@ -143,7 +145,7 @@ def _check_reads_only(reads: ReadLoad) -> None:
             raise BadInput(f"workload: {', '.join(writing)} writes, but all routes lead to read-only replicas; omit it")
 
 
-def _estimate_seconds(p: Routing, routes: int) -> float:
+def _estimate_run_duration_s(p: Routing, routes: int) -> float:
     """Return the maximum duration of all rounds and trials, not counting repeated rounds."""
     normal_s = routes * len(p.asked) * len(p.conditions) * p.rounds * (p.warmup_s + p.block_s)
     return normal_s + p.trials * sum(map(p.trial_s, p.troubles))

@@ -141,10 +141,18 @@ def recommend_routes(run: Run) -> list[RouteChoice]:
         _recommend_fastest(normal, "slowed", "Most answers while one replica is slow"),
     ]
     candidates += [
-        _recommend_lowest(summary, "killed", "bad_s", "Reads go on when a replica dies", _format_disruption),
-        _recommend_lowest(summary, "paused", "bad_s", "Reads go on when a replica hangs", _format_disruption),
-        _recommend_lowest(summary, "behind", "misled", "No answers from old data", _format_stale_share),
-        _recommend_lowest(summary, "killed", "even_s", "An even load once a replica is back", _format_rebalance_time),
+        _recommend_route_with_lowest_value(
+            summary, "killed", "bad_s", "Reads go on when a replica dies", _format_disruption
+        ),
+        _recommend_route_with_lowest_value(
+            summary, "paused", "bad_s", "Reads go on when a replica hangs", _format_disruption
+        ),
+        _recommend_route_with_lowest_value(
+            summary, "behind", "misled", "No answers from old data", _format_stale_share
+        ),
+        _recommend_route_with_lowest_value(
+            summary, "killed", "even_s", "An even load once a replica is back", _format_rebalance_time
+        ),
     ]
     return [choice for choice in candidates if choice is not None]
 
@@ -162,7 +170,7 @@ def _recommend_fastest(normal: pd.DataFrame, condition: str, want: str) -> Route
     return RouteChoice(want, best.route, f"{formatting.change(best.relative)} requests/s against {ROUND_ROBIN}")
 
 
-def _recommend_lowest(
+def _recommend_route_with_lowest_value(
     summary: pd.DataFrame, trouble: RouteFault, column: str, want: str, format_value: Callable[[float], str]
 ) -> RouteChoice | None:
     rows = summary[(summary["trouble"] == trouble) & summary[column].notna()]

@@ -57,7 +57,7 @@ _READ_ONLY = "25006"
 class InjectedFault:
     """The node and timing of an injected fault, in ns since the run's epoch.
 
-    `wrong_ns` is the period in which the node should not have served reads.
+    `wrong_ns` is the period in which the node was ineligible for reads, because it lagged or had been promoted.
     """
 
     node: str = ""
@@ -133,9 +133,10 @@ def _attempt_trial(
         for (route, _, load), spec, result in zip(streams, specs, results, strict=True)
     ]
     checked_blocks = [
-        block.changed(through=_assess_block(run, block, fault, len(active.replicas)).as_json()) for block in load_blocks
+        block.changed(through=_measure_fault_impact(run, block, fault, len(active.replicas)).as_json())
+        for block in load_blocks
     ]
-    run.note_block(*checked_blocks)  # in one call, because each call rewrites all blocks of the run
+    run.note_block(*checked_blocks)  # Record them together, because each call rewrites all blocks of the run.
     record_host_cpu(run, reads.sampler)
     reads.bar.update(reads.bar.done + p.trial_s(failure))
 
@@ -154,7 +155,7 @@ def _sleep_until(moment_s: float) -> None:
     time.sleep(max(0.0, moment_s - time.monotonic()))
 
 
-def _assess_block(run: Run, block: LoadBlock, fault: InjectedFault, replicas: int) -> FaultImpact:
+def _measure_fault_impact(run: Run, block: LoadBlock, fault: InjectedFault, replicas: int) -> FaultImpact:
     columns = ["node", "start_ns", "latency_ns", "outcome", "sqlstate"]
     parts = list(run.batches("ops", columns, block.block))
     reads = checker.RouteRequests(
@@ -174,7 +175,7 @@ def _assess_block(run: Run, block: LoadBlock, fault: InjectedFault, replicas: in
 
 
 @contextlib.contextmanager
-def _kill_or_pause(
+def _inject_kill_or_pause(
     cluster: Cluster, node: Node, run: Run, p: Routing, *, paused: bool = False
 ) -> Iterator[InjectedFault]:
     """Kill and restart the node's server, or pause and resume it. A paused server keeps its connections open."""
@@ -206,7 +207,7 @@ def _inject_lag(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[
 
 
 @contextlib.contextmanager
-def _failover(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[InjectedFault]:
+def _inject_failover(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[InjectedFault]:
     """Kill the primary and have the cluster's HA manager, or else the built-in failover, promote a replica.
 
     From then on the new primary should serve no reads. Afterwards the old primary rejoins as a replica.
@@ -253,9 +254,9 @@ def _require_killable(node: Node) -> Killable:
 _FAULT_INJECTORS: dict[
     RouteFault, Callable[[Cluster, Node, Run, Routing], contextlib.AbstractContextManager[InjectedFault]]
 ] = {
-    "killed": _kill_or_pause,
-    "paused": functools.partial(_kill_or_pause, paused=True),
+    "killed": _inject_kill_or_pause,
+    "paused": functools.partial(_inject_kill_or_pause, paused=True),
     "behind": _inject_lag,
-    "failover": _failover,
-    "patroni-failover": _failover,
+    "failover": _inject_failover,
+    "patroni-failover": _inject_failover,
 }

@@ -68,7 +68,7 @@ def _label_points(ax: Axes, frame: pd.DataFrame) -> None:
     for row in iter_rows(frame):
         places.append(max(row.bad_s, places[-1] + step) if places else row.bad_s)
     over = max(0.0, places[-1] - (top - step / 2))
-    for i in range(len(places) - 1, -1, -1):  # push labels back down from the top until all fit
+    for i in range(len(places) - 1, -1, -1):  # Push labels down from the top until all fit.
         places[i] = min(places[i], places[i + 1] - step if i + 1 < len(places) else places[i] - over)
     for place, row in zip(places, iter_rows(frame), strict=True):
         at = right + 0.2 * width

@@ -40,7 +40,7 @@ def throttle_replica(node: Node) -> Iterator[None]:
         raise ClusterError("the server is not running, so it cannot be slowed", node=node.name)
     stop_event = threading.Event()
 
-    def throttle() -> None:
+    def alternate_sigstop_and_sigcont() -> None:
         try:
             while not stop_event.is_set():
                 pids = _signal_server(pid, signal.SIGSTOP)
@@ -50,7 +50,7 @@ def throttle_replica(node: Node) -> Iterator[None]:
         finally:
             _signal_server(pid, signal.SIGCONT)
 
-    thread = threading.Thread(target=throttle, name="labkit-slow", daemon=True)
+    thread = threading.Thread(target=alternate_sigstop_and_sigcont, name="labkit-slow", daemon=True)
     thread.start()
     try:
         yield

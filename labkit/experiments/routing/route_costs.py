@@ -24,7 +24,7 @@ _CLIENT_SIDE_ROUTES = {names.LIBPQ, *get_args(names.Policy), *map(names.health_c
 
 
 def is_balancer(route: str) -> bool:
-    """Return whether a route uses a balancer, including one that only the labkit version that recorded it knows."""
+    """Return whether a route uses a load balancer. Unknown routes from other labkit versions count as balancers."""
     return route not in _CLIENT_SIDE_ROUTES
 
 
@@ -49,19 +49,19 @@ def cost_per_route(run: Run) -> pd.DataFrame:
         facts, comparison = blocks[0].facts, compared.get((workload, route))
         p50, p99, p999 = pooled_percentiles(blocks, {"latency": (50, 99, 99.9)})["latency"]
         samples = connections[(connections["workload"] == workload) & (connections["arm"] == route)]
-        nodes = _replica_names(run)
+        nodes = _list_replica_names(run)
         held = samples[samples["node"].isin(nodes)].groupby(["node", "second"])["value"].sum().groupby("node").mean()
-        responses = _responses_by_node(run, blocks)
+        responses = _count_responses_by_node(run, blocks)
         counts = np.array([responses[node] for node in nodes], dtype=float)
         rows.append(
             {"workload": workload, "condition": facts.phase, "route": route, "rounds": len(blocks)}
             | {"requests_per_s": sum(b.answers for b in blocks) / sum(b.measured_s for b in blocks)}
             | {"p50_ms": p50, "p99_ms": p99, "p999_ms": p999}
             | {
-                name: getattr(comparison, name) if comparison else _baseline_value(route, name)
+                name: getattr(comparison, name) if comparison else _get_default_relative_change(route, name)
                 for name in _RELATIVE_COLUMNS
             }
-            | _cpu_per_response(run, blocks)
+            | _compute_cpu_per_response(run, blocks)
             | {"unfit": counts[-1] / counts.sum() if counts.sum() else np.nan}
             | {"fairness": counts.sum() ** 2 / (len(counts) * (counts**2).sum()) if counts.sum() else np.nan}
             | {"held": float(held.sum()) if len(held) else np.nan}
@@ -69,15 +69,15 @@ def cost_per_route(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def _baseline_value(route: str, name: str) -> float:
+def _get_default_relative_change(route: str, name: str) -> float:
     return 0.0 if route == ROUND_ROBIN and name == "relative" else np.nan
 
 
-def _replica_names(run: Run) -> list[str]:
+def _list_replica_names(run: Run) -> list[str]:
     return [node.name for node in run.record.nodes if node.role == "replica"]
 
 
-def _responses_by_node(run: Run, blocks: Sequence[MeasuredBlock]) -> Counter[str]:
+def _count_responses_by_node(run: Run, blocks: Sequence[MeasuredBlock]) -> Counter[str]:
     """Count the correct responses per node within the measured part of the blocks."""
     counts: Counter[str] = Counter()
     for block in blocks:
@@ -88,7 +88,7 @@ def _responses_by_node(run: Run, blocks: Sequence[MeasuredBlock]) -> Counter[str
     return counts
 
 
-def _cpu_per_response(run: Run, blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
+def _compute_cpu_per_response(run: Run, blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     """Return the CPU microseconds per correct response of client, balancer and servers. An unused balancer counts 0."""
     account, responses = (
         pooled_cpu_usage(run, [block.facts for block in blocks]),

@@ -1,4 +1,4 @@
-"""Setting up the routes of a run: starts the balancers and the replica watcher that they need."""
+"""Route setup for a routing run: starts the load balancers and the replica health checker that the routes need."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def open_routes(
                 )
                 running[route] = stack.enter_context(started)
                 pids.extend(started.pids)
-                stack.callback(_remove_pids, pids, started.pids)  # runs before the processes exit
+                stack.callback(_remove_pids, pids, started.pids)  # Stop sampling them before they exit.
         if any(route.watched for route in routes):
             stack.enter_context(watch_replicas(cluster.nodes, replicas, route_file, p.max_lag_bytes))
         yield OpenRoutes(cluster, running, route_file)

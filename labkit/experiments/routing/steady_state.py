@@ -65,7 +65,11 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
         pending = {
             (state, load): imprecise
             for (state, load), pending_routes in pending.items()
-            if (imprecise := _imprecise_routes(reads, workload_label(load.name, state), pending_routes, p.precision))
+            if (
+                imprecise := _find_routes_needing_more_rounds(
+                    reads, workload_label(load.name, state), pending_routes, p.precision
+                )
+            )
         }
         if not pending or r + 1 >= p.rounds:
             return
@@ -81,7 +85,7 @@ def _plan_round(
 ) -> list[PlannedBlock[TargetProvider]]:
     """Plan one round of a workload, in alternating order. Number it after all earlier rounds, including repeats."""
     name = workload_label(load.name, state)
-    number = 1 + max((block.round for block in _workload_blocks(reads, name)), default=-1)
+    number = 1 + max((block.round for block in _select_workload_blocks(reads, name)), default=-1)
     return [
         PlannedBlock(
             PlanPosition(workload=name, arm=str(route), round=number, phase=state),
@@ -94,11 +98,11 @@ def _plan_round(
     ]
 
 
-def _workload_blocks(reads: ReadLoad, name: str) -> list[LoadBlock]:
+def _select_workload_blocks(reads: ReadLoad, name: str) -> list[LoadBlock]:
     return [block for block in reads.run.blocks_of(LoadBlock) if block.workload == name]
 
 
-def _imprecise_routes(
+def _find_routes_needing_more_rounds(
     reads: ReadLoad, name: str, targets: Mapping[ReadRoute, TargetProvider], precision: float
 ) -> dict[ReadRoute, TargetProvider]:
     """Return the routes whose throughput ratio to round-robin does not yet have a narrow enough confidence interval.
@@ -106,7 +110,7 @@ def _imprecise_routes(
     Round-robin itself is included as long as any other route is.
     """
     rates: dict[str, dict[int, float]] = {}
-    for block in _workload_blocks(reads, name):
+    for block in _select_workload_blocks(reads, name):
         if block.counts:
             rates.setdefault(block.arm, {})[block.round] = block.measured / block.measured_s
     reference = rates.pop(ROUND_ROBIN)
@@ -128,4 +132,4 @@ def is_precise_enough(pairs: Sequence[tuple[float, float]], precision: float) ->
     if len(pairs) < MIN_ROUNDS:
         return False
     middle, low, high = (float(limit) for limit in intervals.paired_ratio(*np.transpose(pairs)))
-    return (high - low) / 2 <= precision * middle  # False if the limits are NaN
+    return (high - low) / 2 <= precision * middle  # This is False if the limits are NaN.

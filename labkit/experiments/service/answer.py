@@ -41,7 +41,9 @@ def answer(run: Run) -> Answer:
     ]
     has_intervals = bool(rates) and all(row.low is not None for row in rates)
     # If the workloads' results differ, the second sentence must describe the other workload instead.
-    breakdown = _describe_largest_part(run) if has_intervals and gain.shown not in ("some gain", "some loss") else ""
+    breakdown = (
+        _describe_largest_latency_part(run) if has_intervals and gain.shown not in ("some gain", "some loss") else ""
+    )
     return Answer(
         question="Do replicas serve more requests behind an HTTP service?",
         says=f"{capitalize_first(gain.short)}." if breakdown and gain.shown in ("no gain", "nothing") else gain.says,
@@ -50,9 +52,13 @@ def answer(run: Run) -> Answer:
         setup=read_load_summary.describe_load(run),
         rows=(*rates, *multi_process, *paired_changes.arm_rows(run, REPLICAS, PRIMARY, "p99_ms")),
         sides=_ARM_LABELS,
-        doubts=(*_breakdown_warnings(run), *caveats.load_warnings(run)),
-        next=(_bottleneck_follow_up(run), *_pool_wait_follow_up(run), pool_size_follow_up(run)),
-        notes=(*read_load_summary.skipped_turns_notes(run), *_original_report_notes(run), *mutex.summary_notes(run)),
+        doubts=(*_warn_of_inconsistent_breakdown(run), *caveats.load_warnings(run)),
+        next=(_build_bottleneck_follow_up(run), *_build_pool_wait_follow_up(run), pool_size_follow_up(run)),
+        notes=(
+            *read_load_summary.skipped_turns_notes(run),
+            *_build_original_report_notes(run),
+            *mutex.summary_notes(run),
+        ),
     )
 
 
@@ -66,29 +72,29 @@ def picture(run: Run) -> Chart | None:
 def latency_bars(run: Run) -> BarChart | None:
     """Chart the mean latency of each workload and arm as stacked bars. Return None if the breakdown is unknown."""
     parts = attribution.latency_breakdown(run)
-    if parts.empty or _breakdown_warnings(run):
+    if parts.empty or _warn_of_inconsistent_breakdown(run):
         return None
     bars = [
         Bar(
             f"{workload}, {arm_label(str(arm))}",
             float(rows["ms"].sum()),
             formatting.duration(rows["ms"].sum()),
-            parts=[_bar_segment(row) for row in iter_rows(rows)],
+            parts=[_build_bar_segment(row) for row in iter_rows(rows)],
         )
         for (workload, arm), rows in parts.groupby(["workload", "arm"], sort=False)
     ]
     return BarChart("Latency breakdown of a request", bars, hint="mean latency")
 
 
-def _bar_segment(row: Any) -> Segment:
+def _build_bar_segment(row: Any) -> Segment:
     words, tone = _PART_STYLES[row.part]
     return Segment(words, row.ms, f"{formatting.duration(row.ms)}, {formatting.percent(row.share)}", tone)
 
 
-def _describe_largest_part(run: Run) -> str:
+def _describe_largest_latency_part(run: Run) -> str:
     """Describe the largest part of the latency and its share across workloads and arms. Return "" if unknown."""
     parts = attribution.latency_breakdown(run)
-    if parts.empty or _breakdown_warnings(run):
+    if parts.empty or _warn_of_inconsistent_breakdown(run):
         return ""
     largest: Any = parts.groupby("part")["share"].mean().idxmax()
     shares = parts.loc[parts["part"] == largest, "share"]
@@ -96,7 +102,7 @@ def _describe_largest_part(run: Run) -> str:
     return f"A request spends {span.replace(' % to', ' to')} of its time {_PART_STYLES[largest][0]}."
 
 
-def _breakdown_warnings(run: Run) -> list[Caveat]:
+def _warn_of_inconsistent_breakdown(run: Run) -> list[Caveat]:
     parts = attribution.latency_breakdown(run)
     return [
         Caveat(
@@ -107,7 +113,7 @@ def _breakdown_warnings(run: Run) -> list[Caveat]:
     ]
 
 
-def _bottleneck_follow_up(run: Run) -> FollowUp:
+def _build_bottleneck_follow_up(run: Run) -> FollowUp:
     """Report whether the single service process was the bottleneck, which it was if several processes serve more.
 
     Higher throughput without the service would not prove this, because the nodes then also get the service's CPU.
@@ -134,13 +140,13 @@ def _describe_direct_speedup(run: Run) -> str:
     return f"Without the service, the replicas serve {times} times as many."
 
 
-def _pool_wait_follow_up(run: Run) -> list[FollowUp]:
+def _build_pool_wait_follow_up(run: Run) -> list[FollowUp]:
     """Explain why requests wait while connections are idle, so that the reader does not enlarge the pool."""
     parts, pools = (
         attribution.latency_breakdown(run),
         filter_service_arms(http_service.pools(run)).dropna(subset=["busy", "size"]),
     )
-    if parts.empty or pools.empty or _breakdown_warnings(run):
+    if parts.empty or pools.empty or _warn_of_inconsistent_breakdown(run):
         return []
     longest = parts.loc[parts.groupby(["workload", "arm"])["share"].idxmax(), "part"]
     idle = 1 - float(pools["busy"].sum() / pools["size"].sum())
@@ -174,6 +180,6 @@ def pool_size_follow_up(run: Run) -> FollowUp:
     return FollowUp(question=question, answer=text, section=question)
 
 
-def _original_report_notes(run: Run) -> list[str]:
+def _build_original_report_notes(run: Run) -> list[str]:
     text = read_load_summary.describe_original_report_gain(run)
     return [f"The original report saw {text}, in one run each."] if text else []

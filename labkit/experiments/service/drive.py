@@ -52,13 +52,13 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
         return open_recorded_run(p)
     with run_on_cluster(p) as (run, cluster):
         print_notice(NO_AUTH_WARNING)
-        services = _Services(run, p)
+        services = _ServiceLauncher(run, p)
         make_generators = k6.create_generator_pool if p.generator == "k6" else None
         with prepare_read_load(
             p,
             run,
             cluster,
-            _estimate_seconds(p),
+            _estimate_run_duration_s(p),
             executor,
             services.also_sampled,
             make_generators,
@@ -73,21 +73,25 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                     multi_process = services.start(reads.serving[arm], p.policies[0], p.service_processes)
                     served[multiprocess_arm(str(arm))] = stack.enter_context(multi_process)
                 targets = served | {direct_arm(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
-                plans = [[*services.plan(load, targets, p.rounds, p.block_s)] for load in reads.loads.values()]
+                plans = [[*services.plan_blocks(load, targets, p.rounds, p.block_s)] for load in reads.loads.values()]
                 measure_rounds(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
                 compare_arms(reads, [planned for plan in plans for planned in plan if planned.cell.arm in ARMS], p)
             short_warmup = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
-            for phase, arms in _sweep_arms(p, reads.serving[REPLICAS]).items() if p.step_s else ():
+            for phase, arms in (
+                _plan_pool_size_and_policy_sweeps(p, reads.serving[REPLICAS]).items() if p.step_s else ()
+            ):
                 with contextlib.ExitStack() as stack:
                     targets = {arm: stack.enter_context(services.start(*setup)) for arm, setup in arms.items()}
-                    plan = services.plan(reads.loads[p.workloads[0]], targets, p.step_rounds, p.step_s, phase)
+                    plan = services.plan_blocks(reads.loads[p.workloads[0]], targets, p.step_rounds, p.step_s, phase)
                     measure_rounds(short_warmup, list(plan), p.repeat_disturbed)
         for cost in measure_pick_costs():
             run.note(cost)
     return run
 
 
-def _sweep_arms(p: ThroughAService, replicas: ServingNodes) -> dict[str, dict[str, tuple[ServingNodes, Policy]]]:
+def _plan_pool_size_and_policy_sweeps(
+    p: ThroughAService, replicas: ServingNodes
+) -> dict[str, dict[str, tuple[ServingNodes, Policy]]]:
     """Return the sweeps that follow the main arms, as phase -> arm -> (replica connections, routing policy)."""
     pools = {size: dataclasses.replace(replicas, connections=size * len(replicas.nodes)) for size in p.pool_sizes}
     return {
@@ -106,7 +110,7 @@ def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
     return Counter({PlanPosition(workload=load, arm=arm, round=0).name: n for (load, arm), n in rounds.items()})
 
 
-def _estimate_seconds(p: ThroughAService) -> float:
+def _estimate_run_duration_s(p: ThroughAService) -> float:
     """Return the total duration of all blocks, including warm-ups."""
     arms = len(p.workloads) * (1 + p.goes_past + p.tries_several) * len(ARMS) * (p.warmup_s * p.rounds + p.duration_s)
     steps = (len(p.pool_sizes) + len(p.policies)) * p.step_rounds * (min(p.warmup_s, _STEP_WARMUP_S) + p.step_s)
@@ -115,7 +119,7 @@ def _estimate_seconds(p: ThroughAService) -> float:
 
 
 @dataclasses.dataclass(frozen=True)
-class _Service:
+class _RunningService:
     """A running service: its processes, their combined connections to each node, and their routing policy."""
 
     processes: tuple[ServiceEndpoint, ...]
@@ -132,7 +136,7 @@ class _Service:
         return self.processes[0].url if len(self.processes) == 1 else ""
 
 
-class _Services:
+class _ServiceLauncher:
     """The services of a run. One at a time receives load and is sampled, while the others idle."""
 
     def __init__(self, run: Run, p: ThroughAService) -> None:
@@ -143,7 +147,7 @@ class _Services:
         self.also_sampled = ExtraSampling(pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._sampled_url)])
 
     @contextlib.contextmanager
-    def start(self, nodes: ServingNodes, policy: Policy, processes: int = 1) -> Iterator[_Service]:
+    def start(self, nodes: ServingNodes, policy: Policy, processes: int = 1) -> Iterator[_RunningService]:
         """Start a service for `nodes`. Its processes divide the database connections and the virtual users among them.
 
         Raises ClusterError if the service fails to start.
@@ -157,7 +161,7 @@ class _Services:
                 url = stack.enter_context(self._start_process(tuple(served_nodes), policy))
                 name = SERVICE if processes == 1 else f"{SERVICE} {i + 1}"
                 started.append(ServiceEndpoint(url, even_share(self._p.vus, i, processes), name, tuple(pools)))
-            yield _Service(tuple(started), pools, policy)
+            yield _RunningService(tuple(started), pools, policy)
 
     @contextlib.contextmanager
     def _start_process(self, nodes: tuple[ServedNode, ...], policy: Policy) -> Iterator[str]:
@@ -168,8 +172,8 @@ class _Services:
             policy=policy,
             acquire_timeout_s=p.timeout_s,
             query_timeout_s=p.timeout_s,
-            max_waiting=p.vus,  # let every user queue, because the waiting time is being measured
-            max_clients=2 * p.vus,  # the previous block's connections may still be closing
+            max_waiting=p.vus,  # Let every user queue, because the waiting time is being measured.
+            max_clients=2 * p.vus,  # The previous block's connections may still be closing.
         )
         log = layout.log_path(self._run.path, f"{SERVICE}-{next(self._numbers)}")
         log.parent.mkdir(exist_ok=True)
@@ -181,22 +185,22 @@ class _Services:
                 self._sampled_url = ""
                 self._pids.remove(service.pid)
 
-    def plan(
+    def plan_blocks(
         self,
         load: Workload,
-        targets: Mapping[str, _Service | ServingNodes],
+        targets: Mapping[str, _RunningService | ServingNodes],
         rounds: int,
         block_s: float,
         phase: str = "",
-    ) -> Iterator[PlannedBlock[_Service | ServingNodes]]:
+    ) -> Iterator[PlannedBlock[_RunningService | ServingNodes]]:
         """Plan the rounds of a workload for `targets`, keyed by arm name. Every other round runs in reverse order."""
         for r in range(rounds):
             for arm, target in order_in_round(r, targets.items()):
                 cell = PlanPosition(workload=load.name, arm=arm, round=r, phase=phase)
-                if isinstance(target, _Service):
+                if isinstance(target, _RunningService):
                     cell = cell.changed(pools=dict(target.pools), policy=target.policy)
                 before = functools.partial(
-                    self._set_sampled_url, target.metrics_url if isinstance(target, _Service) else ""
+                    self._set_sampled_url, target.metrics_url if isinstance(target, _RunningService) else ""
                 )
                 yield PlannedBlock(cell, load, target, ClosedLoop(self._p.vus), block_s, before, self._p.checked_share)
 

@@ -45,7 +45,7 @@ def plot_latency_breakdown(run: Run) -> Sheet:
         )
         for (workload, arm), parts in rows.groupby(["workload", "arm"], sort=False)
     ]
-    return _stacked_bar_figure(bars, _PART_COLOURS, "mean latency, ms", "Latency breakdown of a request")
+    return _build_stacked_bar_figure(bars, _PART_COLOURS, "mean latency, ms", "Latency breakdown of a request")
 
 
 def plot_cpu_per_request(run: Run) -> Sheet:
@@ -58,10 +58,10 @@ def plot_cpu_per_request(run: Run) -> Sheet:
         )
         for (workload, through), parts in rows.groupby(["workload", "through"], sort=False)
     ]
-    return _stacked_bar_figure(bars, _PROCESS_COLOURS, "CPU per request, µs", "CPU per request of each process")
+    return _build_stacked_bar_figure(bars, _PROCESS_COLOURS, "CPU per request, µs", "CPU per request of each process")
 
 
-def _stacked_bar_figure(bars: Sequence[Bar], colours: Mapping[str, str], unit: str, title: str) -> Sheet:
+def _build_stacked_bar_figure(bars: Sequence[Bar], colours: Mapping[str, str], unit: str, title: str) -> Sheet:
     with new_figure(0.62 * max(2, len(bars)) + (1.4 if len(colours) > 3 else 1.1)) as sheet:
         ax = sheet.subplots()
         if bars:
@@ -84,7 +84,13 @@ def _plot_bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> Non
             if length >= _MIN_LABELLED_SHARE * longest:
                 middle, words = start + length / 2, bars[place][1][name][1]
                 ax.text(
-                    middle, place, words, ha="center", va="center", color=_text_colour(colour), fontsize=SMALL_FONT_PT
+                    middle,
+                    place,
+                    words,
+                    ha="center",
+                    va="center",
+                    color=_choose_text_colour(colour),
+                    fontsize=SMALL_FONT_PT,
                 )
         starts = [start + length for start, length in zip(starts, lengths, strict=True)]
     ax.set_yticks(range(len(bars)), [label for label, _ in bars])
@@ -92,7 +98,7 @@ def _plot_bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> Non
     ax.grid(visible=False, axis="y")
 
 
-def _text_colour(colour: str) -> str:
+def _choose_text_colour(colour: str) -> str:
     """Return the text colour for a background: black on light colours, white on dark ones."""
     return BLACK if colour in (SKY, ORANGE) else "white"
 

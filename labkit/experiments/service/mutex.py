@@ -48,7 +48,7 @@ def original_report_rates() -> OriginalReportRates:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return each policy's cost per pick (median, 95 % CI), and the multiple of it that would explain the loss."""
+    """Return each policy's cost per pick (median, 95 % CI), and how much higher it must be to explain the loss."""
     needed_ns = original_report_rates().needed_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(PickCost):

@@ -97,9 +97,9 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
     @property
     def tries_several(self) -> bool:
         """Whether a multi-process service is also measured."""
-        return self.service_processes > 1 and not self._multi_process_obstacle()
+        return self.service_processes > 1 and not self._explain_multi_process_unavailable()
 
-    def _multi_process_obstacle(self) -> str:
+    def _explain_multi_process_unavailable(self) -> str:
         """Return why a multi-process service cannot be measured, or "" if it can."""
         if self.generator == "k6":
             return "k6 sends to a single address"
@@ -115,14 +115,15 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
 
     def adapted(self) -> list[str]:
         notes = super().adapted()
-        if self.service_processes > 1 and (why := self._multi_process_obstacle()):
+        if self.service_processes > 1 and (why := self._explain_multi_process_unavailable()):
             notes.append(f"service_processes: {self.service_processes} are not tried, as {why}")
         return notes
 
     def connections_at_once(self) -> int:
         """Return the peak number of connections to any one node. Idle services keep their pools open."""
         per_replica = math.ceil(self.connections / max(1, self.replicas))
-        peaks = [(2 + self.tries_several) * self.connections]  # the services' and the load generator's
+        # Each running service holds `connections` connections, and so does the load generator.
+        peaks = [(2 + self.tries_several) * self.connections]
         if self.step_s:
             peaks += [per_replica + sum(self.pool_sizes), per_replica * len(self.policies)]
         return max(peaks)

@@ -39,16 +39,21 @@ class SufficientPoolSize:
 
 def sweep_blocks(run: Run) -> list[MeasuredBlock]:
     """Return the blocks of the sweep, which differ only in the service's pool size."""
-    return [block for block in read_measured_blocks(run) if block.facts.arm == pool_size_arm(_pool_size(block))]
+    return [
+        block for block in read_measured_blocks(run) if block.facts.arm == pool_size_arm(_get_block_pool_size(block))
+    ]
 
 
-def _pool_size(block: MeasuredBlock) -> int:
+def _get_block_pool_size(block: MeasuredBlock) -> int:
     return max(block.facts.pools.values(), default=0)
 
 
 def rates_by_round(run: Run) -> pd.DataFrame:
     """Return the correct responses per second, with a row per round and a column per pool size."""
-    records = [(block.facts.round, _pool_size(block), block.answers / block.measured_s) for block in sweep_blocks(run)]
+    records = [
+        (block.facts.round, _get_block_pool_size(block), block.answers / block.measured_s)
+        for block in sweep_blocks(run)
+    ]
     return pd.DataFrame(records, columns=["round", "connections", "per_s"]).pivot(
         index="round", columns="connections", values="per_s"
     )
@@ -81,7 +86,7 @@ def stats_by_size(run: Run) -> pd.DataFrame:
     round, with a 95 % confidence interval).
     """
     rows = []
-    for connections, group in sorted(group_by(sweep_blocks(run), _pool_size).items()):
+    for connections, group in sorted(group_by(sweep_blocks(run), _get_block_pool_size).items()):
         mean, low, high = (float(x) for x in intervals.mean([block.answers / block.measured_s for block in group]))
         rows.append({"connections": connections, **figures(group), "mean": mean, "low": low, "high": high})
     return pd.DataFrame(rows)
@@ -97,7 +102,7 @@ class QueueingModel:
 
     @property
     def fits_data(self) -> bool:
-        """Whether the model fits the sweep. False if the rounds vary by more than the error that a fit may have."""
+        """Whether the model fits the sweep. False if the noise between rounds exceeds the allowed fit error."""
         return self.pool.fits and self.pool.scatter <= MISFIT_TOLERANCE
 
     def per_s(self, connections: int) -> float:
@@ -156,29 +161,29 @@ def theory_table(run: Run) -> pd.DataFrame:
     """Return whether the queueing model fits the sweep and, if it does, its estimates."""
     model = fit_model(run)
     if model is None:
-        return _fit_table(
+        return _build_model_fit_table(
             f"not fitted: the model needs responses in every round, at {queueing.MIN_POOL_SIZES} pool sizes or more"
         )
     pool = model.pool
     if not pool.determined:
-        return _fit_table("unknown: the measurements do not determine the model's three parameters")
+        return _build_model_fit_table("unknown: the measurements do not determine the model's three parameters")
     if pool.scatter > MISFIT_TOLERANCE:
-        return _fit_table(f"unknown: noise alone may move a mean by {formatting.percent(pool.scatter)}")
+        return _build_model_fit_table(f"unknown: noise alone may move a mean by {formatting.percent(pool.scatter)}")
     worst = (
         f"{formatting.change(pool.missed[pool.worst_point])} at {count(round(pool.worst_point), 'connection')} in all"
     )
     errors = {"largest error": worst, "error allowed": formatting.percent(pool.allowed)}
     if not pool.fits:
-        return _fit_table("no", errors)
+        return _build_model_fit_table("no", errors)
     estimates = {
         "connections per node that are enough": str(model.sufficient_size(int(rates_by_round(run).columns[-1]))),
         "a request uses the shared resource for": _format_estimate(pool, "busy_s"),
         "and holds its connection for another": _format_estimate(pool, "elsewhere_s"),
     }
-    return _fit_table("yes", errors | estimates)
+    return _build_model_fit_table("yes", errors | estimates)
 
 
-def _fit_table(fits: str, more: dict[str, str] | None = None) -> pd.DataFrame:
+def _build_model_fit_table(fits: str, more: dict[str, str] | None = None) -> pd.DataFrame:
     return TextTable({"queueing theory": {"describes the measurements": fits} | (more or {})})
 
 

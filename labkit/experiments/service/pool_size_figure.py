@@ -71,7 +71,7 @@ def pool_size(run: Run) -> Sheet:
                 connections, stats[name], dashes, marker="o", markersize=4, color=colour, label=name.removesuffix("_ms")
             )
         bottom.set_ylabel("latency, ms")
-        bottom.set_ylim(0, 1.35 * np.nanmax(stats["p99_ms"]))  # with room for the legend
+        bottom.set_ylim(0, 1.35 * np.nanmax(stats["p99_ms"]))  # Leave room for the legend.
         bottom.legend(ncols=2, loc="upper right")
         bottom.set_xlabel("connections per node (logarithmic)")
         set_log_axis(bottom, "x", PLAIN_FORMATTER)

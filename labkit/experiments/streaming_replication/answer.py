@@ -34,7 +34,7 @@ _AXIS_START_MS = 0.01
 
 
 @dataclass(frozen=True)
-class _LevelReads:
+class _ReadsAtCommitLevel:
     """The reads at one synchronous_commit level. `missed_ms` has one entry per committed row and replica."""
 
     name: str
@@ -43,39 +43,46 @@ class _LevelReads:
     missed_on_synchronous: bool
 
     @property
-    def missed(self) -> int:
+    def missed_count(self) -> int:
         return int((self.missed_ms > 0).sum())
 
     @property
-    def counted(self) -> str:
-        return f"{self.missed:,} of {len(self.missed_ms):,}"
+    def missed_of_total_text(self) -> str:
+        return f"{self.missed_count:,} of {len(self.missed_ms):,}"
 
     @property
-    def longest(self) -> str:
+    def longest_lag_text(self) -> str:
         return formatting.duration(float(self.missed_ms.max()))
 
 
 def answer(run: Run) -> Answer:
     """Summarize the stale reads at PostgreSQL's default level, `on`, or else at the first level measured."""
-    levels = _reads_by_level(run)
-    follow_ups = (*_remote_apply_follow_up(run), *_conflict_follow_up(run), *_slot_follow_up(run))
+    levels = _group_reads_by_commit_level(run)
+    follow_ups = (
+        *_build_remote_apply_follow_up(run),
+        *_build_recovery_conflict_follow_up(run),
+        *_build_lost_slot_follow_up(run),
+    )
     if not levels:
         return Answer(
             question=_QUESTION, says="Unknown: the run ended before any read.", short="unknown", next=follow_ups
         )
     main = next((level for level in levels if level.name == _DEFAULT_LEVEL), levels[0])
     at = f"synchronous_commit = {main.name}"
-    no = "No" if main.missed == len(main.missed_ms) else "Not always"
-    says, adds = f"{no}: {main.counted} reads missed the row, at {at}.", f"The longest lag was {main.longest}."
-    if not main.missed:
+    no = "No" if main.missed_count == len(main.missed_ms) else "Not always"
+    says, adds = (
+        f"{no}: {main.missed_of_total_text} reads missed the row, at {at}.",
+        f"The longest lag was {main.longest_lag_text}.",
+    )
+    if not main.missed_count:
         says, adds = f"All {len(main.missed_ms):,} reads found the row, at {at}.", "Other reads may still miss it."
     return Answer(
         question=_QUESTION,
         says=says,
         adds=adds,
-        short=f"{main.counted} reads missed the new row ({at})",
+        short=f"{main.missed_of_total_text} reads missed the new row ({at})",
         setup=count(len({seen.node for seen in run.events_of(Visibility)}), "replica"),
-        rows=tuple(map(_row, levels)),
+        rows=tuple(map(_build_commit_level_row, levels)),
         doubts=tuple(unflushed_commits(run)),
         next=follow_ups,
     )
@@ -83,10 +90,16 @@ def answer(run: Run) -> Answer:
 
 def picture(run: Run) -> Chart | None:
     """Chart how many reads missed the row at each level, and for how long."""
-    if not (levels := _reads_by_level(run)):
+    if not (levels := _group_reads_by_commit_level(run)):
         return None
     bars = [
-        Bar(level.name, level.missed / len(level.missed_ms), level.counted, _remark(level), tone=_TONES[level.name])
+        Bar(
+            level.name,
+            level.missed_count / len(level.missed_ms),
+            level.missed_of_total_text,
+            _describe_stale_reads(level),
+            tone=_TONES[level.name],
+        )
         for level in levels
     ]
     until_ms = 2 * max(1.0, *(level.missed_ms.max() for level in levels))
@@ -104,14 +117,14 @@ def picture(run: Run) -> Chart | None:
     )
 
 
-def _events(run: Run, kind: type[E]) -> Sequence[E]:
+def _read_events(run: Run, kind: type[E]) -> Sequence[E]:
     """Return the events of one kind. They may be missing from an interrupted run, but not from a complete one."""
     return require_events(run, kind) if run.status == "complete" else run.events_of(kind)
 
 
-def _reads_by_level(run: Run) -> list[_LevelReads]:
-    visibilities, levels = _events(run, Visibility), []
-    for commits in _events(run, CommitLatencies):
+def _group_reads_by_commit_level(run: Run) -> list[_ReadsAtCommitLevel]:
+    visibilities, levels = _read_events(run, Visibility), []
+    for commits in _read_events(run, CommitLatencies):
         if missed := {
             visibility.node: invisible_duration_ms(visibility)
             for visibility in visibilities
@@ -119,7 +132,7 @@ def _reads_by_level(run: Run) -> list[_LevelReads]:
         }:
             missed_on_synchronous = any(ms.any() for node, ms in missed.items() if node == commits.synchronous)
             levels.append(
-                _LevelReads(
+                _ReadsAtCommitLevel(
                     commits.level,
                     percentile(commits.latency_ms, 50),
                     np.hstack([*missed.values()]),
@@ -129,19 +142,21 @@ def _reads_by_level(run: Run) -> list[_LevelReads]:
     return levels
 
 
-def _remark(level: _LevelReads) -> str:
-    if level.name == _REMOTE_APPLY and level.missed and not level.missed_on_synchronous:
+def _describe_stale_reads(level: _ReadsAtCommitLevel) -> str:
+    if level.name == _REMOTE_APPLY and level.missed_count and not level.missed_on_synchronous:
         return "on async replicas"
-    return f"for up to {level.longest}" if level.missed else ""
+    return f"for up to {level.longest_lag_text}" if level.missed_count else ""
 
 
-def _row(level: _LevelReads) -> KeyFigure:
-    missed = f"of {len(level.missed_ms):,} {_remark(level)}".strip()
+def _build_commit_level_row(level: _ReadsAtCommitLevel) -> KeyFigure:
+    missed = f"of {len(level.missed_ms):,} {_describe_stale_reads(level)}".strip()
     remark = f"{missed}; a commit takes {formatting.duration(level.commit_ms)}"
-    return KeyFigure(label=level.name, measure="reads that missed it", value=level.missed, better="less", remark=remark)
+    return KeyFigure(
+        label=level.name, measure="reads that missed it", value=level.missed_count, better="less", remark=remark
+    )
 
 
-def _remote_apply_follow_up(run: Run) -> list[FollowUp]:
+def _build_remote_apply_follow_up(run: Run) -> list[FollowUp]:
     question = "Which level guarantees the row?"
     guarantee = f"Only `{_REMOTE_APPLY}`, on the synchronous replica."
     waited_for = {commits.synchronous for commits in run.events_of(CommitLatencies) if commits.level == _REMOTE_APPLY}
@@ -157,7 +172,7 @@ def _remote_apply_follow_up(run: Run) -> list[FollowUp]:
     ]
 
 
-def _conflict_follow_up(run: Run) -> list[FollowUp]:
+def _build_recovery_conflict_follow_up(run: Run) -> list[FollowUp]:
     return [
         FollowUp(
             question="What happens to a long read?",
@@ -166,17 +181,17 @@ def _conflict_follow_up(run: Run) -> list[FollowUp]:
             f"vacuumed its rows (SQLSTATE {read.sqlstate}).",
             section="What happens to a long read on a replica?",
         )
-        for read in _events(run, RecoveryConflict)[:1]
+        for read in _read_events(run, RecoveryConflict)[:1]
     ]
 
 
-def _slot_follow_up(run: Run) -> list[FollowUp]:
-    if not (steps := _events(run, SlotSample)):
+def _build_lost_slot_follow_up(run: Run) -> list[FollowUp]:
+    if not (steps := _read_events(run, SlotSample)):
         return []
     kept = [step.retained_bytes / MIB for step in steps if step.retained_bytes is not None]
     text = f"The slot retained {formatting.number(max(kept))} MiB of WAL and" if kept else "The slot"
     text += " was then lost." if steps[-1].wal_status == "lost" else " was not lost."
-    for rebuilt in _events(run, ReplicaRebuilt)[:1]:
+    for rebuilt in _read_events(run, ReplicaRebuilt)[:1]:
         text += f" Rebuilding {rebuilt.node} took {formatting.duration(1e3 * rebuilt.seconds)}."
     return [
         FollowUp(question="What if a replica is down?", answer=text, section="What happens while a replica is down?")

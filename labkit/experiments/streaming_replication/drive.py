@@ -73,11 +73,11 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
             show_waiting("committing rows, and reading them on the replicas", about_s=about_s),
         ):
             for number, level in enumerate(p.levels):
-                _time_visibility(run, cluster, p, number, level)
+                _measure_row_visibility_delay(run, cluster, p, number, level)
         with show_waiting("running a long query on a replica", about_s=2):
-            _provoke_conflict(run, cluster)
+            _provoke_recovery_conflict(run, cluster)
         with show_waiting("stopping a replica until its slot is lost, then rebuilding it", about_s=5):
-            _lose_slot(run, cluster, p)
+            _invalidate_slot_and_rebuild_replica(run, cluster, p)
         _record_topology(run, cluster, "after")
         run.mark("measured")
     return run
@@ -107,7 +107,7 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
     begun = time.monotonic()
     with primary.session() as connection:
         writer.start()
-        # A second after the load shows how the replicas catch up.
+        # Keep sampling for one second after the load, to show how the replicas catch up.
         while (elapsed := time.monotonic() - begun) < load_s + 1:
             if elapsed >= load_s:
                 stop.set()
@@ -130,7 +130,7 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
                         **lags,
                     )
                 )
-            time.sleep(SAMPLE_INTERVAL_S)  # the sampling interval
+            time.sleep(SAMPLE_INTERVAL_S)
     writer.join(DEADLINE_S)
     cluster.wait_for_catchup(DEADLINE_S)
 
@@ -146,16 +146,18 @@ def _write_until_stopped(primary: Node, stop: threading.Event) -> None:
             first += 500
 
 
-def _time_visibility(run: Run, cluster: Cluster, p: StreamingReplication, number: int, level: Level) -> None:
+def _measure_row_visibility_delay(
+    run: Run, cluster: Cluster, p: StreamingReplication, number: int, level: Level
+) -> None:
     """Commit rows one by one, and record how long after its acknowledgement each row appears on each replica."""
     primary = cluster.primary()
     replicas = [node for node in cluster.nodes if node is not primary]
     names = ", ".join(node.name for node in replicas)
     with (
-        _temporary_settings(primary, {"synchronous_standby_names": f"FIRST 1 ({names})"}),
+        _apply_temporary_settings(primary, {"synchronous_standby_names": f"FIRST 1 ({names})"}),
         primary.session() as connection,
     ):
-        _wait_synchronous(cluster, replicas[0])
+        _wait_until_replica_is_synchronous(cluster, replicas[0])
         connection.execute("TRUNCATE replication_lesson")
         cluster.wait_for_catchup(DEADLINE_S)
         watchers = [_VisibilityPoller(node, p.commits) for node in replicas]
@@ -166,7 +168,7 @@ def _time_visibility(run: Run, cluster: Cluster, p: StreamingReplication, number
             sent_ns.append(time.monotonic_ns())
             connection.execute("INSERT INTO replication_lesson VALUES (%s, 'x')", (i,))
             acknowledged_ns.append(time.monotonic_ns())
-            time.sleep(p.interval_ms / 1000)  # the interval between commits
+            time.sleep(p.interval_ms / 1000)
         to_ns = run.now_ns()
         for watcher in watchers:
             watcher.join()
@@ -246,13 +248,13 @@ class _VisibilityPoller:
             )
 
 
-def _provoke_conflict(run: Run, cluster: Cluster) -> None:
+def _provoke_recovery_conflict(run: Run, cluster: Cluster) -> None:
     """Cause a recovery conflict: VACUUM on the primary during a long replica read, with hot_standby_feedback off."""
     primary = cluster.primary()
     replica = next(node for node in cluster.nodes if node is not primary)
     unprotected = {"hot_standby_feedback": "off", "max_standby_streaming_delay": "200ms"}
     with (
-        _temporary_settings(replica, unprotected),
+        _apply_temporary_settings(replica, unprotected),
         contextlib.closing(replica.connect()) as reader,
         primary.session() as writer,
     ):
@@ -270,13 +272,13 @@ def _provoke_conflict(run: Run, cluster: Cluster) -> None:
         writer.execute("DELETE FROM replication_lesson")
         begun = time.monotonic()
 
-        def has_ended() -> bool:
-            # The replica reports its oldest snapshot for a moment longer: vacuum until the rows are gone.
+        def vacuum_and_check_read_ended() -> bool:
+            # The replica's last hot standby feedback may still protect the rows, so repeat VACUUM until they are gone.
             writer.execute("VACUUM replication_lesson")
             reader.pgconn.consume_input()
             return not reader.pgconn.is_busy()
 
-        wait_until(has_ended, DEADLINE_S, "the read to be cancelled", replica, interval_s=0.05)
+        wait_until(vacuum_and_check_read_ended, DEADLINE_S, "the read to be cancelled", replica, interval_s=0.05)
         error = Diagnostic(reader.pgconn.get_result())
         if not error.message_primary:
             raise ClusterError("replay did not cancel the long read", node=replica.name)
@@ -293,7 +295,7 @@ def _provoke_conflict(run: Run, cluster: Cluster) -> None:
         )
 
 
-def _lose_slot(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
+def _invalidate_slot_and_rebuild_replica(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
     """Stop a replica and write WAL until its slot is lost. Then start it, record its error, and rebuild it."""
     primary = cluster.primary()
     replica = cluster.nodes[-1] if cluster.nodes[-1] is not primary else cluster.nodes[0]
@@ -301,7 +303,7 @@ def _lose_slot(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
     assert isinstance(keeper, SupportsReplicaRebuild)
     replica.control.stop()
     limits = {"max_slot_wal_keep_size": f"{p.slot_keep_mb}MB", "wal_keep_size": "0"}
-    with _temporary_settings(primary, limits), primary.session() as connection:
+    with _apply_temporary_settings(primary, limits), primary.session() as connection:
         for _ in range(MAX_SLOT_STEPS):
             status, safe, retained = connection.execute(_SLOT_SQL, (replica.name,)).fetchone() or (None, None, None)
             run.note(SlotSample(node=replica.name, wal_status=status, safe_wal_bytes=safe, retained_bytes=retained))
@@ -328,7 +330,7 @@ def _find_missing_wal_error(replica: Node) -> str | None:
     return next((line for line in reversed(errors) if any(words in line for words in _MISSING_WAL_PHRASES)), None)
 
 
-def _wait_synchronous(cluster: Cluster, replica: Node) -> None:
+def _wait_until_replica_is_synchronous(cluster: Cluster, replica: Node) -> None:
     def is_synchronous() -> bool:
         states: list[dict[str, Any]] = cluster.replication()
         return any(row["application_name"] == replica.name and row["sync_state"] == "sync" for row in states)
@@ -337,7 +339,7 @@ def _wait_synchronous(cluster: Cluster, replica: Node) -> None:
 
 
 @contextlib.contextmanager
-def _temporary_settings(node: Node, settings: Mapping[str, str]) -> Iterator[None]:
+def _apply_temporary_settings(node: Node, settings: Mapping[str, str]) -> Iterator[None]:
     """Apply settings for the duration of the with-block, then reset them."""
     node.configure(settings)
     try:

@@ -44,13 +44,13 @@ def plot_bytes_behind(frame: pd.DataFrame, ax: Axes) -> Axes:
 def plot_wal_positions(run: Run) -> Sheet:
     """Plot sent, written, flushed and replayed WAL under write load, one panel per replica."""
     alt = "WAL positions of each replica behind the primary under write load"
-    return _stack_panels(_positions_by_replica(run), plot_bytes_behind, _TIME_LABEL, alt)
+    return _stack_panels(_load_wal_positions_by_replica(run), plot_bytes_behind, _TIME_LABEL, alt)
 
 
 def plot_replication_lag(run: Run) -> Sheet:
     """Plot write_lag, flush_lag and replay_lag from pg_stat_replication, one panel per replica."""
 
-    def draw(of_node: pd.DataFrame, ax: Axes) -> Axes:
+    def draw_replica_panel(of_node: pd.DataFrame, ax: Axes) -> Axes:
         for name in ("write", "flush", "replay"):
             colour, dashes = _LINE_STYLES[name]
             ax.plot(of_node["second"], 1e3 * of_node[f"{name}_lag_s"], dashes, label=name, color=colour)
@@ -58,13 +58,18 @@ def plot_replication_lag(run: Run) -> Sheet:
         ax.set_ylim(bottom=0)
         return ax
 
-    return _stack_panels(_positions_by_replica(run), draw, _TIME_LABEL, "Write, flush and replay lag of each replica")
+    return _stack_panels(
+        _load_wal_positions_by_replica(run),
+        draw_replica_panel,
+        _TIME_LABEL,
+        "Write, flush and replay lag of each replica",
+    )
 
 
 _TIME_LABEL = "seconds since the write load began"
 
 
-def _positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
+def _load_wal_positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
     """Return each replica's name and WAL positions over time. Values that the primary did not report are NaN."""
     frame = pd.DataFrame([position.model_dump() for position in require_events(run, LagSample)])
     numbers = [name for name in frame if str(name).endswith(("_behind_bytes", "_lag_s"))]
@@ -74,12 +79,12 @@ def _positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
 def plot_row_visibility(run: Run) -> Sheet:
     """Plot the share of rows that a read found, by the time between the commit and the read.
 
-    There is one panel per replica and one line per level, based on `missed_for_ms`. The value at 0 is the share that
-    the table reports as found at once.
+    There is one panel per replica and one line per level, based on `invisible_duration_ms`.
+    The value at 0 is the share that the table reports as found at once.
     """
     longest_ms = max(1.0, *(invisible_duration_ms(visibility).max() for visibility in require_events(run, Visibility)))
 
-    def draw(of_node: Sequence[Visibility], ax: Axes) -> Axes:
+    def draw_replica_panel(of_node: Sequence[Visibility], ax: Axes) -> Axes:
         for visibility in of_node:
             missed = np.sort(invisible_duration_ms(visibility))
             at_once = int((missed == 0).sum())
@@ -99,7 +104,7 @@ def plot_row_visibility(run: Run) -> Sheet:
     panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", of_node) for node, of_node in nodes.items()]
     words = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
     alt = "Share of rows that reads found on each replica, by the time between commit and read"
-    return _stack_panels(panels, draw, words, alt)
+    return _stack_panels(panels, draw_replica_panel, words, alt)
 
 
 def _stack_panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], xlabel: str, alt: str) -> Sheet:
