@@ -61,7 +61,7 @@ class SignalTiming:
 
 @runtime_checkable
 class NodeControl(Protocol):
-    """The operations on one server that every provider supports if it owns its servers."""
+    """The basic operations on one server, such as start and stop. Providers that own their servers support all."""
 
     def start(self) -> None: ...
 
@@ -138,7 +138,7 @@ class SupportsUsageMetrics(Protocol):
     """A node whose resource usage can be measured."""
 
     not_measured: Mapping[str, str]
-    """Metric name -> why this provider cannot measure it."""
+    """The reason why this provider cannot measure a metric, by metric name."""
 
     def usage(self) -> ResourceUsage:
         """Return the node's resource usage since its start. Raises ClusterError if the node is not running."""

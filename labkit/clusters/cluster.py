@@ -225,18 +225,18 @@ class Cluster(deprecation.Members):
             since = sql.wal_position(connection).flushed or 0
             for node in [other for other in self.nodes if other is not primary]:
 
-                def streams(name: str | None = node.application_name) -> bool:
+                def is_streaming(name: str | None = node.application_name) -> bool:
                     return name in sql.streaming_replicas(connection, since)
 
                 what = f"streaming from {primary.name}"
-                grace_s = min(deadline_s, 2.0)  # long enough for a reloaded setting to take effect
+                grace_s = min(deadline_s, 2.0)  # a reloaded setting takes effect within this time
                 with contextlib.suppress(WaitTimeout):
-                    wait_until(streams, grace_s, what, node)
+                    wait_until(is_streaming, grace_s, what, node)
                     continue
                 if detached := self.detached_replicas().get(node.name):
                     raise detached
                 try:
-                    wait_until(streams, deadline_s - grace_s, what, node)
+                    wait_until(is_streaming, deadline_s - grace_s, what, node)
                 except WaitTimeout as error:
                     if node.control.running() and replay_is_paused(node):
                         with node.session() as replica:
@@ -283,13 +283,13 @@ class Cluster(deprecation.Members):
         for node in [node for node in self.replicas() if node.name not in partitioned]:
             with node.session() as connection:
 
-                def caught_up(connection: Connection = connection) -> bool:
+                def has_caught_up(connection: Connection = connection) -> bool:
                     return (sql.wal_position(connection).replayed or 0) >= target
 
                 self._check_catches_up(node, connection, target, deadline_s)
                 try:
                     wait_until(
-                        caught_up, max(0.0, deadline - time.monotonic()), f"replay up to {lsn_text(target)}", node
+                        has_caught_up, max(0.0, deadline - time.monotonic()), f"replay up to {lsn_text(target)}", node
                     )
                 except WaitTimeout as error:
                     if why := stall_diagnosis.lag_reason(connection, target, 0.0):
@@ -297,7 +297,7 @@ class Cluster(deprecation.Members):
                     raise
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
-        """Raise ClusterError if `node` can never catch up. A hook: by default the node may still be repaired."""
+        """Let subclasses raise ClusterError if `node` can never catch up. The default does nothing."""
 
     # --- the network between the nodes ------------------------------------------------------------------------------
 
@@ -330,7 +330,7 @@ class Cluster(deprecation.Members):
 
         For example, `cluster.heal("pg2")`.
         """
-        name = self._node_name(node)
+        name = self._resolve_node_name(node)
         with self._operation(f"heal {name}".strip()):
             self._require_network("healed").heal(name)
 
@@ -347,7 +347,7 @@ class Cluster(deprecation.Members):
         return self.network.partitioned() if self.network else set()
 
     def cut_from(self, primary: Node) -> set[str]:
-        """Return the nodes that a partition separates from `primary`, which lists them as streaming for a while."""
+        """Return the nodes that are partitioned from `primary`; pg_stat_replication may still list them."""
         cut = self.partitioned()
         return {node.name for node in self.nodes if node.name != primary.name and cut & {node.name, primary.name}}
 
@@ -397,7 +397,7 @@ class Cluster(deprecation.Members):
         from labkit.ha.failover import Policy, operations, switchover
 
         self.check_owned("failed over")
-        successor, failed = self._node_name(to), self._node_name(old)
+        successor, failed = self._resolve_node_name(to), self._resolve_node_name(old)
         policy = Policy(
             accept_data_loss=accept_data_loss,
             priorities=switchover.priorities_for_successor(self, successor),
@@ -418,7 +418,7 @@ class Cluster(deprecation.Members):
 
         self.check_owned("switched over")
         with self._operation("switchover"):
-            return operations.switch_over(self, self._node_name(to))
+            return operations.switch_over(self, self._resolve_node_name(to))
 
     def rejoin(self, node: Node | str) -> str:
         """Make `node` a replica of the primary again, whatever was done to it, and wait until it streams.
@@ -435,15 +435,15 @@ class Cluster(deprecation.Members):
         with self._operation(f"rejoin {target.name}"):
             return operations.rejoin(self, target)
 
-    def _node_name(self, node: Node | str | None) -> str:
+    def _resolve_node_name(self, node: Node | str | None) -> str:
         return "" if node is None or node == "" else self.node(node).name
 
     @contextlib.contextmanager
     def _operation(self, what: str) -> Iterator[None]:
         log.info("cluster %s: %s", self.name, what)
-        with self._in_use(), announce_operation(self.nodes[0], what):
+        with self._operation_context(), announce_operation(self.nodes[0], what):
             yield
 
-    def _in_use(self) -> contextlib.AbstractContextManager[None]:
+    def _operation_context(self) -> contextlib.AbstractContextManager[None]:
         """Return the context in which operations run; subclasses set up their environment there."""
         return contextlib.nullcontext()

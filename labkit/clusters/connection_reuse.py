@@ -1,4 +1,4 @@
-"""Reuse of one connection by consecutive sessions, since connecting costs as much as fifty short statements.
+"""Connection reuse across `Node.session` calls. Opening a connection takes as long as fifty short statements.
 
 Connections are reused only within `reuse_connections`, and only in its thread. Code that runs there must leave no
 session state behind, such as a SET or a lock.

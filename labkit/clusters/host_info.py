@@ -32,11 +32,11 @@ def software_versions() -> dict[str, str]:
 def git_commit() -> Git | None:
     """Return the checkout's commit and whether it has uncommitted changes; None outside a git checkout."""
 
-    def git(*arguments: str) -> str:
+    def run_git(*arguments: str) -> str:
         return external_commands.run_and_capture("git", "-C", paths.home(), *arguments, deadline_s=10).stdout.strip()
 
     try:
-        return Git(commit=git("rev-parse", "HEAD"), dirty=bool(git("status", "--porcelain")))
+        return Git(commit=run_git("rev-parse", "HEAD"), dirty=bool(run_git("status", "--porcelain")))
     except (OSError, subprocess.SubprocessError):
         return None
 
@@ -47,7 +47,7 @@ def describe_host() -> Host:
         cores=psutil.cpu_count() or 1,
         cores_given=resource_limits.current_limits().cores,
         memory_bytes=psutil.virtual_memory().total,
-        cpu=_cpu_model(),
+        cpu=_read_cpu_model(),
         os=f"{platform.system()} {platform.release()} {platform.machine()}",
     )
 
@@ -57,7 +57,7 @@ def collect_run_environment() -> UpdatableRunFields:
     return {"versions": software_versions(), "git": git_commit(), "host": describe_host()}
 
 
-def _cpu_model() -> str:
+def _read_cpu_model() -> str:
     try:
         with open("/proc/cpuinfo", encoding="utf-8") as file:  # noqa: PTH123  (a kernel file, not a path to compose)
             names = [line.split(":", 1)[1].strip() for line in file if line.startswith("model name")]

@@ -76,7 +76,7 @@ class Node:
         self._passwords = passwords
         self._options = dict(connection_options or {})
         self.application_name: str | None = name
-        """This node's name in the primary's pg_stat_replication; None if that name does not identify it."""
+        """This node's application_name in the primary's pg_stat_replication; None if several nodes share it."""
 
     def __repr__(self) -> str:
         return f"Node({self.name!r}, {self.host!r}, {self.port})"
@@ -216,11 +216,11 @@ class Node:
         message if the server is unreachable or rejects the connection.
         """
         try:
-            return self._open(self.own_conninfo(user), **kwargs)
+            return self._open_connection(self.own_conninfo(user), **kwargs)
         except psycopg.OperationalError as error:
             raise ClusterError(f"no connection to port {self.port}: {error}".rstrip(), node=self.name) from error
 
-    def _open(self, conninfo: str, **kwargs: Any) -> Connection:
+    def _open_connection(self, conninfo: str, **kwargs: Any) -> Connection:
         timeout_s = kwargs.get("connect_timeout", _CONNECT_TIMEOUT_S)
         hide_service = sql.SERVICE_VARIABLE in os.environ and not self._honours_pgservice
         if kwargs.keys() <= {"connect_timeout", "dbname"} and timeout_s > 0 and (timeout_s < 2 or hide_service):
@@ -273,11 +273,11 @@ class Node:
         the server refuses a setting, or does not start with it; it then runs with the earlier settings again.
         """
         values = {name: None if value is None else str(value) for name, value in settings.items()}
-        # A longer value, such as a connection string, may hold a password.
+        # Show only single-word values: a longer one, such as a connection string, may hold a password.
         shown = (f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items())
         with announce_operation(self, f"configure {self.name} {', '.join(shown)}"):
             if restart:
-                self._restart_with(values)
+                self._restart_with_settings(values)
                 return
             with self.session() as connection:
                 sql.configure(connection, values)
@@ -286,7 +286,7 @@ class Node:
             problem = f"{self.name}: a change of {', '.join(pending)} takes effect only after a restart"
             warnings.warn(f"{problem}; pass restart=True", stacklevel=2)
 
-    def _restart_with(self, settings: Mapping[str, str | None]) -> None:
+    def _restart_with_settings(self, settings: Mapping[str, str | None]) -> None:
         """Restart the server with new settings, or with the old ones if that fails, and wait for its replicas."""
         assert isinstance(self.control, SupportsOfflineFileAccess)
         with self.session() as connection:
@@ -324,7 +324,7 @@ class Node:
             if not self.control.running():
                 raise ClusterError("the server exited during startup", node=self.name, log_tail=self.control.log_tail())
             try:
-                with self._open(self.own_conninfo(dbname=database), connect_timeout=2) as connection:
+                with self._open_connection(self.own_conninfo(dbname=database), connect_timeout=2) as connection:
                     connection.execute("SELECT 1")
             except psycopg.OperationalError:
                 return False
@@ -430,7 +430,7 @@ def detached_reason(node: Node, others: Iterable[Node]) -> str | None:
         if running:
             with node.session() as connection:
                 if sql.role(connection) == "replica":
-                    # Hidden from unprivileged users.
+                    # PostgreSQL hides primary_conninfo from unprivileged users.
                     conninfo = sql.settings(connection, ["primary_conninfo"]).get("primary_conninfo")
         elif isinstance(control := node.control, SupportsOfflineFileAccess):
             if "standby.signal" not in control.list_files("."):

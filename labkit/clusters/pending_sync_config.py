@@ -1,4 +1,4 @@
-"""Synchronous replication settings that nodes missed while they were unreachable, so that their own files are stale.
+"""Synchronous replication settings that are still to be applied to nodes that were unreachable during a change.
 
 Each pending setting is a file in the cluster's folder, which a purge removes.
 """
@@ -28,7 +28,7 @@ def record_pending(cluster: Cluster, wanted: Replication, told: Collection[str])
         if node.name in told:
             clear_pending(cluster, node.name)
         else:
-            file = _pending_file(cluster, node.name)
+            file = _pending_setting_path(cluster, node.name)
             file.parent.mkdir(parents=True, exist_ok=True)
             files.write_atomically(file, json.dumps(asdict(wanted)), durable=False)
 
@@ -36,13 +36,13 @@ def record_pending(cluster: Cluster, wanted: Replication, told: Collection[str])
 def read_pending(cluster: Cluster, node: str) -> Replication | None:
     """Return the synchronous replication setting that is pending for `node`; None if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        return Replication(**json.loads(_pending_file(cluster, node).read_text(encoding="utf-8")))
+        return Replication(**json.loads(_pending_setting_path(cluster, node).read_text(encoding="utf-8")))
     return None
 
 
 def clear_pending(cluster: Cluster, node: str) -> None:
-    _pending_file(cluster, node).unlink(missing_ok=True)
+    _pending_setting_path(cluster, node).unlink(missing_ok=True)
 
 
-def _pending_file(cluster: Cluster, node: str) -> Path:
+def _pending_setting_path(cluster: Cluster, node: str) -> Path:
     return PROVIDER_DECLARATIONS[cluster.provider].root() / cluster.name / f"missed-{node}.json"

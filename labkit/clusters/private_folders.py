@@ -27,7 +27,7 @@ def make_private(folder: Path) -> None:
         if is_new and data == paths.user_data_folder():
             with contextlib.redirect_stdout(sys.stderr):
                 print_notice(f"labkit keeps your runs and clusters in {data}; set LABKIT_DATA to use another folder")
-        if not hasattr(os, "geteuid"):  # Windows, where labkit only reads runs, has no such modes
+        if not hasattr(os, "geteuid"):  # Windows has no POSIX permissions; labkit only reads runs there
             return
         entries = list(data.iterdir())
         own_entries = [path for path in entries if path.name in _LABKIT_ENTRIES]

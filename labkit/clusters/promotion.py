@@ -74,7 +74,7 @@ def skip_timelines(connection: sql.Connection, newest: int) -> None:
 
 
 def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 30.0) -> None:
-    """Call pg_promote and wait until the node has left recovery. It is no error if it has just left already.
+    """Call pg_promote and wait until the node has left recovery. Succeed if recovery has just ended anyway.
 
     This polls every millisecond, whereas pg_promote's own wait polls every 100 ms. Raises ClusterError with the log's
     last lines, or WaitTimeout, after which the promotion may still complete.

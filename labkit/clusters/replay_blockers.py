@@ -51,7 +51,7 @@ def settings_too_low(control: NodeControl, connection: sql.Connection) -> dict[s
     except ClusterError:
         return {}
     control_values = dict(re.findall(r"^(\w+) setting:\s+(\d+)$", text, re.MULTILINE))
-    return _unmet_requirements(
+    return _find_settings_below_required(
         {
             name: int(control_values[control_name])
             for control_name, name in _REQUIRED_SETTINGS.items()
@@ -64,7 +64,7 @@ def settings_too_low(control: NodeControl, connection: sql.Connection) -> dict[s
 def settings_too_low_for_pending_wal(
     control: NodeControl, connection: sql.Connection, min_lsn: int = 0, primary: NodeControl | None = None
 ) -> dict[str, int]:
-    """Return the settings that are too low for WAL which the replica has yet to replay, as it would when promoted.
+    """Return the replica's settings that are too low for its unreplayed WAL, and so would stall a promotion.
 
     The replica has WAL at least up to `min_lsn`. Its own WAL is the best source, because a change on the primary may
     never have reached it, or may since have been reverted. If that WAL cannot be read, use the pg_control of `primary`.
@@ -82,16 +82,18 @@ def settings_too_low_for_pending_wal(
         name: re.findall(rf"PARAMETER_CHANGE.* {control_name}=(\d+)", text)
         for control_name, name in _REQUIRED_SETTINGS.items()
     }
-    return _unmet_requirements({name: max(map(int, values)) for name, values in changes.items() if values}, connection)
+    return _find_settings_below_required(
+        {name: max(map(int, values)) for name, values in changes.items() if values}, connection
+    )
 
 
 def settings_lower_than_primary(primary: sql.Connection, replica: sql.Connection) -> dict[str, int]:
     """Return the replica's settings that are below the running primary's, and so will pause its replay later."""
     primary_values = sql.read_settings_fast(primary, _REQUIRED_SETTINGS.values())
-    return _unmet_requirements({name: int(value) for name, value in primary_values.items()}, replica)
+    return _find_settings_below_required({name: int(value) for name, value in primary_values.items()}, replica)
 
 
-def _unmet_requirements(needed: Mapping[str, int], connection: sql.Connection) -> dict[str, int]:
+def _find_settings_below_required(needed: Mapping[str, int], connection: sql.Connection) -> dict[str, int]:
     current = sql.read_settings_fast(connection, needed)
     return {name: value for name, value in needed.items() if int(current[name]) < value}
 

@@ -33,7 +33,7 @@ TEMPORARY_PREFIX = "tmp-of-"
 _MIN_LOCK_WAIT_S = 0.2
 """The minimum wait for a lock, because a process that only checks the lock also holds it for a moment."""
 _GUARD_TIMEOUT_S = 300.0
-# The guard waits in a shell, which is cheap. It ignores SIGTERM, which batch systems send to all processes of a job.
+# The teardown guard waits in a shell, to stay small. It ignores SIGTERM, which batch systems send to a whole job.
 _GUARD_SCRIPT = "trap '' HUP INT TERM; read -r _ || exec \"$@\""
 
 
@@ -49,10 +49,10 @@ def reserve_cluster(
     if not PROVIDER_DECLARATIONS[provider].owns_servers:
         yield
         return
-    lock = _cluster_file(provider, cluster, "experiment.lock")
+    lock = _lock_or_marker_path(provider, cluster, "experiment.lock")
     private_folders.make_private(lock.parent)
 
-    def busy_error(process: str) -> ClusterError:
+    def make_busy_error(process: str) -> ClusterError:
         still = f", after {wait_s:g} s of waiting" if wait_s else ""
         return ClusterError(
             f"an experiment uses cluster {cluster} now (process {process}){still}",
@@ -61,9 +61,9 @@ def reserve_cluster(
 
     if wait_s and files.is_locked(lock):
         print_notice(f"an experiment uses cluster {cluster} now; waiting up to {wait_s:g} s for it to finish")
-    with files.hold_lock(lock, busy_error, max(wait_s, _MIN_LOCK_WAIT_S)):
+    with files.hold_lock(lock, make_busy_error, max(wait_s, _MIN_LOCK_WAIT_S)):
         if read_marker(provider, cluster, "run"):
-            with _guard_lock(provider, cluster):  # wait for an active guard; a later one will find the cluster in use
+            with _hold_guard_lock(provider, cluster):  # wait until any teardown in progress has finished
                 pass
         yield
 
@@ -111,13 +111,13 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
 def find_abandoning_run(provider: ProviderName, cluster: str) -> str:
     """Return the run that was killed before it could take the cluster down; empty if there is none."""
     run = read_marker(provider, cluster, "run")
-    return "" if run and files.is_locked(_cluster_file(provider, cluster, "experiment.lock")) else run
+    return "" if run and files.is_locked(_lock_or_marker_path(provider, cluster, "experiment.lock")) else run
 
 
 def cancel_teardown(provider: ProviderName, cluster: str) -> None:
     """Cancel the teardown of a cluster that a killed run left behind, because it is being taken over or is gone."""
     if find_abandoning_run(provider, cluster):
-        with _guard_lock(provider, cluster):
+        with _hold_guard_lock(provider, cluster):
             remove_markers(provider, cluster, "run")
 
 
@@ -132,20 +132,20 @@ Marker = Literal["run", "unfinished", "own"]
 def write_marker(provider: ProviderName, cluster: str, marker: Marker, run: str) -> None:
     if PROVIDER_DECLARATIONS[provider].owns_servers:
         private_folders.make_private(PROVIDER_DECLARATIONS[provider].root())
-        files.write_atomically(_cluster_file(provider, cluster, marker), run, durable=False)
+        files.write_atomically(_lock_or_marker_path(provider, cluster, marker), run, durable=False)
 
 
 def read_marker(provider: ProviderName, cluster: str, marker: Marker) -> str:
     """Return the run that a marker file names; empty if the marker does not exist."""
     try:
-        return _cluster_file(provider, cluster, marker).read_text(encoding="utf-8")
+        return _lock_or_marker_path(provider, cluster, marker).read_text(encoding="utf-8")
     except (FileNotFoundError, NotADirectoryError):
         return ""
 
 
 def remove_markers(provider: ProviderName, cluster: str, *markers: Marker) -> None:
     for marker in markers:
-        _cluster_file(provider, cluster, marker).unlink(missing_ok=True)
+        _lock_or_marker_path(provider, cluster, marker).unlink(missing_ok=True)
 
 
 def remove_locks_and_markers(provider: ProviderName, cluster: str) -> None:
@@ -159,28 +159,28 @@ def take_down_abandoned(provider: ProviderName) -> None:
     for file in PROVIDER_DECLARATIONS[provider].root().glob(f".{TEMPORARY_PREFIX}*.run"):
         cluster = file.stem.removeprefix(".")
         if find_abandoning_run(provider, cluster) == cluster:
-            _tear_down(provider, cluster, "purge", cluster)
+            _tear_down_clusters(provider, cluster, "purge", cluster)
 
 
-def _cluster_file(provider: ProviderName, cluster: str, suffix: str) -> Path:
+def _lock_or_marker_path(provider: ProviderName, cluster: str, suffix: str) -> Path:
     if problems := provider_metadata.cluster_name_problems(cluster):  # an invalid name could point outside the folder
         raise BadInput(problems, subject="cluster's name")
     return PROVIDER_DECLARATIONS[provider].root() / f".{cluster}.{suffix}"
 
 
-def _guard_lock(provider: ProviderName, cluster: str) -> contextlib.AbstractContextManager[None]:
-    def timeout_error(process: str) -> WaitTimeout:
+def _hold_guard_lock(provider: ProviderName, cluster: str) -> contextlib.AbstractContextManager[None]:
+    def make_timeout_error(process: str) -> WaitTimeout:
         awaited = f"process {process}, which is cleaning up cluster {cluster} after a killed run"
         return WaitTimeout(f"timed out after {_GUARD_TIMEOUT_S:g} s waiting for {awaited}")
 
-    return files.hold_lock(_cluster_file(provider, cluster, "guard.lock"), timeout_error, _GUARD_TIMEOUT_S)
+    return files.hold_lock(_lock_or_marker_path(provider, cluster, "guard.lock"), make_timeout_error, _GUARD_TIMEOUT_S)
 
 
-def _tear_down(provider_name: str, run: str, action: str, *clusters: str) -> None:
+def _tear_down_clusters(provider_name: str, run: str, action: str, *clusters: str) -> None:
     provider = providers.get_provider(provider_name)
     name = provider.declared.name
     for cluster in clusters:
-        with contextlib.suppress(ClusterError), _guard_lock(name, cluster):
+        with contextlib.suppress(ClusterError), _hold_guard_lock(name, cluster):
             if find_abandoning_run(name, cluster) == run:
                 provider.down(cluster, purge=action == "purge")
                 remove_markers(name, cluster, "run")
@@ -191,4 +191,4 @@ def _tear_down(provider_name: str, run: str, action: str, *clusters: str) -> Non
 
 
 if __name__ == "__main__":
-    _tear_down(*sys.argv[1:])
+    _tear_down_clusters(*sys.argv[1:])

@@ -28,28 +28,30 @@ class ResourceLimits:
 
 def current_limits() -> ResourceLimits:
     """Return the strictest limit of each kind, including JupyterHub's CPU_LIMIT and MEM_LIMIT even if unenforced."""
-    quotas = [_read_number(folder / "cpu.max", as_ratio=True) for folder in _cgroup_folders("cpu")]
+    quotas = [_read_number(folder / "cpu.max", as_ratio=True) for folder in _iter_cgroup_folders("cpu")]
     quotas += [
         (_read_number(folder / "cpu.cfs_quota_us") or 0) / (_read_number(folder / "cpu.cfs_period_us") or 1)
-        for folder in _cgroup_folders("cpu")
+        for folder in _iter_cgroup_folders("cpu")
     ]
-    cores = _strictest(*quotas, _jupyterhub_limit("CPU_LIMIT"))
+    cores = _pick_strictest_limit(*quotas, _read_jupyterhub_limit("CPU_LIMIT"))
     memory = [
         _read_number(folder / name)
-        for folder in _cgroup_folders("memory")
+        for folder in _iter_cgroup_folders("memory")
         for name in ("memory.max", "memory.limit_in_bytes")
     ]
-    tasks = _strictest(*(_read_number(folder / "pids.max") for folder in _cgroup_folders("pids")))
+    tasks = _pick_strictest_limit(*(_read_number(folder / "pids.max") for folder in _iter_cgroup_folders("pids")))
     return ResourceLimits(
         cores=cores if cores and cores < (psutil.cpu_count() or 1) else None,
-        memory_bytes=int(_strictest(*memory, _jupyterhub_limit("MEM_LIMIT"), psutil.virtual_memory().total) or 0),
+        memory_bytes=int(
+            _pick_strictest_limit(*memory, _read_jupyterhub_limit("MEM_LIMIT"), psutil.virtual_memory().total) or 0
+        ),
         tasks=int(tasks) if tasks else None,
     )
 
 
-def _cgroup_folders(controller: str) -> Iterator[Path]:
+def _iter_cgroup_folders(controller: str) -> Iterator[Path]:
     """Yield the folders of this process's cgroup and its ancestors, for cgroup v1 and v2."""
-    with contextlib.suppress(OSError):  # not on macOS
+    with contextlib.suppress(OSError):  # macOS has no cgroups
         for line in PROC_SELF_CGROUP.read_text(encoding="utf-8").splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers or controller in controllers.split(","):
@@ -66,12 +68,12 @@ def _read_number(path: Path, *, as_ratio: bool = False) -> float | None:
         return None
 
 
-def _jupyterhub_limit(name: str) -> float | None:
+def _read_jupyterhub_limit(name: str) -> float | None:
     try:
         return float(os.environ[name])
     except (KeyError, ValueError):
         return None
 
 
-def _strictest(*limits: float | None) -> float | None:
+def _pick_strictest_limit(*limits: float | None) -> float | None:
     return min((limit for limit in limits if limit and limit > 0), default=None)

@@ -187,10 +187,10 @@ def needs_restart(connection: Connection, names: Iterable[str]) -> bool:
 
 
 def pending_restart(connection: Connection, names: Iterable[str]) -> list[str]:
-    """Return those of the settings whose value in the configuration files takes effect only after a restart."""
+    """Return the settings among `names` that have changed in the configuration files, but need a restart."""
     if not needs_restart(connection, names := [name.lower() for name in names]):
         return []
-    connection.execute("SELECT FROM pg_file_settings")  # sets pending_restart now; a reload does so a moment later
+    connection.execute("SELECT FROM pg_file_settings")  # this updates pending_restart sooner than a reload does
     query = "SELECT name FROM pg_settings WHERE pending_restart AND name = ANY(%s)"
     return [name for (name,) in connection.execute(query, (names,))]
 

@@ -26,16 +26,17 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
     with primary.session() as connection:
         needed = sync_replication.read_setting(connection).guaranteed_replicas
 
-        def connected() -> int:  # sync_state is None if the user may not see it; such a replica counts
+        def count_standbys() -> int:  # a replica whose sync_state is hidden from this user counts too
             return sum(row["sync_state"] != ASYNC for row in sql.stat_replication(connection))
 
         with contextlib.suppress(WaitTimeout):
-            wait_until(lambda: not needed or connected() >= needed, deadline_s, "synchronous replicas")
+            wait_until(lambda: not needed or count_standbys() >= needed, deadline_s, "synchronous replicas")
             return
         (names,) = sql.settings(connection, ["synchronous_standby_names"]).values()
         raise ClusterError(
             f"no commit would end: each waits for {count(needed, 'replica')} (synchronous_standby_names = '{names}'), "
-            f"and the primary has {connected() or 'none'} of them, so commits hang until enough replicas follow it",
+            f"and the primary has {count_standbys() or 'none'} of them, so commits hang until enough replicas "
+            "follow it",
             remedy=[
                 text_remedy("start the replicas that are missing"),
                 text_remedy("change synchronous_standby_names"),
@@ -46,7 +47,7 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
 def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float) -> bool:
     """Return whether a replica replays up to LSN `target` within the deadline."""
     with contextlib.suppress(WaitTimeout):
-        return wait_until(lambda: _replay_lsn(connection) >= target, deadline_s, "replay")
+        return wait_until(lambda: _read_replay_lsn(connection) >= target, deadline_s, "replay")
     return False
 
 
@@ -55,7 +56,7 @@ def lag_reason(connection: sql.Connection, target: int, deadline_s: float, oldes
 
     With `oldest_s`, a last replayed transaction that is older than that many seconds also counts as a reason.
     """
-    before = _replay_lsn(connection)
+    before = _read_replay_lsn(connection)
     if _wait_for_replay(connection, target, min(GRACE_PERIOD_S, deadline_s)):
         return ""
     ((paused, streams, delay_s, age_s),) = connection.execute(_REPLICA_STATUS)
@@ -63,12 +64,12 @@ def lag_reason(connection: sql.Connection, target: int, deadline_s: float, oldes
         return "its WAL replay is paused"
     if delay_s >= deadline_s > 0:
         return f"the replica replays changes {delay_s:,.0f} s late (recovery_min_apply_delay)"
-    if not streams and _replay_lsn(connection) == before:
+    if not streams and _read_replay_lsn(connection) == before:
         return "it does not stream, and its replay is stalled"
     if oldest_s is not None and age_s > oldest_s:
         return f"the replica is behind: the last transaction that it has replayed is {age_s:,.0f} s old"
     return ""
 
 
-def _replay_lsn(connection: sql.Connection) -> int:
+def _read_replay_lsn(connection: sql.Connection) -> int:
     return sql.wal_position(connection).replayed or 0

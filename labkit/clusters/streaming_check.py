@@ -9,7 +9,7 @@ from labkit.clusters import sql, timeline_history
 from labkit.clusters.sql import Connection
 
 _STALLED_S = 1.0
-"""A replica that replays nothing for this long has run out of local WAL, and requests more five times a second."""
+"""A replica that replays nothing for this long has used up its local WAL, and is waiting for its upstream."""
 
 
 class StreamingCheck:
@@ -31,16 +31,16 @@ class StreamingCheck:
         return (
             is_connected
             and self._name in sql.streaming_replicas(self._source, self._start_lsn)
-            and self._common_wal_end() != 0
+            and self._find_common_wal_end() != 0
         )
 
-    def _common_wal_end(self) -> int | None:
+    def _find_common_wal_end(self) -> int | None:
         return timeline_history.common_wal_end(self._source, self._replica)
 
     def failure_reason(self, source: str) -> str:
         """Return why the replica can never stream from the upstream named `source`; empty if no reason is known."""
         position = sql.wal_position(self._replica)  # read before the timeline, which may change meanwhile
-        if divergence := describe_divergence(position.replayed or 0, self._common_wal_end(), source):
+        if divergence := describe_divergence(position.replayed or 0, self._find_common_wal_end(), source):
             return divergence
         if position.furthest != self._last_lsn:
             self._last_lsn, self._last_progress_at = position.furthest, time.monotonic()

@@ -45,7 +45,7 @@ def apply(
     deadline = time.monotonic() + deadline_s
     listed = sorted((node.name for node in nodes), key=lambda name: name in cut)
 
-    def configure(node: Node, setting: Replication) -> None:
+    def configure_node(node: Node, setting: Replication) -> None:
         node.configure(node_settings(setting, [name for name in listed if name != node.name]))
 
     with primary.session() as connection, restore_on_timeout(running) as previous:
@@ -56,8 +56,8 @@ def apply(
         weaker = min(wanted, previous[primary.name], key=lambda setting: setting.guaranteed_replicas)
         for node in replicas:
             if previous[node.name].guaranteed_replicas > weaker.guaranteed_replicas:
-                configure(node, weaker)
-        configure(primary, wanted)
+                configure_node(node, weaker)
+        configure_node(primary, wanted)
         if wanted.guaranteed_replicas and previous[primary.name].level not in REMOTE_LEVELS:
             _warn_of_older_statements(primary, connection)
 
@@ -72,7 +72,7 @@ def apply(
         wait_until(is_applied, deadline - time.monotonic(), f"replicas to stream with sync_state {expected}", primary)
         wait_until_enforced(primary, connection, wanted, max(0.0, deadline - time.monotonic()))
         for node in replicas:
-            configure(node, wanted)
+            configure_node(node, wanted)
         newly_synchronous = {
             n
             for n, state in expected.items()
@@ -97,13 +97,13 @@ def _warn_of_older_statements(primary: Node, connection: sql.Connection) -> None
         "SELECT FROM pg_stat_activity WHERE backend_type = 'client backend' AND state = 'active' AND query_start < %s"
     )
 
-    def running() -> int:
+    def count_older_statements() -> int:
         return connection.execute(query, (changed_at,)).rowcount
 
     try:
-        wait_until(lambda: not running(), _SHORT_STATEMENT_S, "running statements to end")
+        wait_until(lambda: not count_older_statements(), _SHORT_STATEMENT_S, "running statements to end")
     except WaitTimeout:
-        older = count(running(), "statement")
+        older = count(count_older_statements(), "statement")
         log.warning(
             "%s: %s began before synchronous_commit was raised, and will wait for no replica", primary.name, older
         )

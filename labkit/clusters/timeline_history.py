@@ -43,7 +43,7 @@ class TimelineFork:
 
 @dataclass(frozen=True)
 class TimelineHistory:
-    """The newest timeline for which a server has WAL, with the forks of it and its ancestors, by timeline ID."""
+    """A server's newest timeline, and the fork point of that timeline and of each ancestor, by timeline ID."""
 
     timeline: int
     forks: dict[int, TimelineFork]
@@ -52,7 +52,7 @@ class TimelineHistory:
         return timeline == 1 or timeline in self.forks
 
     def conflicts_with(self, other: TimelineHistory) -> bool | None:
-        """Return whether the two servers use one ID for different timelines; None if the deciding WAL is gone."""
+        """Return whether the two servers use one ID for different timelines; None if the WAL to compare is gone."""
         pairs = [(fork, other.forks[number]) for number, fork in sorted(self.forks.items()) if number in other.forks]
         if any((ours.parent, ours.at) != (theirs.parent, theirs.at) for ours, theirs in pairs):
             return True
@@ -73,7 +73,7 @@ class TimelineHistory:
         return next((fork.at for fork in self.forks.values() if fork.parent == other.timeline), 0)
 
     def divergence_lsn(self, other: TimelineHistory) -> int | None:
-        """Return the LSN from which two servers have different WAL, whichever was promoted; None if no fork shows."""
+        """Return the LSN at which the timeline histories of two servers diverge; None if they do not."""
         for ours, theirs in itertools.zip_longest(sorted(self.forks.items()), sorted(other.forks.items())):
             if ours is None or theirs is None or ours[0] != theirs[0] or not ours[1].is_same(theirs[1]):
                 return min(entry[1].at for entry in (ours, theirs) if entry is not None)
@@ -88,12 +88,12 @@ def common_wal_end(source: sql.Connection, replica: sql.Connection) -> int | Non
 def read_from_server(connection: sql.Connection) -> TimelineHistory:
     """Read a running server's timeline history over a superuser connection."""
 
-    def read(name: str, offset: int, length: int) -> bytes:
+    def read_server_file(name: str, offset: int, length: int) -> bytes:
         row = connection.execute("SELECT pg_read_binary_file(%s, %s, %s, true)", (name, offset, length)).fetchone()
         return bytes(row[0] or b"") if row else b""
 
     history = read_from_files(
-        (name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()), read
+        (name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()), read_server_file
     )
     assert history is not None
     return history
@@ -112,13 +112,15 @@ def read_from_files(names: Iterable[str], read: FileReader) -> TimelineHistory |
     for parent, switch_lsn, *_ in reversed(lines):
         at = parse_lsn(switch_lsn)
         forks[number] = TimelineFork(
-            int(parent), at, _promotion_checksum(first_segments[number], at, read) if number in first_segments else None
+            int(parent),
+            at,
+            _read_promotion_checksum(first_segments[number], at, read) if number in first_segments else None,
         )
         number = int(parent)
     return TimelineHistory(newest, forks)
 
 
-def _promotion_checksum(segment: str, at: int, read: FileReader) -> int | None:
+def _read_promotion_checksum(segment: str, at: int, read: FileReader) -> int | None:
     """Return the CRC of the end-of-recovery record at LSN `at`; None if `segment` has no such record there."""
     header = read(f"pg_wal/{segment}", 0, _SEGMENT_HEADER.size)
     segment_start, size = _SEGMENT_HEADER.unpack(header.ljust(_SEGMENT_HEADER.size, b"\0"))

@@ -29,38 +29,40 @@ from labkit.results.schema import Intervention, LoadBlock
 ROUNDS = 4
 """Rounds per intervention. Fewer give too wide a confidence interval; more make each round too short."""
 MIN_ROUNDS = 3
-"""The minimum for a confidence interval, used when a busy machine takes longer than planned."""
+"""The fewest rounds that give a confidence interval. A slow machine stops after this many."""
 MIN_SECONDS_PER_ARM = 9.0
 """The minimum time for the intervention rounds of one workload on one arm."""
 _WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38  # fractions of a round; the rest is connecting and startup
 
 
 def run_interventions(reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]], p: InterventionParameters) -> None:
-    """Rerun a plan's loads in short rounds that each change one factor, for about `interventions_s` in total.
+    """Rerun the planned loads in short rounds, changing one factor per round, for about `interventions_s` in total.
 
-    The workloads run on the plan's first arm, then on the other arms as time permits. A sweep uses its highest number
-    of users. A load is skipped if the offered load was its limit, requests failed, a node is down, or other programs
-    used the machine. Raises LoadInterrupted.
+    Start with the first arm, and continue with the others as time permits. For a sweep, use the highest user count.
+    Skip a load if the offered rate capped its throughput, requests failed, a node is down, or other programs used the
+    machine. Raises LoadInterrupted.
     """
-    cells = _loads_to_examine(reads, plan)[: max(1, int(p.interventions_s // MIN_SECONDS_PER_ARM))]
+    cells = _select_loads_to_examine(reads, plan)[: max(1, int(p.interventions_s // MIN_SECONDS_PER_ARM))]
     if not p.interventions_s or not cells:
         return
-    with _pool_with_extra_generator(reads) as larger_pool:
+    with _open_pool_with_extra_generator(reads) as larger_pool:
         for planned in cells:
             _run_intervention_rounds(reads, planned, p, p.interventions_s / len(cells), larger_pool)
     record_host_cpu(reads.run, reads.sampler)
 
 
-def _loads_to_examine(reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]]) -> list[PlannedBlock[ServingNodes]]:
+def _select_loads_to_examine(
+    reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]]
+) -> list[PlannedBlock[ServingNodes]]:
     """Return one planned block per workload and arm whose bottleneck is still unknown, in the order of the arms."""
     with_most_users: dict[tuple[str, str], PlannedBlock[ServingNodes]] = {}
     for planned in plan:
         key = planned.cell.workload, planned.cell.arm
-        if key not in with_most_users or _user_count(planned.when) > _user_count(with_most_users[key].when):
+        if key not in with_most_users or _count_users(planned.when) > _count_users(with_most_users[key].when):
             with_most_users[key] = planned
     arms = list(dict.fromkeys(planned.cell.arm for planned in plan))
     chosen = sorted(with_most_users.values(), key=lambda planned: arms.index(planned.cell.arm))
-    return [planned for planned in chosen if _is_bottleneck_unknown(_measured_blocks(reads, planned))]
+    return [planned for planned in chosen if _is_bottleneck_unknown(_find_measured_blocks(reads, planned))]
 
 
 def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
@@ -74,13 +76,13 @@ def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
     )
 
 
-def _user_count(when: Arrivals) -> int:
+def _count_users(when: Arrivals) -> int:
     return when.users if isinstance(when, ClosedLoop) else 0
 
 
-def _measured_blocks(reads: ReadLoad, planned: PlannedBlock[ServingNodes]) -> list[LoadBlock]:
-    """Return the counted blocks with the same workload and arm as `planned`, and the same users if there are any."""
-    cell, users = planned.cell, _user_count(planned.when)
+def _find_measured_blocks(reads: ReadLoad, planned: PlannedBlock[ServingNodes]) -> list[LoadBlock]:
+    """Return the measured blocks with the workload and arm of `planned`, preferring those with its user count."""
+    cell, users = planned.cell, _count_users(planned.when)
     blocks = [block for block in reads.run.blocks_of(LoadBlock) if block.counts]
     matching = [block for block in blocks if (block.workload, block.arm) == (cell.workload, cell.arm)]
     return [block for block in matching if block.vus == users] or matching
@@ -94,7 +96,7 @@ def _run_intervention_rounds(
     larger_pool: GeneratorPool | None,
 ) -> None:
     try:
-        changes = _applicable_interventions(reads, planned, larger_pool, p.provider)
+        changes = _plan_applicable_interventions(reads, planned, larger_pool, p.provider)
     except ClusterError:  # a node is down, which the run's summary reports
         return
     slot_s = seconds / (ROUNDS * len(changes))
@@ -106,13 +108,15 @@ def _run_intervention_rounds(
             cell = planned.cell.changed(round=number, phase="intervention", intervention=name)
             short = dataclasses.replace(changes[name], cell=cell, duration_s=_MEASURED_SHARE * slot_s)
             generators = larger_pool if larger_pool and name == "one load generator more" else reads.generators
-            changed = _doubled_cpu_limits(short) if name == "CPU limit doubled" else contextlib.nullcontext(short)
+            changed = (
+                _double_cpu_limits_temporarily(short) if name == "CPU limit doubled" else contextlib.nullcontext(short)
+            )
             # Skip an intervention round that fails, rather than fail the run and lose its measurements.
             with contextlib.suppress(LoadError), changed as block:
                 run_block(dataclasses.replace(reads, generators=generators, warmup_s=_WARMUP_SHARE * slot_s), block)
 
 
-def _applicable_interventions(
+def _plan_applicable_interventions(
     reads: ReadLoad, planned: PlannedBlock[ServingNodes], larger_pool: GeneratorPool | None, provider: ProviderName
 ) -> dict[Intervention, PlannedBlock[ServingNodes]]:
     """Return the planned block for each applicable intervention, starting with the unchanged control."""
@@ -120,7 +124,7 @@ def _applicable_interventions(
     doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
     if all(count <= connection_limit(node, provider) for node, count in doubled.by_node):
         changes["connections doubled"] = dataclasses.replace(planned, serving=doubled)
-    users = _user_count(planned.when)
+    users = _count_users(planned.when)
     if users >= 2 * reads.generators.shards:
         changes["users halved"] = dataclasses.replace(planned, when=planned.when.split(2)[0])
     if larger_pool is not None and _can_be_sharded(planned, larger_pool.shards):
@@ -132,12 +136,12 @@ def _applicable_interventions(
 
 
 def _can_be_sharded(planned: PlannedBlock[ServingNodes], generators: int) -> bool:
-    users, serving = _user_count(planned.when), planned.serving
+    users, serving = _count_users(planned.when), planned.serving
     return (users == 0 or users >= generators) and serving.connections >= len(serving.nodes) * generators
 
 
 @contextlib.contextmanager
-def _pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool | None]:
+def _open_pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool | None]:
     """Yield a pool with one more load generator, or None for an executor's workers or an external generator."""
     if not reads.generators.own or reads.generators.alone:
         yield None
@@ -149,10 +153,10 @@ def _pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool | None
 
 
 @contextlib.contextmanager
-def _doubled_cpu_limits(planned: PlannedBlock[ServingNodes]) -> Iterator[PlannedBlock[ServingNodes]]:
-    """Yield the block with the CPU limit of each serving node doubled, and restore the limits afterwards."""
+def _double_cpu_limits_temporarily(planned: PlannedBlock[ServingNodes]) -> Iterator[PlannedBlock[ServingNodes]]:
+    """Yield a block that doubles the CPU limit of each node in its arm, and restore the limits afterwards."""
 
-    def double() -> None:
+    def apply_doubled_limits() -> None:
         planned.before()
         for node, cpus in limits.items():
             node.limit_cpu(min(2 * cpus, float(psutil.cpu_count() or 1)))
@@ -160,7 +164,7 @@ def _doubled_cpu_limits(planned: PlannedBlock[ServingNodes]) -> Iterator[Planned
     planned.before()
     limits = {node: cpus for node in planned.serving.nodes if (cpus := current_cpu_limit(node))}
     try:
-        yield dataclasses.replace(planned, before=double)
+        yield dataclasses.replace(planned, before=apply_doubled_limits)
     finally:
         for node, cpus in limits.items():
             node.limit_cpu(cpus)

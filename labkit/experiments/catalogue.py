@@ -65,7 +65,7 @@ def get_experiment(name: str) -> Experiment:
 
 
 def kind_of_run(run: Run) -> Experiment | RunKind:
-    """Return the declaration whose modules analyse this run. Raises BadInput if its experiment is unknown."""
+    """Return the Experiment or RunKind that analyses this run. Raises BadInput if its experiment is unknown."""
     return RUN_KINDS.get(run.experiment) or get_experiment(run.experiment)
 
 
@@ -77,16 +77,16 @@ def build_answer(run: Run) -> Answer:
     if nothing := completeness.no_results_error(run):
         raise nothing
     kind = kind_of_run(run)
-    return summaries.complete_answer(run, kind.findings, _cached(run, kind.answers.answer))
+    return summaries.complete_answer(run, kind.findings, _build_with_cache(run, kind.answers.answer))
 
 
 def answer_chart(run: Run) -> Chart | None:
     """Return the chart that illustrates a run's answer, or None if there is nothing to plot."""
-    return _cached(run, kind_of_run(run).answers.picture)
+    return _build_with_cache(run, kind_of_run(run).answers.picture)
 
 
-def _cached(run: Run, build: Callable[[Run], T]) -> T:
-    """Return `build(run)`, cached while a finished run's record is unchanged. One report needs it several times."""
+def _build_with_cache(run: Run, build: Callable[[Run], T]) -> T:
+    """Return `build(run)`. For a finished run, cache the result until the run's record changes."""
     if run.status == "started":
         return build(run)
     cache, key = _CACHE.setdefault(run, {}), (build, run.record.model_dump_json())
@@ -121,7 +121,7 @@ def build_summary(run: Run) -> Summary:
 
 def mime_bundle(run: Run) -> dict[str, Any]:
     """Return a run's notebook representations by MIME type: its answer, or its state while it has no answer."""
-    state = _status_line(run)
+    state = _format_status_line(run)
     if run.state == "running":
         return {"text/plain": state}
     try:
@@ -144,11 +144,16 @@ def display_run(run: Run, bundle: Mapping[str, Any]) -> None:
     question = CellOutput({**bundle, **html_output(tag("em", run_answer.question)).data})
     images = figure.outputs() if figure else []
     display_outputs(
-        [question, html.summary_output(run_answer), *images, html.follow_ups_output(run_answer, _status_line(run))]
+        [
+            question,
+            html.summary_output(run_answer),
+            *images,
+            html.follow_ups_output(run_answer, _format_status_line(run)),
+        ]
     )
 
 
-def _status_line(run: Run) -> str:
+def _format_status_line(run: Run) -> str:
     return f"run {run.id}{f' ({run.label})' * bool(run.label)}: {run.state}"
 
 

@@ -34,18 +34,18 @@ def adjustable_cpu_limits(cluster: Cluster) -> Iterator[Callable[[float | None],
     """Yield a function that sets the CPU limit of every node. The earlier limits are restored afterwards."""
     before = {node: current_cpu_limit(node) for node in cluster.nodes if isinstance(node.control, CpuLimitable)}
 
-    def apply(limits: Mapping[Node, float | None]) -> None:
+    def apply_cpu_limits(limits: Mapping[Node, float | None]) -> None:
         for node, cpus in limits.items():
             if cpus != current_cpu_limit(node):
                 node.limit_cpu(cpus)
 
     try:
-        yield lambda cpus: apply(dict.fromkeys(before, cpus))
+        yield lambda cpus: apply_cpu_limits(dict.fromkeys(before, cpus))
     finally:
         with interrupts.defer_sigterm():
             for node, cpus in before.items():
                 with contextlib.suppress(ClusterError):  # a node that has died must not keep the others limited
-                    apply({node: cpus})
+                    apply_cpu_limits({node: cpus})
 
 
 def connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float, generators: int) -> int | None:

@@ -36,7 +36,7 @@ MAX_STATEMENTS = 4
 """The maximum number of statements that are explained per run."""
 _CPU_TEST_S, _MAX_CPU_TEST_SESSIONS = 8.0, 32
 _MIN_LOG_THROUGHPUT_GAP = 0.1
-"""The servers' CPUs are compared, which takes some seconds, only if two arms' log throughputs differ by more."""
+"""The slow CPU speed test runs only if the logarithms of two arms' throughputs differ by more than this."""
 _RECENT_BLOCKS = 6
 BufferCounts = Mapping[str, tuple[int, int]]
 """Node name -> cumulative numbers of pages hit in shared_buffers and read from outside it."""
@@ -110,7 +110,7 @@ def record_server_comparison(
     If `crowds` is set and their arms differ in throughput, also time a CPU-only query on both, in as many concurrent
     sessions as the load used.
     """
-    sessions, times = _cpu_test_sessions(run, *nodes) if crowds else 0, [tuple[float, ...]()] * len(nodes)
+    sessions, times = _choose_cpu_test_session_count(run, *nodes) if crowds else 0, [tuple[float, ...]()] * len(nodes)
     with contextlib.suppress(BadInput, ClusterError):
         times = explains.time_concurrent_cpu_query(nodes, sessions, _CPU_TEST_S, timeout_s) if sessions else times
     sides = []
@@ -122,7 +122,7 @@ def record_server_comparison(
     run.note(ServersCompared(primary=sides[0], replica=sides[1], sessions=sessions))
 
 
-def _cpu_test_sessions(run: Run, primary: Node, replica: Node) -> int:
+def _choose_cpu_test_session_count(run: Run, primary: Node, replica: Node) -> int:
     """Return the number of concurrent sessions for the CPU test, or 0 if the test is not worth running."""
     blocks = [block for block in run.blocks_of(LoadBlock) if block.has_figures and block.measured_s > 0]
     sides = [
@@ -152,7 +152,7 @@ def record_explain_results(
     """
     try:
         timeout_s = server_limits.statement_timeout_ms([primary, replica], timeout_s) / 1000
-        statements = list(_statements_to_explain(load, primary, timeout_s))
+        statements = list(_select_statements_to_explain(load, primary, timeout_s))
     except (BadInput, ClusterError) as error:
         run.note(ExplainSkipped(why=error.reason))
         return
@@ -177,10 +177,10 @@ def record_explain_results(
         )
 
 
-def _statements_to_explain(
+def _select_statements_to_explain(
     load: ScriptWorkload, primary: Node, timeout_s: float
 ) -> Iterator[tuple[str, explains.BoundStatement, float]]:
-    """Yield the name, a bound statement and the script's share of the load for each statement, most frequent first.
+    """Yield (name, statement with bound values, share of the load) for each statement, most frequent first.
 
     Statements that follow one that changes a setting are skipped, because they would behave differently on their own.
     """

@@ -1,4 +1,4 @@
-"""Compare the arms of a read load in short, interleaved turns, or fall back to rounds where turns cannot work."""
+"""Comparison of a read load's arms by switching rapidly between them. Each short period on one arm is a turn."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _FALLBACK_ROUNDS = 6
 def compare_arms(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters) -> None:
     """Measure each workload of a plan in interleaved turns, if the parameters ask for that. Raises LoadError.
 
-    Where turns cannot work, the plan's own rounds give the comparison. If they are too few, more are measured.
+    If the arms cannot be interleaved, compare them in the planned rounds, and add rounds if there are too few.
     """
     if not p.interleaves:
         return
@@ -51,10 +51,10 @@ def run_interleaved_turns(
     }
     node_cpus = min(filter(None, limits), default=None)
     length_s, began, done_s = len(arms) * (reads.warmup_s + p.seconds_in_turns), time.monotonic(), reads.bar.done
-    if reason := _why_not_interleavable(reads, arms, p):
+    if reason := _explain_why_not_interleavable(reads, arms, p):
         result = InterleavedResult(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
     else:
-        loads = {arm.cell.arm: _load_spec(reads, arm) for arm in arms}
+        loads = {arm.cell.arm: _build_load_spec(reads, arm) for arm in arms}
         spec = InterleavedSpec(
             first.cell.workload, loads, p.seconds_in_turns, p.seed, layout.new_stop_path(run.path), node_cpus
         )
@@ -66,7 +66,7 @@ def run_interleaved_turns(
     return result
 
 
-def _load_spec(reads: ReadLoad, arm: PlannedBlock[TargetProvider]) -> LoadSpec:
+def _build_load_spec(reads: ReadLoad, arm: PlannedBlock[TargetProvider]) -> LoadSpec:
     run, targets = reads.run, arm.serving.targets
     load = build_block_spec(
         run, len(run.blocks), arm.load, targets, arm.when, arm.duration_s, reads.timeout_s, reads.seed
@@ -75,7 +75,7 @@ def _load_spec(reads: ReadLoad, arm: PlannedBlock[TargetProvider]) -> LoadSpec:
     return arm.serving.apply_routing(load) if isinstance(arm.serving, RoutingStrategy) else load
 
 
-def _why_not_interleavable(
+def _explain_why_not_interleavable(
     reads: ReadLoad, arms: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters
 ) -> str:
     """Explain why these arms cannot be interleaved, or return an empty string if they can."""
@@ -97,7 +97,7 @@ def _why_not_interleavable(
 def _add_fallback_rounds(
     reads: ReadLoad, arms: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
-    """Spend the time that the turns would have taken on more rounds."""
+    """Measure extra paired rounds in the time that was planned for interleaving the arms."""
     block_s = max(p.least_s, p.seconds_in_turns / _FALLBACK_ROUNDS)
     first = 1 + max(block.round for block in reads.run.record.blocks)
     plan = [

@@ -89,7 +89,7 @@ class ScriptParameters(ClusterParameters):
         problems = super().conflicts()
         if self.run_id:
             return problems
-        if unreadable := self._script_problems():
+        if unreadable := self._find_script_problems():
             return problems + unreadable
         problems += [
             f"workload: {script.name} sleeps {script.sleeps_s:g} s, but a request times out after timeout_s, "
@@ -100,11 +100,11 @@ class ScriptParameters(ClusterParameters):
         unused = [] if self.own else [name for name in ("define", "setup") if getattr(self, name)]
         return problems + [f"{name}: applies only when `workload` is a script" for name in unused]
 
-    def _script_problems(self) -> list[str]:
+    def _find_script_problems(self) -> list[str]:
         """Return the problems in the scripts, their variables and the setup file."""
-        define_problems = _problems_from("define", lambda: parse_variable_definitions(self.define))
-        setup_problems = _problems_from("setup", lambda: _check_setup(self.tables_from))
-        return (define_problems or _problems_from("workload", lambda: self.own)) + setup_problems
+        define_problems = _collect_input_problems("define", lambda: parse_variable_definitions(self.define))
+        setup_problems = _collect_input_problems("setup", lambda: _check_setup(self.tables_from))
+        return (define_problems or _collect_input_problems("workload", lambda: self.own)) + setup_problems
 
 
 class ReadLoadParameters(ClusterParameters):
@@ -144,12 +144,12 @@ class ReadLoadParameters(ClusterParameters):
 
     def conflicts(self) -> list[str]:
         problems = (
-            super().conflicts() + replica_count_problems(self.replicas, self.measured) + self._confounded_arm_problems()
+            super().conflicts() + replica_count_problems(self.replicas, self.measured) + self._find_confounded_arms()
         )
-        # A recorded run needs no connection.
-        return problems if self.run_id else problems + self._connection_problems()
+        # Skip the connection checks when reading a recorded run, which opens no connections.
+        return problems if self.run_id else problems + self._find_connection_problems()
 
-    def _confounded_arm_problems(self) -> list[str]:
+    def _find_confounded_arms(self) -> list[str]:
         """Return a problem for each arm that differs from its baseline arm in more than one factor."""
         names = {
             arm: ["primary"] * arm.primary + ["replica"] * (arm.nodes(self.replicas) - arm.primary)
@@ -172,11 +172,12 @@ class ReadLoadParameters(ClusterParameters):
             if len(comparison.differs) > 1
         ]
 
-    def _connection_problems(self) -> list[str]:
+    def _find_connection_problems(self) -> list[str]:
         per_arm = {
             arm: (arm.connections(self.connections, self.replicas), arm.nodes(self.replicas))
             for arm in self.measured
-            if arm.nodes(self.replicas) and arm.connections(1, self.replicas)  # else replicas are missing
+            # Skip arms that need more replicas than the cluster has.
+            if arm.nodes(self.replicas) and arm.connections(1, self.replicas)
         }
         problems = connection_count_problems(self.connections, per_arm, self.generators)
         per_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in per_arm.items()}
@@ -270,7 +271,7 @@ class MultiWorkloadParameters(WorkloadOrScriptParameters, SearchParameters):
         return super().asked if self.workload else self.workloads
 
 
-def _problems_from(name: str, read: Callable[[], object]) -> list[str]:
+def _collect_input_problems(name: str, read: Callable[[], object]) -> list[str]:
     """Call `read`, and return the problems of its BadInput, each prefixed with the parameter's name."""
     try:
         read()
@@ -300,7 +301,7 @@ def replica_count_problems(replicas: int, arms: Iterable[Arm]) -> list[str]:
 
 
 def connection_count_problems(requested: int, per_arm: Mapping[Arm, tuple[int, int]], generators: int) -> list[str]:
-    """Return a problem for the arm that is shortest of connections, if any arm has too few.
+    """Return a problem if an arm has too few connections. Only the arm that needs the most is reported.
 
     Every load generator needs a connection to each node, or its requests to that node would wait. `requested` is the
     parameter `connections`. `per_arm` holds each arm's total connections and its number of nodes.

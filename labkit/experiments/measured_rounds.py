@@ -65,7 +65,9 @@ def measure_rounds_incrementally(
     next_round = 1 + max(planned.cell.round for planned in plan)
     record_host_cpu(reads.run, reads.sampler)
     for number in range(next_round, next_round + repeats):
-        disturbed = [key for key, blocks in rounds.items() if _any_disturbed(reads, (number for _, number in blocks))]
+        disturbed = [
+            key for key, blocks in rounds.items() if _is_any_block_disturbed(reads, (number for _, number in blocks))
+        ]
         if not disturbed:
             return
         old = rounds.pop(disturbed[0])
@@ -76,23 +78,23 @@ def measure_rounds_incrementally(
             new.append((moved, run_block(reads, moved).block))
         record_host_cpu(reads.run, reads.sampler)
         # Exclude the original round from the results, or the repeat if that was disturbed too.
-        worse, better = (new, old) if _any_disturbed(reads, (block for _, block in new)) else (old, new)
+        worse, better = (new, old) if _is_any_block_disturbed(reads, (block for _, block in new)) else (old, new)
         rounds[disturbed[0]] = better
-        for block in _blocks_by_number(reads, (block for _, block in worse)):
+        for block in _get_blocks_by_number(reads, (block for _, block in worse)):
             reads.run.note_block(block.changed(replaced=True))
 
 
 def run_block(reads: ReadLoad, planned: PlannedBlock[TargetProvider]) -> LoadBlock:
-    """Run one block, then take a sample that separates it from the next. Raises LoadError and LoadInterrupted."""
+    """Run one block, then sample the metrics before the next one starts. Raises LoadError and LoadInterrupted."""
     block = reads.run_block(planned)
     reads.sampler.sample_between_loads()
     return block
 
 
-def _any_disturbed(reads: ReadLoad, numbers: Iterable[int]) -> bool:
-    return any(block.disturbed for block in _blocks_by_number(reads, numbers))
+def _is_any_block_disturbed(reads: ReadLoad, numbers: Iterable[int]) -> bool:
+    return any(block.disturbed for block in _get_blocks_by_number(reads, numbers))
 
 
-def _blocks_by_number(reads: ReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
+def _get_blocks_by_number(reads: ReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
     chosen = set(numbers)
     return [block for block in reads.run.blocks_of(LoadBlock) if block.block in chosen]

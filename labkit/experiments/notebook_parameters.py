@@ -44,7 +44,7 @@ class CellParameters:
     stale: frozenset[str]
     """Variables left over from an earlier execution of the parameter cell, whose lines have since been deleted."""
     is_earlier_copy: bool
-    """Whether the cell is from a labkit 0.3 lesson, which shows the quick values even when a batch runs in full."""
+    """Whether the cell is from a labkit 0.3 lesson. Such a cell holds the quick values even for a full run."""
 
 
 def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellParameters:
@@ -56,13 +56,14 @@ def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellP
     """
     tracebacks.install_handler()
     sources = [source for source in reversed(namespace.get("In", ())) if isinstance(source, str)]
-    injected = _assignments(next((source for source in sources if source.startswith(_PAPERMILL_HEADER)), ""))
+    injected = _parse_cell_assignments(next((source for source in sources if source.startswith(_PAPERMILL_HEADER)), ""))
     user_cells = [source for source in sources if not source.startswith(_PAPERMILL_HEADER)]
     source = next(
-        (code for names in (known[:1], known) for code in user_cells if _assignments(code).keys() & names), ""
+        (code for names in (known[:1], known) for code in user_cells if _parse_cell_assignments(code).keys() & names),
+        "",
     )
-    cell = _assignments(source)
-    misspelt = _find_misspelt(source, namespace, known)
+    cell = _parse_cell_assignments(source)
+    misspelt = _find_misspelt_parameters(source, namespace, known)
     if sources and not namespace.keys() & known:
         print_warning("No parameter is set, so labkit's defaults are used. Did you skip the parameter cell?")
     values = {name: namespace[name] for name in (*known, *misspelt, *injected) if name in namespace}
@@ -72,7 +73,7 @@ def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellP
                 values[name] = ast.literal_eval(cell[name])
     cells_since = user_cells[: user_cells.index(source) + 1] if source else []
     stale = (
-        values.keys() - {name for code in cells_since for name in _bound_names(code)} - injected.keys()
+        values.keys() - {name for code in cells_since for name in _list_bound_names(code)} - injected.keys()
         if source
         else ()
     )
@@ -82,14 +83,16 @@ def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellP
     )
 
 
-def _find_misspelt(source: str, namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
+def _find_misspelt_parameters(source: str, namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
     """Return the names in a parameter cell that are certainly misspelt parameters, and warn about doubtful ones."""
     tree = ast.parse(source)
     dependencies = {
-        (name, target) for target, value in _assignments(source).items() for name in _variable_names(value, ast.Load)
+        (name, target)
+        for target, value in _parse_cell_assignments(source).items()
+        for name in _list_variable_names(value, ast.Load)
     }
-    used, misspelt = _variable_names(tree, ast.Load), []
-    for name in _variable_names(tree, ast.Store):
+    used, misspelt = _list_variable_names(tree, ast.Load), []
+    for name in _list_variable_names(tree, ast.Store):
         if name in known or name not in namespace or name[0] == "_":
             continue
         near = difflib.get_close_matches(name.lower(), known, n=1)
@@ -126,21 +129,21 @@ def print_warning(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def _variable_names(tree: ast.AST, context: type[ast.expr_context]) -> list[str]:
+def _list_variable_names(tree: ast.AST, context: type[ast.expr_context]) -> list[str]:
     """Return the variable names that `tree` reads (`ast.Load`) or assigns (`ast.Store`)."""
     names = (node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, context))
     return list(dict.fromkeys(names))
 
 
-def _bound_names(source: str) -> list[str]:
+def _list_bound_names(source: str) -> list[str]:
     """Return every name that a cell binds, by any kind of statement."""
     try:
-        return _variable_names(ast.parse(source), ast.Store)
+        return _list_variable_names(ast.parse(source), ast.Store)
     except SyntaxError:
         return []
 
 
-def _assignments(source: str) -> dict[str, ast.expr]:
+def _parse_cell_assignments(source: str) -> dict[str, ast.expr]:
     """Return a cell's top-level assignments to plain names, as name -> expression."""
     try:
         statements = ast.parse(source).body

@@ -1,4 +1,4 @@
-"""A run's figures and report link as notebook output, and `labkit.collect`, which reads the figures back."""
+"""Notebook output with a run's key numbers and report link, and `labkit.collect`, which reads the numbers back."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ def run_metadata_json(run: Run, answer: Answer, changed: Mapping[str, Scalar]) -
         "disturbed": run_summary.was_disturbed(run),
         "parameters": run.parameters,
         "changed": list(changed),
-        "figures": [_figure_record(row, answer.sides) for row in answer.rows],
+        "figures": [_build_figure_record(row, answer.sides) for row in answer.rows],
     }
 
 
-def _figure_record(row: KeyFigure, sides: tuple[str, str]) -> dict[str, Any]:
+def _build_figure_record(row: KeyFigure, sides: tuple[str, str]) -> dict[str, Any]:
     compared = row.before is not None
     limits = (None, None, row.low, row.high) if compared else (row.low, row.high, None, None)
     numbers = (row.value, *limits[:2], row.before, row.change, *limits[2:])

@@ -11,7 +11,7 @@ from labkit.experiments.load_parameters import RepeatDisturbedParameters
 from labkit.experiments.parameters import Adjustment, param
 
 MIN_ROUND_S = 0.5
-_MIN_ROUNDS = 3  # needed for a confidence interval
+_MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds
 T = TypeVar("T")
 
 
@@ -38,7 +38,7 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
         return MIN_ROUND_S
 
     def fitting(self) -> Iterator[Adjustment]:
-        """Fix rounds that are too short: use fewer rounds (at least 3), else a longer duration, else even fewer."""
+        """Lengthen rounds that are too short: reduce their number to 3, then raise the duration, then go below 3."""
         yield from super().fitting()
         why = f"because a round takes at least {self.least_s:g} s"
         if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.least_s)) < self.rounds:
@@ -59,7 +59,7 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
 
 
 class InterleavingParameters(PairedRoundsParameters):
-    """Parameters of a load in rounds for absolute figures, then in short interleaved turns to compare throughput."""
+    """Parameters of a load that is measured in rounds, and then with interleaved arms to compare their throughput."""
 
     longest_default_turns_s: ClassVar[float] = 5.0
 
@@ -93,11 +93,11 @@ class InterleavingParameters(PairedRoundsParameters):
             and self.interleaves
             and not self.run_id
         ):
-            vars(self)["comparison"] = "rounds"  # the user gave rounds, which happen to equal the default
+            vars(self)["comparison"] = "rounds"  # the user set `rounds` explicitly, to its default value
         super().model_post_init(context)
 
     def fitting(self) -> Iterator[Adjustment]:
-        """Keep the choice of turns when the default of `rounds` is overridden to fit a short duration."""
+        """Keep interleaving the arms even if the default of `rounds` is lowered to fit a short duration."""
         interleaves = self.interleaves
         yield from super().fitting()
         if interleaves and not self.interleaves:

@@ -51,28 +51,28 @@ class TextForm:
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
         del source, handler  # `parse` builds the value, so pydantic's own schema is not needed
 
-        def read(value: object) -> Any:
+        def parse_value(value: object) -> Any:
             try:
                 return self.parse(value if isinstance(value, str) else self.write(value))
             except BadInput as error:
                 raise ValueError(*error.problems) from error
 
         writing = core_schema.plain_serializer_function_ser_schema(self.write)
-        return core_schema.no_info_plain_validator_function(read, serialization=writing)
+        return core_schema.no_info_plain_validator_function(parse_value, serialization=writing)
 
 
 def one_of(*values: object) -> TextForm:
     """Return a `TextForm` that accepts exactly these values, each written as its `str`."""
     known = {str(value): value for value in values}
 
-    def parse(text: str) -> object:
+    def parse_choice(text: str) -> object:
         # The original report calls the primary `master`.
         word = re.sub(r"\bmaster\b", "primary", text)
         if word not in known:
             raise BadInput(f"{text!r} is not among {', '.join(known)}")
         return known[word]
 
-    return TextForm(parse, choices=tuple(known))
+    return TextForm(parse_choice, choices=tuple(known))
 
 
 class CommaSeparatedTuple(tuple[T, ...]):

@@ -53,7 +53,7 @@ def param(default: Any, doc: str, *, low: float | None = None, high: float | Non
 def param_like(other: type[Parameters], name: str, default: Any, *, low: float | None = None) -> Any:
     """Declare a parameter with the description and limits of `other`'s parameter `name`, but with a new default."""
     field = other.model_fields[name]
-    minimum, maximum = _bounds(field)
+    minimum, maximum = _get_field_bounds(field)
     return param(default, field.description or "", low=minimum if low is None else low, high=maximum)
 
 
@@ -110,12 +110,12 @@ class Parameters(BaseModel):
         return checked if isinstance(checked := _NOTEBOOK_PARAMETERS.get(), cls) else None
 
     def warn_of_ignored(self, names: Set[str], injected: Set[str]) -> None:
-        """If a cell names a recorded run, warn about each of `names` that was edited and differs from that run."""
+        """Warn about edited parameters in `names` that have no effect because the notebook reads a recorded run."""
         if any(getattr(self, name, "") for name in _RUN_REFERENCES if name not in injected):
             defaults = {(row["name"], row["default"]) for row in self.table()}
             released = notebook_parameters.RELEASED_DEFAULTS.get(getattr(self, "experiment", ""), {})
             edited = self.as_dict().items() - defaults - released.items()
-            for problem in _ignored_value_problems(self, {name for name, _ in edited} & names):
+            for problem in _find_ignored_value_problems(self, {name for name, _ in edited} & names):
                 notebook_parameters.print_warning(problem)
 
     @contextlib.contextmanager
@@ -132,7 +132,7 @@ class Parameters(BaseModel):
         return []
 
     def outlook(self) -> str:
-        """Return the text that `labkit run` prints if the usual duration would mislead; otherwise an empty string."""
+        """Return a notice for `labkit run` if this run's duration differs from the usual one; empty otherwise."""
         return ""
 
     def adapted(self) -> list[str]:
@@ -146,8 +146,8 @@ class Parameters(BaseModel):
     def fitting(self) -> Iterator[Adjustment]:
         """Yield a compatible value, and a reason, for each parameter that conflicts with the others.
 
-        Only a default is overridden, including one that a notebook spells out. Each adjustment applies immediately, so
-        later ones see it.
+        Only a parameter at its default value is overridden, even if a notebook set that value explicitly. Each
+        adjustment applies immediately, so later ones see it.
         """
         return iter(())
 
@@ -189,7 +189,7 @@ class Parameters(BaseModel):
     @classmethod
     def choices(cls) -> dict[str, tuple[str, ...]]:
         """Return the allowed values of each single-choice or multiple-choice parameter, by parameter name."""
-        return {name: words for name, field in cls.model_fields.items() if (words := _choices(field))}
+        return {name: words for name, field in cls.model_fields.items() if (words := _list_field_choices(field))}
 
     @classmethod
     def table(cls) -> list[dict[str, Any]]:
@@ -197,7 +197,7 @@ class Parameters(BaseModel):
         rows, choices = [], cls.choices()
         for name, field in sorted(cls.model_fields.items(), key=lambda each: each[0] == "fail_if"):
             limits = ", ".join(choices.get(name, ())) or " … ".join(
-                "" if bound is None else f"{bound:,.10g}" for bound in _bounds(field)
+                "" if bound is None else f"{bound:,.10g}" for bound in _get_field_bounds(field)
             )
             rows.append(
                 {
@@ -216,7 +216,7 @@ class Parameters(BaseModel):
         assert info.field_name is not None
         kind = cls.model_fields[info.field_name].annotation
         if kind in _TYPE_NAMES and not _is_coercible(kind, value):
-            raise PydanticKnownError("string_type")  # `_error_messages` names the expected type
+            raise PydanticKnownError("string_type")  # `_translate_validation_error` names the expected type
         if kind is str:
             return str(value)
         if not isinstance(value, str):
@@ -238,18 +238,20 @@ class Parameters(BaseModel):
             parameters = validate(values)
         except ValidationError as error:
             errors = error.errors(include_url=False)
-            problems += [message for each in errors for message in _error_messages(cls.model_fields, each, values)]
+            problems += [
+                message for each in errors for message in _translate_validation_error(cls.model_fields, each, values)
+            ]
             invalid = {each["loc"][0] for each in errors}
             # Replace invalid values by their defaults, so that the combinations can still be checked.
             parameters = validate({name: value for name, value in values.items() if name not in invalid})
         explicit = parameters.model_fields_set if info.context is None else info.context
-        problems += parameters.conflicts() + _ignored_value_problems(parameters, explicit)
+        problems += parameters.conflicts() + _find_ignored_value_problems(parameters, explicit)
         if problems:
             raise BadInput(problems)
         return parameters
 
 
-def _ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
+def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
     """Return a problem for each of `names` whose value differs from the recorded run that the parameters name.
 
     The value would have no effect, and would appear next to figures that were measured with another value.
@@ -336,7 +338,9 @@ def _parse_number(text: str) -> int | float | str:
     return int(number) if number.is_integer() else number
 
 
-def _error_messages(fields: Mapping[str, FieldInfo], error: ErrorDetails, values: Mapping[str, Any]) -> list[str]:
+def _translate_validation_error(
+    fields: Mapping[str, FieldInfo], error: ErrorDetails, values: Mapping[str, Any]
+) -> list[str]:
     """Translate one pydantic error into messages that begin with the parameter's name."""
     name, *place = map(str, error["loc"])
     if error["type"] == "extra_forbidden":
@@ -344,14 +348,14 @@ def _error_messages(fields: Mapping[str, FieldInfo], error: ErrorDetails, values
     cause = error.get("ctx", {}).get("error")
     if isinstance(cause, ValueError):
         return [f"{name}: {problem}" for problem in cause.args]
-    field, value = (_element_field(fields[name]), error["input"]) if place else (fields[name], values[name])
-    if choices := _choices(fields[name]):
+    field, value = (_get_element_field(fields[name]), error["input"]) if place else (fields[name], values[name])
+    if choices := _list_field_choices(fields[name]):
         # papermill reads its files as YAML 1.1, in which on and off are booleans. labkit's own reader does not.
         quote = "; YAML reads on and off as booleans: quote them" if {"on", "off"} & {*choices} else ""
         is_boolean = str(value) in ("True", "False")
         return [f"{name}: {value!r} is not among {', '.join(choices)}{quote if is_boolean else ''}"]
     if error["type"] in ("greater_than_equal", "less_than_equal"):
-        low, high = _bounds(field)
+        low, high = _get_field_bounds(field)
         bounds = f"at least {low:,.10g}" if high is None else f"between {low:,.10g} and {high:,.10g}"
         return [f"{name}: {value} is out of range, it must be {bounds}"]
     if error["type"] == "too_short":
@@ -361,22 +365,22 @@ def _error_messages(fields: Mapping[str, FieldInfo], error: ErrorDetails, values
     return [f"{name}: {value!r} is not {_TYPE_NAMES[field.annotation]}{hint if has_separators else ''}"]
 
 
-def _element_field(field: FieldInfo) -> FieldInfo:
+def _get_element_field(field: FieldInfo) -> FieldInfo:
     """Return the field of a tuple parameter's elements, or the field itself for a scalar parameter."""
     if get_origin(field.annotation) is not tuple:
         return field
     return FieldInfo.from_annotation(get_args(field.annotation)[0])
 
 
-def _choices(field: FieldInfo) -> tuple[str, ...]:
+def _list_field_choices(field: FieldInfo) -> tuple[str, ...]:
     """Return a field's allowed values, or an empty tuple if the field is not a choice."""
-    item = _element_field(field)
+    item = _get_element_field(field)
     if get_origin(item.annotation) is Literal:
         return get_args(item.annotation)
     return next((each.choices for each in item.metadata if isinstance(each, TextForm)), ())
 
 
-def _bounds(field: FieldInfo) -> tuple[Any, Any]:
+def _get_field_bounds(field: FieldInfo) -> tuple[Any, Any]:
     """Return a field's minimum and maximum, with None for a missing bound."""
     low, high = (
         next((getattr(each, name) for each in field.metadata if hasattr(each, name)), None) for name in ("ge", "le")

@@ -45,9 +45,9 @@ def apply_preset(
     if not enabled or given.get("run_id") or given.get("resume"):
         return given
     filled = dict(load_preset(kind) if short is None else short)
-    if given.get("rounds") is not None:  # a user who gives rounds compares in rounds
+    if given.get("rounds") is not None:  # an explicit `rounds` turns off the preset's interleaving
         filled = {name: value for name, value in filled.items() if name not in ("comparison", "turns_s")}
-    with contextlib.suppress(BadInput):  # the caller's validation reports it
-        for name in kind.build(given).gave_way:  # a given value that overrides a default overrides the preset too
+    with contextlib.suppress(BadInput):  # the caller reports invalid values later
+        for name in kind.build(given).gave_way:  # drop preset values that conflict with the given ones
             filled.pop(name, None)
     return filled | {name: value for name, value in given.items() if value is not None or name not in filled}

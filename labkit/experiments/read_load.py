@@ -34,7 +34,7 @@ _SEED_ROWS_PER_S = 60_000
 
 @dataclasses.dataclass(frozen=True)
 class ReadLoad(BlockRunner):
-    """A read load that is ready to run blocks, with each arm's nodes, the dataset, the workloads and the sampler."""
+    """A prepared read load: each arm's nodes (`serving`), the dataset, the workloads and the metrics sampler."""
 
     serving: Mapping[Arm, ServingNodes]
     data: dataset.DatasetSpec

@@ -89,7 +89,11 @@ def report(run: Run, path: str | Path | None) -> Path:
 
 def table(run: Run) -> pd.DataFrame:
     """Return the report's figures, one row per workload and arm (and per step of a sweep). Warn if there are none."""
-    frame = _figures_or_block_medians(run, sweep_steps) if block_timeline.is_sweep(run) else _experiment_headline(run)
+    frame = (
+        _compute_figures_or_block_medians(run, sweep_steps)
+        if block_timeline.is_sweep(run)
+        else _build_experiment_headline(run)
+    )
     if frame.empty:
         warnings.warn(f"{run.id} has no figures: {problem(run)}", stacklevel=4)
     if "vus" not in frame:
@@ -97,21 +101,21 @@ def table(run: Run) -> pd.DataFrame:
         frame["vus"] = [users.get(key, float("nan")) for key in zip(frame["workload"], frame["arm"], strict=True)]
     if "verdict" in frame:  # with pandas' string dtype, the verdict "false" would be truthy
         frame["verdict"] = pd.Series([VerdictText(word) for word in frame["verdict"]], frame.index, dtype=object)
-    return frame.assign(passed=_passed_column(run, frame))
+    return frame.assign(passed=_build_passed_column(run, frame))
 
 
-def _passed_column(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool:
+def _build_passed_column(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool:
     """Return the `passed` column. If lost rows are the run's only problem, the arms that lost no rows pass."""
     if "losing" in rows and rows["losing"].any() and problem(run) == "".join(describe_lost_rows(run)):
         return rows["losing"] == 0
     return problem(run) is None
 
 
-def _experiment_headline(run: Run) -> pd.DataFrame:
-    return _figures_or_block_medians(run, lambda run: catalogue.kind_of_run(run).findings.headline(run))
+def _build_experiment_headline(run: Run) -> pd.DataFrame:
+    return _compute_figures_or_block_medians(run, lambda run: catalogue.kind_of_run(run).findings.headline(run))
 
 
-def _figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
+def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
     """Return `figures_of(run)`. If a required table is missing, warn and use the medians of the blocks in run.json."""
     if completeness.no_results_error(run):
         return pd.DataFrame(columns=_HEADLINE_COLUMNS)
@@ -138,7 +142,7 @@ def headline(run: Run) -> pd.DataFrame:
     lists those of a read load. Unlike `run.table()`, this pools all rates of max-throughput and all steps of a sweep.
     """
     is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
-    return _figures_or_block_medians(run, frames.headline) if is_load else _experiment_headline(run)
+    return _compute_figures_or_block_medians(run, frames.headline) if is_load else _build_experiment_headline(run)
 
 
 def requests(run: Run) -> pd.DataFrame:

@@ -58,15 +58,15 @@ def run(
     ]:
         raise BadInput(problems)
     with labels.label_new_runs(label, note):
-        result = open_recorded_run(checked) if checked.run_id else _execute(checked, executor)
+        result = open_recorded_run(checked) if checked.run_id else _execute_experiment(checked, executor)
     if thresholds:
         threshold_checks.require_thresholds(thresholds, result)
-    if "fail_if" in values:  # only if passed here: a notebook shows its figures first, and fails in its last cell
+    if "fail_if" in values:  # a notebook's own fail_if applies later, after it has shown its results
         catalogue.verdicts(result, checked.fail_if)
     return result
 
 
-def _execute(parameters: ServerParameters, executor: Executor | None) -> Run:
+def _execute_experiment(parameters: ServerParameters, executor: Executor | None) -> Run:
     """Import the experiment's drive.py and call its entry function."""
     experiment = catalogue.get_experiment(parameters.experiment)
     drive = getattr(

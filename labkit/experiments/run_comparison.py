@@ -44,23 +44,23 @@ _METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto
 
 
 def compare(before: RunReference | Sequence[RunReference], after: RunReference | Sequence[RunReference]) -> ByMetric:
-    """Return the changes in the figures of `run.table()`. Each side is a run, its name, several runs, or their label.
+    """Compare `run.table()` of a baseline and a candidate. Each is a run, its name, several runs, or their label.
 
         assert labkit.compare(before, after).loc["p99_ms", "relative_high"].max() < 0.1
 
-    There is one row per metric, workload and arm that both sides have. The index is the metric: requests_per_s, p99_ms,
-    rto_ms, lost and others. Sides with one arm each, such as failovers, are compared even if the arms differ. Otherwise
-    a warning names the arms that a run lacks. A sweep has one row per step, and the column vus.
+    There is one row per metric, workload and arm that both have. The index is the metric: requests_per_s, p99_ms,
+    rto_ms, lost and others. If each has a single arm, as failovers do, they are compared even if the arms differ.
+    Otherwise a warning names the arms that a run lacks. A sweep has one row per step, and the column vus.
 
     workload, arm: str. before, after: float, in the metric's unit; for several runs, their geometric mean, or their
     arithmetic mean if one is 0. difference: after − before. relative: float, after ÷ before − 1. relative_low,
     relative_high: its confidence limits. unit: str, the unit of repetition behind the limits. n: int, the number of
-    such units on the smaller side.
+    such units in the baseline or the candidate, whichever has fewer.
 
-    With three or more runs per side, the unit is "run" and the limits are a 95 % confidence interval. With fewer, the
+    If both have three or more runs, the unit is "run" and the limits are a 95 % confidence interval. With fewer, the
     unit is "round" (a round or a trial), and a warning says that the limits exclude the noise between runs. The limits
-    are -1 and inf, so that an assertion on them fails, if a side has fewer than three units, if the units are rounds
-    and a run was disturbed, or if a figure is 0.
+    are -1 and inf, so that an assertion on them fails, if n is below three, if the units are rounds and a run was
+    disturbed, or if a figure is 0.
 
     Raises BadInput if the runs belong to different experiments, have nothing in common, or are incomplete or invalid. A
     run that lost rows is compared even if it is invalid; the limits are then -1 and inf.
@@ -68,23 +68,26 @@ def compare(before: RunReference | Sequence[RunReference], after: RunReference |
     sides = [resolve_runs(before), resolve_runs(after)]
     _check_comparable(*sides)
     all_runs = [run for side in sides for run in side]
-    run_tables = [[_normalized_table(run) for run in side] for side in sides]
+    run_tables = [[_build_normalized_table(run) for run in side] for side in sides]
     tables = [pd.concat(side) for side in run_tables]
     pairs = _match_rows(sides, tables)
     by_run = min(map(len, sides)) >= intervals.MIN_ROUNDS
-    units = tables if by_run else [pd.concat([_per_round_table(run) for run in side]) for side in sides]
-    distrust_reasons = _distrust_reasons(all_runs, by_run)
-    for message in (*_missing_arm_warnings(sides, run_tables, pairs), *_interval_warnings(distrust_reasons, by_run)):
-        warnings.warn(message, stacklevel=_caller_stacklevel())
+    units = tables if by_run else [pd.concat([_build_per_round_table(run) for run in side]) for side in sides]
+    distrust_reasons = _list_reasons_to_distrust_limits(all_runs, by_run)
+    for message in (
+        *_list_missing_arm_warnings(sides, run_tables, pairs),
+        *_list_interval_warnings(distrust_reasons, by_run),
+    ):
+        warnings.warn(message, stacklevel=_find_caller_stacklevel())
     metrics = [name for name in _METRICS if all(name in table and table[name].notna().any() for table in tables)]
     loads = [block for run in all_runs for block in run.blocks if isinstance(block, LoadBlock) and not by_run]
     factor = max((block.widening for block in loads), default=1.0)
     rows = [
         {"metric": metric, "workload": keys[0][0], "arm": " → ".join(dict.fromkeys(key[1] for key in keys))}
         | ({"vus": keys[0][2]} if block_timeline.is_sweep(all_runs[0]) else {})
-        | _change_columns(
-            _metric_values(tables, keys, metric),
-            _metric_values(units, keys, metric),
+        | _compute_change_columns(
+            _extract_metric_values(tables, keys, metric),
+            _extract_metric_values(units, keys, metric),
             factor,
             trusted=not distrust_reasons,
         )
@@ -94,7 +97,7 @@ def compare(before: RunReference | Sequence[RunReference], after: RunReference |
     return ByMetric(rows).set_index("metric")
 
 
-def _caller_stacklevel() -> int:
+def _find_caller_stacklevel() -> int:
     """Return the `stacklevel` of the first frame outside labkit. It varies, because `labkit.compare` forwards calls."""
     names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return next((level for level, name in enumerate(names) if not name.startswith("labkit.")), 1)
@@ -105,14 +108,14 @@ def _check_comparable(before: Sequence[Run], after: Sequence[Run]) -> None:
     problems = [f"{name} names no run" for name, side in (("before", before), ("after", after)) if not side]
     if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
         problems.append(f"these are runs of {' and '.join(kinds)}; only runs of the same experiment can be compared")
-    problems += dict.fromkeys(why for run in all_runs if (why := _why_not_comparable(run)))
+    problems += dict.fromkeys(why for run in all_runs if (why := _explain_why_not_comparable(run)))
     if len(all_runs) > 2:  # a run that counts twice would narrow the interval
         problems += [twice for pair in itertools.combinations(all_runs, 2) if (twice := one_run(*pair))]
     if problems:
         raise BadInput(problems, subject="comparison")
 
 
-def _why_not_comparable(run: Run) -> str | None:
+def _explain_why_not_comparable(run: Run) -> str | None:
     if nothing := completeness.no_results_error(run):
         return nothing.reason
     if missing := completeness.find_problems(run):
@@ -122,14 +125,14 @@ def _why_not_comparable(run: Run) -> str | None:
     return None
 
 
-def _distrust_reasons(runs: Sequence[Run], by_run: bool) -> list[str]:
+def _list_reasons_to_distrust_limits(runs: Sequence[Run], by_run: bool) -> list[str]:
     """Return the reasons why these runs give no trustworthy confidence limits, if any."""
     reasons = [f"{run.id} is not valid" for run in runs if run.answer.problems]
     reasons += [f"other programs disturbed {run.id}" for run in runs if not by_run and disturbed_blocks(run)]
     return list(dict.fromkeys(reasons))
 
 
-def _interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> list[str]:
+def _list_interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> list[str]:
     if distrust_reasons:
         hint = "" if by_run else "; a 95 % CI needs three valid runs each of baseline and candidate"
         return [f"No change is ruled out, because {' and '.join(distrust_reasons)}{hint}."]
@@ -139,30 +142,30 @@ def _interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> list[st
     return [] if by_run else [too_few_runs]
 
 
-def _missing_arm_warnings(
+def _list_missing_arm_warnings(
     sides: Sequence[Sequence[Run]], tables: Sequence[Sequence[pd.DataFrame]], pairs: Sequence[tuple[RowKey, RowKey]]
 ) -> Iterator[str]:
     """Yield a warning for each run that lacks a workload, arm or step that another run has."""
-    all_keys = dict.fromkeys(key for side in tables for table in side for key in _row_keys(table))
+    all_keys = dict.fromkeys(key for side in tables for table in side for key in _list_row_keys(table))
     if len(all_keys) == 2 and pairs[0][0] != pairs[0][1]:
         return
     for run, table in zip(itertools.chain(*sides), itertools.chain(*tables), strict=True):
-        if missing := [key for key in all_keys if key not in _row_keys(table)]:
+        if missing := [key for key in all_keys if key not in _list_row_keys(table)]:
             named = [f"{workload}, {arm}" + (f", vus {vus:g}" if vus else "") for workload, arm, vus in missing]
             yield f"{run.id} lacks these, so they are left out of its comparison: {'; '.join(named)}."
 
 
-def _row_keys(table: pd.DataFrame) -> list[RowKey]:
+def _list_row_keys(table: pd.DataFrame) -> list[RowKey]:
     return list(dict.fromkeys(zip(table["workload"], table["arm"], table["step"], strict=True)))
 
 
-def _normalized_table(run: Run) -> pd.DataFrame:
+def _build_normalized_table(run: Run) -> pd.DataFrame:
     table = run.table()
     table["step"] = table["vus"] if block_timeline.is_sweep(run) else 0.0
     return table.assign(**{metric: table[column] for metric, column in reversed(_METRIC_ALIASES) if column in table})
 
 
-def _per_round_table(run: Run) -> pd.DataFrame:
+def _build_per_round_table(run: Run) -> pd.DataFrame:
     """Return the figures behind `run.table()`, with one row per round or trial."""
     if not isinstance(run.blocks[0], LoadBlock):
         blocks = block_timeline.timed_blocks(run).assign(step=0.0)
@@ -181,7 +184,7 @@ def _per_round_table(run: Run) -> pd.DataFrame:
 
 def _match_rows(sides: Sequence[Sequence[Run]], tables: Sequence[pd.DataFrame]) -> list[tuple[RowKey, RowKey]]:
     """Match the rows of the baseline with those of the candidate. Raises BadInput if none match."""
-    first, second = map(_row_keys, tables)
+    first, second = map(_list_row_keys, tables)
     if len(first) == len(second) == 1 and first[0][::2] == second[0][::2]:
         return [(first[0], second[0])]
     if common := [(key, key) for key in first if key in second]:
@@ -189,7 +192,9 @@ def _match_rows(sides: Sequence[Sequence[Run]], tables: Sequence[pd.DataFrame]) 
     raise BadInput(f"{', '.join(run.id for side in sides for run in side)} have no workload and arm in common")
 
 
-def _metric_values(frames: Sequence[pd.DataFrame], keys: tuple[RowKey, RowKey], metric: str) -> list[intervals.Vector]:
+def _extract_metric_values(
+    frames: Sequence[pd.DataFrame], keys: tuple[RowKey, RowKey], metric: str
+) -> list[intervals.Vector]:
     """Return a metric's values for the baseline and for the candidate, with NaN for unknown values."""
     values: list[intervals.Vector] = []
     for frame, (workload, arm, step) in zip(frames, keys, strict=True):
@@ -198,10 +203,10 @@ def _metric_values(frames: Sequence[pd.DataFrame], keys: tuple[RowKey, RowKey], 
     return values
 
 
-def _change_columns(
+def _compute_change_columns(
     values: Sequence[intervals.Vector], units: Sequence[intervals.Vector], factor: float, *, trusted: bool
 ) -> dict[str, Any]:
-    before, after = map(_typical_value, values)
+    before, after = map(_compute_typical_value, values)
     with np.errstate(divide="ignore", invalid="ignore"):
         relative = 0.0 if before == after else float(np.divide(after, before)) - 1
     n = min(map(len, units))
@@ -221,6 +226,6 @@ def _change_columns(
     }
 
 
-def _typical_value(values: intervals.Vector) -> float:
+def _compute_typical_value(values: intervals.Vector) -> float:
     """Return the geometric mean, or the arithmetic mean if a value is not positive."""
     return float(np.exp(np.log(values).mean()) if len(values) > 1 and (values > 0).all() else values.mean())

@@ -24,7 +24,7 @@ def sample_all_metrics(
     run: Run, cluster: Cluster, interval_s: float, generators: Sequence[int], beside: ExtraSampling | None = None
 ) -> Iterator[Sampler]:
     """Sample the servers, the host and the generators (given by pid). Record `pg_stat_replication` before and after."""
-    run.update(replication=_replication_status(cluster))
+    run.update(replication=_read_replication_status(cluster))
     extra = beside or ExtraSampling()
     pids = {GENERATOR: generators, **extra.pids}
     with _sample_and_record_host_cpu(
@@ -32,7 +32,9 @@ def sample_all_metrics(
     ) as sampler:
         yield sampler
     run.update(
-        replication_after=_replication_status(cluster), not_measured=sampler.not_measured, sampler=sampler.summary()
+        replication_after=_read_replication_status(cluster),
+        not_measured=sampler.not_measured,
+        sampler=sampler.summary(),
     )
 
 
@@ -87,7 +89,7 @@ def record_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None
     run.update(blocks=[block.changed(disturbed=disturbed_by_block.get(block.block)) for block in blocks])
 
 
-def _replication_status(cluster: Cluster) -> list[ReplicationStatRow]:
+def _read_replication_status(cluster: Cluster) -> list[ReplicationStatRow]:
     with contextlib.suppress(ClusterError):  # a load test may run while the primary is down
         return [ReplicationStatRow(**row) for row in cluster.replication()]
     return []

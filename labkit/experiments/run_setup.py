@@ -59,7 +59,7 @@ def _create_run(p: ServerParameters) -> Run:
 
 
 @contextlib.contextmanager
-def _run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> Iterator[Run]:
+def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> Iterator[Run]:
     """Lock a new or resumed run, and on exit mark it complete, or failed with the reason.
 
     A new run is deleted if its servers or its input are rejected before the first block. Raises RunError if another
@@ -121,16 +121,16 @@ def hold_run_on_cluster(
     `by_hand` means that the user works on the servers during the run. `beside` is called first, to start work that can
     overlap with the servers' startup.
     """
-    _check_unmanaged(p)
+    _check_no_ha_manager_interferes(p)
     check_resource_limits(p)
     spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.makes_tables, seeds=p.seeds)
     with (
         cluster_leases.reserve_clusters(p.provider, p.cluster),
-        _run_lifecycle(p) as run,
+        _manage_run_lifecycle(p) as run,
         contextlib.ExitStack() as progress,
         contextlib.ExitStack() as lease,
     ):
-        with _startup_progress(p, p.replicas + 1):
+        with _show_startup_progress(p, p.replicas + 1):
             beside()
             cluster = lease.enter_context(
                 cluster_leases.lease_cluster(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand)
@@ -148,7 +148,7 @@ def hold_run_on_cluster(
         progress.enter_context(show_waiting("tidying up", about_s=2 if p.provider == EMBEDDED.name else 5))
 
 
-def _check_unmanaged(p: ServerParameters) -> None:
+def _check_no_ha_manager_interferes(p: ServerParameters) -> None:
     """Raise BadInput if the experiment stops servers on a cluster whose HA manager would restart or promote nodes.
 
     Experiments that stop no server can use a managed cluster.
@@ -160,7 +160,7 @@ def _check_unmanaged(p: ServerParameters) -> None:
         raise BadInput(reason, remedy=text_remedy("choose another cluster with the parameter `cluster`"))
 
 
-def _startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
+def _show_startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
     if not providers.get_provider(p.provider).declared.owns_servers:
         return show_waiting("connecting to your servers", about_s=2)
     # "Starting" covers both new servers and servers that an earlier run has left.
@@ -172,7 +172,7 @@ def _startup_progress(p: ServerParameters, servers: int | None = None) -> contex
 def run_on_existing_cluster(p: ServerParameters, cluster: Cluster) -> Iterator[Run]:
     """Yield a new run on a cluster that is already running and stays up. On exit, mark the run complete or failed."""
     check_resource_limits(p)
-    with interrupts.raise_on_sigterm(), _run_lifecycle(p) as run:
+    with interrupts.raise_on_sigterm(), _manage_run_lifecycle(p) as run:
         _record_cluster(run, p, cluster)
         yield run
 
@@ -198,10 +198,10 @@ def run_on_fresh_clusters(
         copies = TemplateCloner(f"{p.cluster}-spare")
         return run_on_custom_clusters(p, copies.up, resumed, [copies.spare])
 
-    def up(name: str, replicas: int) -> Cluster:
+    def start_cluster(name: str, replicas: int) -> Cluster:
         return providers.get_provider(p.provider).up(ClusterSpec(name, replicas))
 
-    return run_on_custom_clusters(p, up, resumed)
+    return run_on_custom_clusters(p, start_cluster, resumed)
 
 
 @contextlib.contextmanager
@@ -220,7 +220,7 @@ def run_on_custom_clusters(
 
     def recreate(spec: T, name: str = p.cluster) -> C:
         last.pop(name, None)
-        with _startup_progress(p):
+        with _show_startup_progress(p):
             provider.down(name, purge=True)
             last[name] = make(name, spec)
         if run.record.postgresql is None:
@@ -230,7 +230,7 @@ def run_on_custom_clusters(
     with (
         interrupts.raise_on_sigterm(),
         cluster_leases.reserve_clusters(p.provider, p.cluster, *names),
-        _run_lifecycle(p, resumed) as run,
+        _manage_run_lifecycle(p, resumed) as run,
         cluster_leases.disposable_clusters(p.provider, run.id, p.cluster, *names),
     ):
         try:
@@ -264,7 +264,7 @@ def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> No
 
 
 def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> None:
-    """Save the logs of the servers, the HA agents and the DCS in the run. `of` is a prefix for the log names."""
+    """Save the server, HA agent and DCS logs in the run. Each log's name begins with the prefix given as `of`."""
     for node in cluster.nodes:
         run.keep_log(f"{of}{node.name}", node.control.log_tail(lines))
     if isinstance(cluster, ManagedCluster):

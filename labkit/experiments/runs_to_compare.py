@@ -23,7 +23,7 @@ def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], l
     try:
         return compare.sides(*names)
     except (BadInput, RunError):
-        for pair in _candidate_pairs() if names == ["previous", "latest"] else ():
+        for pair in _iter_same_experiment_pairs() if names == ["previous", "latest"] else ():
             with contextlib.suppress(BadInput, RunError):
                 (older,), (newer,) = sides = compare.sides(*pair)
                 origin = "samples that come with labkit" if newer.path.is_relative_to(paths.sample_runs()) else "yours"
@@ -32,7 +32,7 @@ def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], l
         raise
 
 
-def _candidate_pairs() -> Iterator[tuple[str, str]]:
+def _iter_same_experiment_pairs() -> Iterator[tuple[str, str]]:
     """Yield every (older, newer) pair of runs of the same experiment, newest first, the user's runs before samples."""
     for root in (paths.runs(), paths.sample_runs()):
         runs = [path for path in RunStore(root).paths() if path.parent.name in compare.COMPARABLE][::-1]

@@ -47,7 +47,7 @@ def expect(
     """
     parsed, problems = parser.parse_thresholds(thresholds)
     baseline_runs = resolve_runs(against, open_exact_run)
-    # As in `labkit report`: earlier runs of a label must not hide what the newest one broke.
+    # Use only a label's newest run, as `labkit report` does, so that older runs cannot hide a regression.
     runs = [open_exact_run(run)] if isinstance(run, str) and not baseline_runs else resolve_runs(run, open_exact_run)
     problems += ["specify a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["specify a run"] * (not runs)
     if runs:
@@ -74,7 +74,7 @@ def problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameter
         return problems_with_runs(thresholds, [open_recorded_run(p)])
     if getattr(p, "resume", ""):
         return subjects.find_inapplicable(thresholds, p.experiment, None, None)
-    planned, compared = _planned_subjects(p), None
+    planned, compared = _list_planned_subjects(p), None
     if subjects.has_trials(p.experiment):
         compared = []
     elif planned is not None:
@@ -90,7 +90,7 @@ def problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameter
     return problems
 
 
-def _planned_subjects(p: ServerParameters) -> list[Subject] | None:
+def _list_planned_subjects(p: ServerParameters) -> list[Subject] | None:
     """Return the workloads, arms or trials that the run will measure, or None if that is known only at run time."""
     if isinstance(p, ConcurrencySweep):
         return [Subject.for_load(name, str(arm), vus) for name in p.asked for arm in p.measured for vus in p.levels]

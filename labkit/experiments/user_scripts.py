@@ -65,7 +65,7 @@ def prepare_workload(
             load, serving = validate_for_arms(p, cluster, serving)
             _announce_writes(p, load, cluster)
             return load, serving
-    return None, serving if PROVIDER_DECLARATIONS[p.provider].owns_servers else _with_safety_settings(
+    return None, serving if PROVIDER_DECLARATIONS[p.provider].owns_servers else _add_safety_settings(
         p, cluster, serving
     )
 
@@ -79,10 +79,10 @@ def lock_users_table(
     )
 
 
-def _with_safety_settings(
+def _add_safety_settings(
     p: ReadLoadParameters, cluster: Cluster, serving: Mapping[Arm, ServingNodes]
 ) -> Mapping[Arm, ServingNodes]:
-    """Return the same arms for a built-in load on attached servers: with a timeout, and read-only unless it inserts."""
+    """Add a statement_timeout to each arm's connections, and make them read-only unless the workload inserts."""
     settings = f"-c statement_timeout={server_limits.statement_timeout_ms(cluster.nodes, p.timeout_s)}"
     if INSERT not in p.asked:
         settings = f"-c default_transaction_read_only=on {settings}"
@@ -121,14 +121,14 @@ def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Clus
     assert p.own is not None
     for name, text in p.own.texts:
         save_script(run, name, text)
-    if setup := _table_source(p, cluster):
+    if setup := _choose_table_source(p, cluster):
         if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
             print_notice(f"creates tables on {cluster.primary().name} and leaves them there: {setup}")
         with show_waiting("creating the tables", about_s=3):
             create_tables(setup, cluster)
 
 
-def _table_source(p: ScriptParameters, cluster: Cluster) -> str:
+def _choose_table_source(p: ScriptParameters, cluster: Cluster) -> str:
     """Return the SQL file or pgbench scale from which to create tables, or an empty string.
 
     On labkit's own servers, pgbench's built-in scripts get the default scale if their tables do not exist yet.
@@ -188,7 +188,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
     try:
         validated = validation.validate_scripts(mix.scripts, [primary, *replicas], variables, timeout_s)
     except BadInput as error:
-        remedy = _missing_table_advice(error.problems, owned=owned) if not p.tables_from else ()
+        remedy = _suggest_missing_table_remedy(error.problems, owned=owned) if not p.tables_from else ()
         raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=remedy) from error
     write_messages = [f"workload: {message}" for messages in validated.refused for message in messages]
     if write_messages and not owned and not p.setup:
@@ -210,7 +210,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
     return load, write_messages
 
 
-def _missing_table_advice(problems: Sequence[str], *, owned: bool) -> Remedy | tuple[()]:
+def _suggest_missing_table_remedy(problems: Sequence[str], *, owned: bool) -> Remedy | tuple[()]:
     """Return advice on creating tables if any of the problems is a missing table."""
     if any(", a replica, " in problem for problem in problems):  # the tables exist on the primary
         return ()
@@ -244,13 +244,13 @@ def dry_run(p: ScriptParameters) -> str:
         raise BadInput(
             "a dry run shows what a script would send, but `workload` is not a script; try -p workload=select-only"
         )
-    cluster = _running_cluster(p)
+    cluster = _require_running_cluster(p)
     serving: Mapping[Arm, ServingNodes] = {}
     if isinstance(p, WorkloadOrScriptParameters):
         serving = resolve_arms(p, cluster)
     else:
         check_sessions(p, cluster)
-    if setup := _table_source(p, cluster):
+    if setup := _choose_table_source(p, cluster):
         lines = [f"Before the load, setup {setup} creates tables on {cluster.primary().name}."]
         scripts = [*([] if setup.isdigit() else [read_setup(setup)]), *p.own.scripts]
         lines += [line for script in scripts for line in (f"{script.name}:", *_describe_statements(script))]
@@ -269,7 +269,7 @@ def dry_run(p: ScriptParameters) -> str:
 
 
 def _describe_load(p: ScriptParameters, serving: Mapping[Arm, ServingNodes], cluster: Cluster) -> list[str]:
-    """Return lines that describe the offered load and its connections. `serving` is empty for client sessions."""
+    """Describe the offered load and its connections. `serving` has each arm's nodes, and is empty without arms."""
     primary, lines = cluster.primary(), [f"Load: {p.pace}", "Connections:"]
     for arm, arm_nodes in serving.items():
         is_split = isinstance(arm_nodes, ReadWriteSplit) and len(arm_nodes.nodes) > 1
@@ -295,7 +295,7 @@ def _describe_statements(script: Script) -> list[str]:
     return once + [f"  {step.line}: {' '.join(step.sql.split())}" for step in script.statements]
 
 
-def _running_cluster(p: ScriptParameters) -> Cluster:
+def _require_running_cluster(p: ScriptParameters) -> Cluster:
     """Return the running cluster without starting any server. Raises ClusterError if it is not running."""
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         return up_down.up(p.cluster, p.replicas, provider=p.provider, makes_tables=p.makes_tables, seeds=p.seeds)

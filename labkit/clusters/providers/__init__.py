@@ -14,7 +14,7 @@ from labkit.errors import BadInput
 
 if TYPE_CHECKING:
     from labkit.clusters.providers.interface import Provider
-else:  # lazy: code that only reads runs imports the declarations from this package, and may have no psycopg
+else:  # Import lazily: code that only reads runs also imports this package, and may not have psycopg.
     _OFFERED = {
         "attach.provider": ["AttachProvider"],
         "embedded.provider": ["EmbeddedProvider"],
@@ -23,28 +23,28 @@ else:  # lazy: code that only reads runs imports the declarations from this pack
     __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs=_OFFERED)
 
 
-def _embedded() -> Provider:
+def _create_embedded_provider() -> Provider:
     from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 
     return EmbeddedProvider()
 
 
-def _docker() -> Provider:
+def _create_docker_provider() -> Provider:
     from labkit.clusters.providers.docker.provider import ComposeProvider
 
     return ComposeProvider()
 
 
-def _attach() -> Provider:
+def _create_attach_provider() -> Provider:
     from labkit.clusters.providers.attach.provider import AttachProvider
 
     return AttachProvider()
 
 
 PROVIDERS: dict[str, Callable[[], Provider]] = {
-    "embedded": _embedded,
-    "docker": _docker,
-    "attach": _attach,
+    "embedded": _create_embedded_provider,
+    "docker": _create_docker_provider,
+    "attach": _create_attach_provider,
 }
 
 

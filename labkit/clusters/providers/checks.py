@@ -65,7 +65,7 @@ def settings_problems(settings: Mapping[str, str]) -> list[str]:
     return problems
 
 
-# Changing these needs a new cluster: a replica pauses replay if its value is lower than the primary's.
+# Changing one of these settings needs a new cluster: a replica pauses replay if its value is lower than the primary's.
 FIXED_SETTINGS = (
     "max_connections",
     "max_worker_processes",
@@ -141,13 +141,13 @@ def start_all(cluster: Cluster, deadline_s: float, without_data: Collection[str]
 
 
 def _repoint_to_sockets(cluster: Cluster) -> None:
-    """Switch replicas that an earlier release pointed at a TCP port to the Unix socket, where that is safer."""
+    """Change primary_conninfo from the TCP port that older labkit releases used to the Unix socket, if safer."""
     for node in cluster.nodes:
         if node.upstream != node.peer:
             with node.session() as connection:
                 conninfo = sql.settings(connection, ["primary_conninfo"])["primary_conninfo"]
                 source = find_upstream(conninfo, cluster.nodes)
-                # Without labkit's passfile, the setting belongs to an HA manager.
+                # A primary_conninfo without labkit's passfile was set by an HA manager, so leave it unchanged.
                 if source and source.upstream[0] not in conninfo and str(node.passfile) in conninfo:
                     sql.configure(connection, {"primary_conninfo": node.source(source)})
 

@@ -1,4 +1,4 @@
-"""Static facts for validating parameters without loading a provider: its capabilities, and the rule for cluster names.
+"""Each provider's capabilities and the rules for cluster names, for validating parameters without loading a provider.
 
 This module imports neither psycopg nor docker. The providers take their declarations from here, and a test checks their
 node controls against them.
@@ -35,8 +35,8 @@ class ProviderDeclaration:
 
     Attributes:
         root: returns the folder of its clusters. Each provider has its own, because cluster names may coincide.
-        powers: its capabilities: Owned, the protocols that its nodes' controls implement, and SupportsReplicaRebuild
-            if the provider itself implements that.
+        powers: its capabilities. These are the protocols that its node controls implement, plus SupportsServerControl
+            and SupportsReplicaRebuild where they apply.
         without: the reason why it lacks the other capabilities.
     """
 
@@ -81,13 +81,13 @@ def missing_capabilities(provider: ProviderName, needs: Mapping[type, str]) -> l
     """Return a sentence for each capability in `needs` (capability -> the feature needing it) that `provider` lacks."""
     chosen = PROVIDER_DECLARATIONS[provider]
     return [
-        f"{feature} needs provider {' or '.join(_providers_with(capability))}; {provider} cannot: {chosen.without}"
+        f"{feature} needs provider {' or '.join(_list_providers(capability))}; {provider} cannot: {chosen.without}"
         for capability, feature in needs.items()
         if capability not in chosen.powers
     ]
 
 
-def _providers_with(capability: type) -> list[str]:
+def _list_providers(capability: type) -> list[str]:
     return [declaration.name for declaration in PROVIDER_DECLARATIONS.values() if capability in declaration.powers]
 
 

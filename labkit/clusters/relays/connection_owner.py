@@ -31,7 +31,7 @@ def find_client_nodes(folder: Path, connections: Collection[ConnectionEnds]) -> 
 
 
 def _find_via_proc(folder: Path, connections: Collection[ConnectionEnds]) -> dict[ConnectionEnds, str]:
-    """Find the clients through /proc, at 1 % of psutil's cost: during a partition, every new connection waits here."""
+    """Find the clients through /proc, 100 times faster than psutil. In a partition, new connections wait for this."""
     inodes = {ends: query_sock_diag(*ends)[1] or _inode_from_proc(*ends) for ends in connections}
     sockets = {f"socket:[{inode}]": ends for ends, inode in inodes.items() if inode}
     clients: dict[ConnectionEnds, str] = {}
@@ -40,7 +40,7 @@ def _find_via_proc(folder: Path, connections: Collection[ConnectionEnds]) -> dic
         if len(clients) == len(sockets):
             break
         with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
-            name = _subfolder_name(folder, os.readlink(f"/proc/{pid}/cwd"))  # noqa: PTH115
+            name = _extract_subfolder_name(folder, os.readlink(f"/proc/{pid}/cwd"))  # noqa: PTH115
             if name is None:
                 continue
             for fd in os.listdir(f"/proc/{pid}/fd"):  # noqa: PTH208
@@ -90,7 +90,7 @@ def _format_proc_address(address: Address) -> str:
 
 def _find_via_psutil(folder: Path, connections: Collection[ConnectionEnds]) -> dict[ConnectionEnds, str]:
     clients = {}
-    for process, name in _processes_in(folder):
+    for process, name in _iter_processes_in_folder(folder):
         with contextlib.suppress(psutil.Error):
             for connection in process.net_connections("tcp4"):
                 if connection.laddr and connection.raddr:
@@ -100,14 +100,14 @@ def _find_via_psutil(folder: Path, connections: Collection[ConnectionEnds]) -> d
     return clients
 
 
-def _processes_in(folder: Path) -> Iterator[tuple[psutil.Process, str]]:
+def _iter_processes_in_folder(folder: Path) -> Iterator[tuple[psutil.Process, str]]:
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
-            if (name := _subfolder_name(folder, process.cwd())) is not None:
+            if (name := _extract_subfolder_name(folder, process.cwd())) is not None:
                 yield process, name
 
 
-def _subfolder_name(folder: Path, path: str) -> str | None:
+def _extract_subfolder_name(folder: Path, path: str) -> str | None:
     """Return the first component of `path` below `folder`; empty for `folder` itself, None if it is outside."""
     directory, root = f"{path}/", f"{folder}/"
     return directory[len(root) :].partition("/")[0] if directory.startswith(root) else None

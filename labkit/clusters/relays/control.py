@@ -1,8 +1,8 @@
 """Control of the relays between a cluster's nodes and its DCS, which can partition, delay or reset their traffic.
 
-    relays = relay_control.start_relays(folder, servers={"pg1": 20001, "pg2": 20002}, stores=[20010])
+    relays = control.start_relays(folder, servers={"pg1": 20001, "pg2": 20002}, stores=[20010])
     relays.peer_address("pg1")  # the address of pg1 that the other nodes and the DCS are given
-    relays.cut_off("pg1")  # also from another process, after relay_control.find_relays(folder)
+    relays.partition("pg1")  # also from another process, after control.find_relays(folder)
 
 All servers and agents of the cluster run below `folder`, each in a subfolder named after its node. The relay process
 (relay.py) identifies its clients by that subfolder. It runs as an agent in `folder`, and stops with the cluster.
@@ -47,7 +47,7 @@ class Relays:
 
     def __init__(self, folder: Path, routes: Sequence[Route]) -> None:
         self.folder, self._routes = folder, routes
-        self.agent = _relay_agent(folder)
+        self.agent = _make_relay_agent(folder)
 
     def peer_address(self, node: str) -> tuple[str, int]:
         """Return the host and port at which the DCS and the other nodes reach a node's server."""
@@ -68,16 +68,16 @@ class Relays:
         Nothing is refused: open connections hang, and new ones get no response. Traffic within the node still passes.
         """
         self._check_node(node)
-        rules = self._current_rules()
-        self._apply(replace(rules, cut=(*rules.cut, node)))
+        rules = self._read_current_rules()
+        self._apply_rules(replace(rules, cut=(*rules.cut, node)))
 
     def delay(self, node: str, delay_ms: float) -> None:
         """Delay a node's traffic with the other nodes and the DCS by `delay_ms` in each direction."""
         if not delay_ms >= 0:
             raise BadInput(f"delay_ms: {delay_ms} is out of range, it must be at least 0", subject="links")
         self._check_node(node)
-        rules = self._current_rules()
-        self._apply(replace(rules, delay_ms={**rules.delay_ms, node: delay_ms}))
+        rules = self._read_current_rules()
+        self._apply_rules(replace(rules, delay_ms={**rules.delay_ms, node: delay_ms}))
 
     def drop_connections(self, node: str, share: float) -> None:
         """Reset a share of a node's connections to the other nodes and the DCS.
@@ -87,25 +87,27 @@ class Relays:
         if not 0 <= share <= 1:
             raise BadInput(f"share: {share} is out of range, it must be between 0 and 1", subject="links")
         self._check_node(node)
-        rules = self._current_rules()
-        self._apply(replace(rules, lost={**rules.lost, node: share}))
+        rules = self._read_current_rules()
+        self._apply_rules(replace(rules, lost={**rules.lost, node: share}))
 
     def heal(self, node: str = "") -> None:
         """Remove all network faults, or only those of `node`. Traffic that was held back is delivered first."""
-        rules = self._current_rules() if node else TrafficRules()
+        rules = self._read_current_rules() if node else TrafficRules()
         delay_ms, lost = (
             {name: per_node[name] for name in per_node if name != node} for per_node in (rules.delay_ms, rules.lost)
         )
-        self._apply(TrafficRules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=lost))
+        self._apply_rules(
+            TrafficRules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=lost)
+        )
 
     def reconnect(self, node: str) -> None:
         """End a node's partition, but keep its delay."""
-        rules = self._current_rules()
-        self._apply(replace(rules, cut=tuple(name for name in rules.cut if name != node)))
+        rules = self._read_current_rules()
+        self._apply_rules(replace(rules, cut=tuple(name for name in rules.cut if name != node)))
 
     def partitioned(self) -> set[str]:
         """Return the names of the partitioned nodes."""
-        return set(self._current_rules().cut)
+        return set(self._read_current_rules().cut)
 
     def delete_files(self) -> None:
         """Delete the files of stopped relays, so that `find_relays` no longer returns them."""
@@ -121,10 +123,10 @@ class Relays:
     def _check_node(self, node: str) -> None:
         self._address("server", node)
 
-    def _current_rules(self) -> TrafficRules:
+    def _read_current_rules(self) -> TrafficRules:
         return read_rules(self.folder)
 
-    def _apply(self, rules: TrafficRules) -> None:
+    def _apply_rules(self, rules: TrafficRules) -> None:
         process = self.agent.process()
         if process is None:
             raise ClusterError("the relays are not running", log_tail=self.agent.log_tail())
@@ -135,7 +137,7 @@ class Relays:
     def wait_applied(self, number: int, deadline_s: float) -> None:
         """Wait until the relays have applied rule set `number` or a later one. Raises ClusterError, WaitTimeout."""
 
-        def applied() -> bool:
+        def are_rules_applied() -> bool:
             try:
                 return int((self.folder / APPLIED_RULES_FILE).read_text(encoding="ascii")) >= number
             except FileNotFoundError:
@@ -143,7 +145,7 @@ class Relays:
                     raise ClusterError("the relays have exited", log_tail=self.agent.log_tail()) from None
                 return False
 
-        wait_until(applied, deadline_s, "the relays to apply their rules", interval_s=0.001)
+        wait_until(are_rules_applied, deadline_s, "the relays to apply their rules", interval_s=0.001)
 
 
 def start_relays(
@@ -177,7 +179,7 @@ def start_relays(
     if existing and existing.agent.running() and [(d.owner, d.kind, d.target) for d in existing._routes] == targets:
         existing.heal()
         return existing
-    _relay_agent(folder).kill()
+    _make_relay_agent(folder).kill()
     if _has_extra_loopback_addresses():
         listen = [(host, port) for _, _, host, port in endpoints]
     else:
@@ -207,7 +209,7 @@ def find_relays(folder: Path) -> Relays | None:
         return None
 
 
-def _relay_agent(folder: Path) -> Agent:
+def _make_relay_agent(folder: Path) -> Agent:
     return Agent("links", folder)
 
 

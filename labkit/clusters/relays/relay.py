@@ -2,7 +2,7 @@
 
     python -m labkit.clusters.relays.relay          in the folder that contains the folders of all servers and agents
 
-relay_control.py writes the routes file and the rules file in that folder, and starts the process. SIGHUP reloads the
+control.py writes the routes file and the rules file in that folder, and starts the process. SIGHUP reloads the
 rules. One process serves all addresses of a cluster. It identifies each client through the operating system
 (connection_owner.py), so any protocol can be partitioned between two nodes without its cooperation.
 
@@ -55,7 +55,7 @@ _MAX_BUFFERED_BYTES = 8 * 2**20
 _LINGER_RESET = struct.pack("ii", 1, 0)  # SO_LINGER with timeout 0: close() sends RST instead of FIN
 _DROP_INTERVAL_S = 1.0
 
-# asm-generic/socket.h; Python has no names for them.
+# These socket options come from asm-generic/socket.h; Python's socket module does not define them.
 _ATTACH_FILTER, _DETACH_FILTER = 26, 27
 _BPF_RETURN = 0x06  # BPF_RET | BPF_K: accept k bytes of the packet
 _DROP_ALL_PROGRAM = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, 0))
@@ -109,7 +109,7 @@ class Route:
 
 @dataclass(frozen=True)
 class TrafficRules:
-    """The network faults in effect, by node; see relay_control.py. Traffic within a node always passes."""
+    """The network faults in effect, by node; see control.py. Traffic within a node always passes."""
 
     number: int = 0
     cut: tuple[str, ...] = ()
@@ -153,10 +153,10 @@ class Stream:
         self._reading_done = True
         self._register_reader()
 
-    def _read(self) -> None:
+    def _forward_available_data(self) -> None:
         """Forward all available data.
 
-        SO_ERROR is checked too: for final data followed by a reset, uvloop calls once, and never again for the reset.
+        Also check SO_ERROR: if a reset directly follows the last data, uvloop reports both in a single callback.
         """
         for _ in range(_MAX_READS_PER_CALLBACK):
             if self._frozen or self._reading_done or self._pending_bytes > _MAX_BUFFERED_BYTES:
@@ -168,11 +168,11 @@ class Stream:
         self._loop.call_soon(self._register_reader)  # let other streams run first
 
     def _register_reader(self) -> None:
-        """Register `_read` for incoming data. This must be repeated, because uvloop stops polling after an error."""
+        """Register the callback for incoming data again, because uvloop stops polling a socket after an error."""
         if not self._frozen:
             self._loop.remove_reader(self._source)
             if not self._reading_done and self._pending_bytes <= _MAX_BUFFERED_BYTES:
-                self._loop.add_reader(self._source, self._read)
+                self._loop.add_reader(self._source, self._forward_available_data)
 
     def _read_chunk(self) -> bool:
         """Read one chunk and forward or buffer it. Return whether more data may be available."""
@@ -291,7 +291,7 @@ class RelayedConnection:
         try:
             if ours := not self.route.has_foreign_target():
                 await asyncio.get_running_loop().sock_connect(self.server, self.route.target)
-        except OSError:  # nothing listens there
+        except OSError:  # nothing listens at the target
             ours = False
         if not ours or self.route.has_foreign_target():
             self.close()
@@ -327,7 +327,7 @@ class RelayedConnection:
 
 
 class Relay:
-    """Listens on all routes of the cluster in `folder`, and relays their connections."""
+    """The relay server, which listens on all routes of the cluster in `folder` and forwards their connections."""
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._loop = folder, asyncio.get_running_loop()
@@ -344,7 +344,7 @@ class Relay:
             listener.setblocking(False)
             listener.bind(route.listen)
             listener.listen(256)
-            self._loop.add_reader(listener, self._accept, listener, route)
+            self._loop.add_reader(listener, self._accept_connection, listener, route)
 
     def reload_rules(self) -> None:
         """Reload and apply the rules, then write their sequence number to confirm that they are in effect."""
@@ -354,7 +354,7 @@ class Relay:
         self._drop_connections()
         files.write_atomically(self._folder / APPLIED_RULES_FILE, str(self._rules.number), durable=False)
 
-    def _accept(self, listener: socket.socket, route: Route) -> None:
+    def _accept_connection(self, listener: socket.socket, route: Route) -> None:
         client = None
         if route.kind == "primary" and (primary := _find_primary(self._folder, self._servers)):
             route = replace(route, target=self._servers[primary])
@@ -368,7 +368,7 @@ class Relay:
                 client.close()
             print(f"cannot accept a connection: {error}", flush=True)
             self._loop.remove_reader(listener)
-            self._loop.call_later(0.1, self._loop.add_reader, listener, self._accept, listener, route)
+            self._loop.call_later(0.1, self._loop.add_reader, listener, self._accept_connection, listener, route)
             return
         self._connections.add(connection)
         connection.apply_rules(self._rules)
@@ -389,7 +389,7 @@ class Relay:
                     if caller is not None and (caller := caller if caller in self._nodes else NO_NODE) != owner:
                         connection.between = frozenset((owner, caller))
                     connection.known = True
-                    if not self._maybe_drop(connection):
+                    if not self._drop_at_random(connection):
                         connection.apply_rules(self._rules)
 
     def _drop_connections(self) -> None:
@@ -398,10 +398,10 @@ class Relay:
             self._drop_timer.cancel()
         if self._rules.lost:
             for connection in list(self._connections):
-                self._maybe_drop(connection)
+                self._drop_at_random(connection)
             self._drop_timer = self._loop.call_later(_DROP_INTERVAL_S, self._drop_connections)
 
-    def _maybe_drop(self, connection: RelayedConnection) -> bool:
+    def _drop_at_random(self, connection: RelayedConnection) -> bool:
         share = max((self._rules.lost.get(end, 0.0) for end in connection.between), default=0.0)
         if drop := random.random() < share:
             connection.close()
@@ -418,10 +418,10 @@ def _find_primary(folder: Path, nodes: Iterable[str]) -> str | None:
     # During pg_rewind or a base backup a node has no standby.signal, but it has no pid file either.
     started = [node for node, data in data_dirs.items() if (data / "postmaster.pid").exists()]
     primaries = [node for node in started if not (data_dirs[node] / "standby.signal").exists()]
-    return max(primaries, key=lambda node: _newest_history_file(data_dirs[node]), default=None)
+    return max(primaries, key=lambda node: _find_newest_history_file(data_dirs[node]), default=None)
 
 
-def _newest_history_file(data: Path) -> str:
+def _find_newest_history_file(data: Path) -> str:
     try:
         return max((file.name for file in data.glob("pg_wal/*.history")), default="")
     except OSError:  # the data directory is being deleted

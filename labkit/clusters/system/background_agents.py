@@ -58,7 +58,7 @@ class Agent:
         record: dict[str, Any] = {
             "command": list(command),
             "account": asdict(account),
-            "environment": dict(environment or {}),  # may contain a password
+            "environment": dict(environment or {}),  # this may contain a password
         }
         files.write_atomically(self.record_file, json.dumps(record), mode=0o600)
         variables = {**(environment or {}), _OWNER_VARIABLE: str(self.record_file)}
@@ -67,7 +67,7 @@ class Agent:
         except (OSError, subprocess.SubprocessError) as error:
             raise ClusterError(f"{command[0]} cannot be run: {error}", node=self.name) from error
         with contextlib.suppress(psutil.NoSuchProcess):  # the program has already exited; its log says why
-            record |= {"pid": pid, "created": _start_time(psutil.Process(pid))}
+            record |= {"pid": pid, "created": _read_start_time(psutil.Process(pid))}
             files.write_atomically(self.record_file, json.dumps(record), mode=0o600)
 
     def relaunch(self) -> None:
@@ -84,7 +84,7 @@ class Agent:
         with contextlib.suppress(OSError, ValueError, KeyError, psutil.Error):
             record = json.loads(self.record_file.read_text(encoding="utf-8"))
             process = psutil.Process(record["pid"])
-            if _start_time(process) == record["created"] and process.status() != psutil.STATUS_ZOMBIE:
+            if _read_start_time(process) == record["created"] and process.status() != psutil.STATUS_ZOMBIE:
                 return process
         return None
 
@@ -97,12 +97,16 @@ class Agent:
         if process is None:
             return []
         with contextlib.suppress(psutil.NoSuchProcess):
-            return processes.process_tree(process) if process.name() == _SERVER_PROGRAM else _without_servers(process)
+            return (
+                processes.process_tree(process)
+                if process.name() == _SERVER_PROGRAM
+                else _list_tree_without_servers(process)
+            )
         return []
 
     def kill(self, deadline_s: float = 10.0) -> None:
         """Send SIGKILL to the agent and its children, if it is running. Servers that it started keep running."""
-        processes.signal_all(self.process_tree()[:1], signal.SIGSTOP)  # so that it forks no more children
+        processes.signal_all(self.process_tree()[:1], signal.SIGSTOP)  # keep the agent from forking more children
         members = self.process_tree()
         processes.signal_all(members, signal.SIGKILL)
         processes.wait_for_exit(members, deadline_s, self.name)
@@ -133,8 +137,8 @@ class Agent:
         return files.read_tail(self.log, lines)
 
 
-def _start_time(process: psutil.Process) -> float:
-    """Return a process's start time, since boot if /proc exists: a wall-clock time shifts with clock corrections."""
+def _read_start_time(process: psutil.Process) -> float:
+    """Return a process's start time. Use the time since boot if /proc exists, because the wall clock can jump."""
     starttime_index = 19  # field 22 of proc_pid_stat(5)
     with contextlib.suppress(FileNotFoundError):
         return float(procfs.stat(process.pid)[1][starttime_index]) if procfs.AVAILABLE else process.create_time()
@@ -171,7 +175,7 @@ def _find_orphans(agents: Sequence[Agent]) -> list[psutil.Process]:
     return orphans
 
 
-def _without_servers(process: psutil.Process) -> list[psutil.Process]:
+def _list_tree_without_servers(process: psutil.Process) -> list[psutil.Process]:
     """Return a process and its descendants, except PostgreSQL servers and their descendants."""
     members, excluded = [], set()
     for member in processes.process_tree(process):  # parents come before their children

@@ -20,7 +20,7 @@ import sys
 import time
 
 PERIOD_S = 0.1
-"""The same as Docker's."""
+"""The length of a quota period, which is the same as in Docker."""
 _MIN_SLEEP_S = 0.002
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
@@ -66,25 +66,25 @@ class _ProcessTree:
 
     def cpu_s(self) -> float:
         """Return the CPU time of all the server's processes, including those that have ended."""
-        fields = self._stat_fields()
+        fields = self._read_stat_fields()
         if fields[0] == b"Z":
             raise ProcessLookupError(self._pid)
         used_s = (int(fields[13]) + int(fields[14])) / _TICKS_PER_S  # cutime and cstime of proc(5)
         for pid in (self._pid, *self._update_children()):
             with contextlib.suppress(OSError):  # a backend that has just ended is in cutime at the next reading
                 used_s += time.clock_gettime(~pid << 3 | 2)  # the id that clock_getcpuclockid(3) returns
-        # While a backend is being reaped, it is in neither count. The recovery from that dip must not look like use.
+        # Keep the maximum: the sum dips while a backend is being reaped, and the rebound must not count as CPU use.
         self._cpu_s = max(self._cpu_s, used_s)
         return self._cpu_s
 
     def stop(self) -> None:
-        self._signal(signal.SIGSTOP)
+        self._signal_children(signal.SIGSTOP)
 
     def resume(self) -> None:
         if self._is_frozen():
             return
         self._update_children()
-        self._signal(signal.SIGCONT)
+        self._signal_children(signal.SIGCONT)
         if self._is_frozen():  # it was frozen between the check and the signals
             self.stop()
 
@@ -95,7 +95,7 @@ class _ProcessTree:
                 for guard in self._children.values():
                     guard.disarm()
 
-    def _signal(self, number: signal.Signals) -> None:
+    def _signal_children(self, number: signal.Signals) -> None:
         for pid in self._children:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -109,9 +109,9 @@ class _ProcessTree:
         return pids
 
     def _is_frozen(self) -> bool:
-        return self._stat_fields()[0] == b"T"
+        return self._read_stat_fields()[0] == b"T"
 
-    def _stat_fields(self) -> list[bytes]:
+    def _read_stat_fields(self) -> list[bytes]:
         return os.pread(self._stat, 4096, 0).rpartition(b")")[2].split()
 
 
@@ -128,13 +128,13 @@ def _wait_for_stop_request(seconds: float) -> bool:
     return bool(select.select([sys.stdin], [], [], max(seconds, 0.0))[0])
 
 
-def _throttle(server: _ProcessTree, cpus: float, counter: int) -> None:
+def _enforce_quota(server: _ProcessTree, cpus: float, counter: int) -> None:
     budget_s, cores = cpus * PERIOD_S, os.cpu_count() or 1
     allowed_s = server.cpu_s()  # the reading of `cpu_s` at which the budget is used up
     print("ready", flush=True)
     stopped, throttled_s = False, 0.0
     while True:
-        # The periods of all servers begin together, so that round-robin never waits for one while another may run.
+        # Align the periods of all servers, so that a round-robin client does not find them throttled one after another.
         period_end = (time.monotonic() // PERIOD_S + 1) * PERIOD_S
         used_s = server.cpu_s()
         allowed_s = min(allowed_s, used_s) + budget_s  # an unused budget expires
@@ -146,7 +146,7 @@ def _throttle(server: _ProcessTree, cpus: float, counter: int) -> None:
                 server.stop()
                 stopped, throttled_s = True, throttled_s + until_end_s
                 os.pwrite(counter, b"%20.6f" % throttled_s, 0)
-            # The budget cannot be used up sooner than by all cores together.
+            # Sleep for the shortest time in which all cores together could use up the remaining budget.
             sleep_s = until_end_s if stopped else max((allowed_s - used_s) / cores, _MIN_SLEEP_S)
             if _wait_for_stop_request(min(sleep_s, until_end_s)):
                 return
@@ -156,11 +156,11 @@ def _throttle(server: _ProcessTree, cpus: float, counter: int) -> None:
 
 def main(pid: int, cpus: float, counter: int) -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # a pipe for each backend
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each backend needs a pipe
     server = _ProcessTree(pid)
     try:
         with contextlib.suppress(ProcessLookupError):  # the server has ended
-            _throttle(server, cpus, counter)
+            _enforce_quota(server, cpus, counter)
     finally:
         server.release()
 

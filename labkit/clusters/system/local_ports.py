@@ -16,7 +16,7 @@ from labkit._internal.remedies import Remedy, text_remedy
 from labkit.errors import BadInput, ClusterError
 
 HOST = "127.0.0.1"
-# Below the ephemeral port range (from 32768 on Linux, 49152 on macOS). An outgoing connection could take an ephemeral
+# Stay below the ephemeral ports (from 32768 on Linux, 49152 on macOS). An outgoing connection could take such a
 # port while its server is stopped.
 DEFAULT_PORT_RANGE = range(20_000, 32_000)
 
@@ -24,7 +24,7 @@ DEFAULT_PORT_RANGE = range(20_000, 32_000)
 def check_port_free(node: str, port: int) -> None:
     """Raise ClusterError if `port` is in use, naming the listening process if the system reports it."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # As PostgreSQL does: connections of an earlier server that linger in TIME_WAIT do not count.
+        # Set SO_REUSEADDR as PostgreSQL does, so that old connections in TIME_WAIT do not block the port.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((HOST, port))
@@ -79,7 +79,7 @@ def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Seq
     candidates = [port for port in random.sample(allowed, len(allowed)) if port not in taken]
     # Fall back to ports with connections in TIME_WAIT, or a minute of trials would exhaust a small range.
     for reuse in (False, True):
-        free = (port for port in candidates if port not in chosen and _is_free(port, reuse=reuse))
+        free = (port for port in candidates if port not in chosen and _is_port_free(port, reuse=reuse))
         chosen += itertools.islice(free, count - len(chosen))
     if len(chosen) < count:
         remedy = text_remedy("choose a base port outside that range")
@@ -87,7 +87,7 @@ def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Seq
     return chosen
 
 
-def _is_free(port: int, *, reuse: bool) -> bool:
+def _is_port_free(port: int, *, reuse: bool) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse)
         try:

@@ -40,7 +40,7 @@ COPY_COMMAND = ("cp", "-R", "-p", "-P", "--")
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
 """Servers that are children of this Python process, to be reaped when they exit."""
 _SETTLING_S = 0.005
-"""The time that a server gets to catch up, after the preparations for a signal have taken CPU from it."""
+"""A pause before signalling a server, so that it recovers from the CPU time that preparing the signal took."""
 
 
 def launch(
@@ -110,7 +110,7 @@ def find_postmaster(data: Path) -> psutil.Process | None:
     pid = recorded_pid(data)
     if pid is None:
         return None
-    process = _live_process(pid)
+    process = _find_live_process(pid)
     with contextlib.suppress(psutil.Error):
         if process is not None and str(data) in process.cmdline():
             return process
@@ -245,7 +245,7 @@ def reap_children() -> None:
             _LAUNCHED.pop(pid, None)
 
 
-def _live_process(pid: int) -> psutil.Process | None:
+def _find_live_process(pid: int) -> psutil.Process | None:
     reap_children()
     with contextlib.suppress(psutil.Error, ValueError):
         process = psutil.Process(pid)
@@ -263,7 +263,7 @@ def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Si
     call, which needs no privileges. PostgreSQL's processes share no process group, and a cgroup would need privileges.
     """
     pids = [process.pid for process in balanced_signal_order(processes)]
-    with _signal_trigger(pids, number) as send, _realtime_priority():
+    with _prepare_signal_trigger(pids, number) as send, _use_realtime_priority():
         time.sleep(_SETTLING_S)
         first_ns = time.monotonic_ns()
         send()
@@ -272,11 +272,11 @@ def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Si
 
 
 @contextlib.contextmanager
-def _signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iterator[Callable[[], object]]:
+def _prepare_signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iterator[Callable[[], object]]:
     """Yield a function that signals all `pids` in one system call; it does nothing where that is unsupported.
 
     One pipe is opened once per process, and each descriptor signals its process when the pipe becomes readable: see
-    O_ASYNC, F_SETOWN and F_SETSIG in fcntl(2). The kernel signals the process that was registered last first.
+    O_ASYNC, F_SETOWN and F_SETSIG in fcntl(2). The kernel signals the processes in reverse order of registration.
     """
     with contextlib.ExitStack() as opened:
         try:
@@ -325,7 +325,7 @@ def is_wal_sender(process: psutil.Process) -> bool:
 
 
 @contextlib.contextmanager
-def _realtime_priority() -> Iterator[None]:
+def _use_realtime_priority() -> Iterator[None]:
     """Run this thread under SCHED_FIFO in the with-block, if permitted, so that no other process preempts it."""
     try:
         policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)

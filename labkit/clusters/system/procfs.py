@@ -69,17 +69,17 @@ def can_list_children() -> bool:
 
 def children(pid: int) -> list[int]:
     """Return the child pids of a single-threaded process. Raises OSError if it has exited."""
-    return _children(pid, pid)
+    return _read_thread_children(pid, pid)
 
 
 def children_of_all_threads(pid: int) -> list[int]:
     """Return the child pids of all threads of a process. Raises OSError if it has exited."""
     threads = os.listdir(f"/proc/{pid}/task")  # noqa: PTH208  (Path objects would cost more than the reading)
-    return [child for thread in threads for child in _children(pid, int(thread))]
+    return [child for thread in threads for child in _read_thread_children(pid, int(thread))]
 
 
-def _children(pid: int, thread: int) -> list[int]:
+def _read_thread_children(pid: int, thread: int) -> list[int]:
     try:
         return [int(child) for child in read(f"/proc/{pid}/task/{thread}/children").split()]
-    except FileNotFoundError:  # kernels built without this list, or a thread that has ended
+    except FileNotFoundError:  # the kernel does not provide this file, or the thread has ended
         return [child.pid for child in psutil.Process(pid).children()] if thread == pid else []

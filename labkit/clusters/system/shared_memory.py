@@ -34,7 +34,7 @@ _LIBC = ctypes.CDLL(None)
 _LIBC.shmat.restype = ctypes.c_ssize_t
 
 
-class _Segment(NamedTuple):
+class _SysVSegment(NamedTuple):
     id: int
     key: int
     creator: int
@@ -47,8 +47,8 @@ def release(data: Path) -> None:
     Ids and pids are reused. So the segment must have the key, the id and the creator that postmaster.pid records, and
     no process may be attached to it.
     """
-    if (segment := _recorded_segment(data)) and not segment.attached:
-        _remove(segment.id)
+    if (segment := _find_recorded_segment(data)) and not segment.attached:
+        _remove_segment(segment.id)
 
 
 def in_use(data: Path) -> bool:
@@ -56,52 +56,52 @@ def in_use(data: Path) -> bool:
 
     Return True on a system whose segments cannot be inspected.
     """
-    segment = _recorded_segment(data)
+    segment = _find_recorded_segment(data)
     return bool(segment and segment.attached) or sys.platform not in _SHMID_DS
 
 
 @contextlib.contextmanager
 def release_after_kill(pids: Collection[int]) -> Iterator[None]:
-    """Free the segments that these live processes created and use, once the with-block has killed all their users.
+    """Free the shared memory segments that these processes created, after the with-block has killed them.
 
     This needs no postmaster.pid, which is missing if the data directory was deleted under a running server.
     """
-    used = [segment for segment in _segments() if segment.creator in pids and segment.attached]
+    used = [segment for segment in _list_segments() if segment.creator in pids and segment.attached]
     yield
     for segment in used:
-        if _stat(segment.id) == segment._replace(attached=0):
-            _remove(segment.id)
+        if _stat_segment(segment.id) == segment._replace(attached=0):
+            _remove_segment(segment.id)
 
 
 def remove_ipc_private_segments(pids: Collection[int]) -> None:
     """Remove the IPC_PRIVATE segments that these killed processes created, such as Pgpool-II's 130 MB."""
-    for segment in _segments():
+    for segment in _list_segments():
         if segment.key == _IPC_PRIVATE and segment.creator in pids and not segment.attached:
             _LIBC.shmctl(segment.id, _IPC_RMID, None)
 
 
-def _recorded_segment(data: Path) -> _Segment | None:
+def _find_recorded_segment(data: Path) -> _SysVSegment | None:
     """Return the segment that postmaster.pid records, if it still exists and was created by that postmaster."""
     try:
         lines = (data / "postmaster.pid").read_text(encoding="utf-8").splitlines()
         key, segment_id = map(int, lines[_SHMEM_KEY_LINE].split())
         pid = abs(int(lines[0]))  # a single-user server, such as initdb's, negates its pid
-    except (OSError, ValueError, IndexError):  # a clean shutdown, or killed before it had a segment
+    except (OSError, ValueError, IndexError):  # the server shut down cleanly, or died before it had a segment
         return None
-    segment = _stat(segment_id)
+    segment = _stat_segment(segment_id)
     # PostgreSQL sign-extends the 32-bit key.
     return segment if segment and (segment.key, segment.creator) == (key % 2**32, pid) else None
 
 
-def _stat(segment_id: int) -> _Segment | None:
+def _stat_segment(segment_id: int) -> _SysVSegment | None:
     """Return the result of shmctl(IPC_STAT); None if the segment does not exist or may not be read."""
     layout, result = _SHMID_DS.get(sys.platform), ctypes.create_string_buffer(256)
     if layout is None or not 0 <= segment_id < 2**31 or _LIBC.shmctl(segment_id, _IPC_STAT, result):
         return None
-    return _Segment(segment_id, *struct.unpack_from(layout, result))
+    return _SysVSegment(segment_id, *struct.unpack_from(layout, result))
 
 
-def _segments() -> list[_Segment]:
+def _list_segments() -> list[_SysVSegment]:
     """List the segments that this user may read. Without /proc, ipcs(1) provides their ids."""
     try:
         listing = (
@@ -113,17 +113,17 @@ def _segments() -> list[_Segment]:
         return []
     # The id is the second column. The first is the key on Linux, and the letter m on macOS.
     ids = re.findall(r"(?m)^ *(?:m|-?\d\w*) +(\d+) ", listing)
-    return [segment for segment_id in ids if (segment := _stat(int(segment_id)))]
+    return [segment for segment_id in ids if (segment := _stat_segment(int(segment_id)))]
 
 
-def _remove(segment_id: int) -> None:
-    for handle in _dynamic_handles(segment_id):
+def _remove_segment(segment_id: int) -> None:
+    for handle in _list_dynamic_segment_handles(segment_id):
         with contextlib.suppress(OSError):
             _posixshmem.shm_unlink(f"/PostgreSQL.{handle}")
     _LIBC.shmctl(segment_id, _IPC_RMID, None)
 
 
-def _dynamic_handles(segment_id: int) -> list[int]:
+def _list_dynamic_segment_handles(segment_id: int) -> list[int]:
     """List a dead server's dynamic shared memory: its segment names a control segment, which lists the others.
 
     Return an empty list unless both are laid out as in PostgreSQL 14 to 19.

@@ -39,33 +39,33 @@ class _SpawnWithoutMain(popen_spawn_posix.Popen):
             reduction.dump(process, payload)
         finally:
             context.set_spawning_popen(None)
-        # Each side detects the other's exit when a pipe closes, so each pipe end stays open for its process's lifetime.
+        # Parent and worker detect each other's exit when a pipe closes, so each keeps its ends open until it exits.
         self.sentinel, alive = os.pipe()
         reading, writing = os.pipe()
-        self.finalizer = util.Finalize(self, _close, (self.sentinel, writing))
+        self.finalizer = util.Finalize(self, _close_descriptors, (self.sentinel, writing))
         try:
             command = spawn.get_command_line(tracker_fd=tracker, pipe_handle=reading)
             self.pid = util.spawnv_passfds(os.fsencode(command[0]), command, [*self._fds, tracker, reading, alive])
         finally:
-            _close(reading, alive)
+            _close_descriptors(reading, alive)
         with open(writing, "wb", closefd=False) as pipe:
             pipe.write(payload.getbuffer())
 
 
-def _close(*descriptors: int) -> None:
+def _close_descriptors(*descriptors: int) -> None:
     for descriptor in descriptors:
         os.close(descriptor)
 
 
-class _Worker(context.SpawnProcess):
+class _WorkerProcess(context.SpawnProcess):
     _Popen = staticmethod(_SpawnWithoutMain)
 
 
-class _Context(context.SpawnContext):
-    Process = _Worker
+class _WorkerSpawnContext(context.SpawnContext):
+    Process = _WorkerProcess
 
 
-CONTEXT = _Context()
+CONTEXT = _WorkerSpawnContext()
 """The multiprocessing context for creating the barriers and values that workers share."""
 
 

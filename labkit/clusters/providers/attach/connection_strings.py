@@ -67,17 +67,17 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
     problems = [
         f"{name}: {problem}"
         for name, dsn in strings.items()
-        if (problem := syntax_problem(dsn) or _address_problem(str(dsn)))
+        if (problem := syntax_problem(dsn) or _find_address_problem(str(dsn)))
     ]
     if not problems and not pools:
-        problems = _duplicate_problems({name: str(dsn) for name, dsn in strings.items()})
+        problems = _find_duplicate_servers({name: str(dsn) for name, dsn in strings.items()})
     if problems:
         raise BadInput(problems, subject=ATTACH_VARIABLE)
     return {name: str(dsn) for name, dsn in strings.items()}
 
 
 def replicas_parameter(environment: Mapping[str, str]) -> dict[str, int]:
-    """Return the `replicas` parameter for the attached servers; empty on invalid input, which the provider reports."""
+    """Return `{"replicas": N}` for the attached servers, or {} if LABKIT_ATTACH is invalid."""
     with contextlib.suppress(BadInput):
         return {"replicas": len(connection_strings(environment)) - 1}
     return {}
@@ -88,7 +88,7 @@ def _expand_entry(name: str, dsn: object) -> list[tuple[str, object]]:
     if not isinstance(dsn, str) or syntax_problem(dsn):
         return [(name, dsn)]
     if dsn.startswith(_PATRONI_SCHEMES):
-        return [(member, make_conninfo("", **keywords)) for member, keywords in _patroni_members(dsn)]
+        return [(member, make_conninfo("", **keywords)) for member, keywords in _fetch_patroni_members(dsn)]
     keywords = conninfo_to_dict(dsn)
     if service := keywords.get("service"):
         dsn = _resolve_service(str(service), dsn)
@@ -121,7 +121,7 @@ def _resolve_service(service: str, dsn: str) -> str:
     )
 
 
-def _duplicate_problems(strings: Mapping[Any, str]) -> list[str]:
+def _find_duplicate_servers(strings: Mapping[Any, str]) -> list[str]:
     names: dict[tuple[str, str], list[str]] = {}
     for name, dsn in strings.items():
         keywords = conninfo_to_dict(dsn)
@@ -189,14 +189,14 @@ def syntax_problem(dsn: object) -> str:
     return ""
 
 
-def _address_problem(dsn: str) -> str:
+def _find_address_problem(dsn: str) -> str:
     keywords = conninfo_to_dict(dsn)
     if "," in str(keywords.get("host") or ""):
         return "names several hosts, but a different number of ports"
     return "" if str(keywords.get("port") or "5432").isdecimal() else "its port is not a number"
 
 
-def _patroni_members(address: str) -> list[tuple[str, dict[str, str | int]]]:
+def _fetch_patroni_members(address: str) -> list[tuple[str, dict[str, str | int]]]:
     """Return each Patroni member's name and libpq keywords, from any member's REST API (http://user@host:8008).
 
     Members that are not running are skipped, and named on standard error. The database, and a user or password that the
@@ -206,7 +206,7 @@ def _patroni_members(address: str) -> list[tuple[str, dict[str, str | int]]]:
     login, _, host_and_port = rest.rpartition("@")
     user, _, password = map(unquote, login.partition(":"))
     credentials = {keyword: value for keyword, value in (("user", user), ("password", password)) if value}
-    url = f"{scheme}://{host_and_port}/cluster"  # without credentials: reading needs none, and an error would show them
+    url = f"{scheme}://{host_and_port}/cluster"  # omit the credentials, which an error message would reveal
     try:
         with urllib.request.urlopen(url, timeout=_PATRONI_TIMEOUT_S) as response:
             listed = json.load(response)["members"]

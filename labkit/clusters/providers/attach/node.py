@@ -20,7 +20,7 @@ _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_coun
 
 
 class AttachedNode(Node):
-    """A server given by one connection string, which is used in place of all of labkit's own database users."""
+    """An attached server. labkit always logs in with its one connection string, not as labkit's own users."""
 
     is_lowered = False
     _honours_pgservice = True

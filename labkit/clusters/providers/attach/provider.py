@@ -83,7 +83,7 @@ class AttachProvider:
 
     def up(self, spec: ClusterSpec) -> Cluster:
         """Connect to every server, and check roles and privileges. Raises BadInput with all problems found."""
-        cluster, facts = self._inspect(spec.name)
+        cluster, facts = self._inspect_servers(spec.name)
         problems = list(cluster.problems)
         if spec.settings:
             problems.append(f"settings: {', '.join(spec.settings)} cannot be set on servers that labkit does not own")
@@ -97,23 +97,23 @@ class AttachProvider:
                 f"{named}{others}"
             )
         if len(facts) == len(cluster.nodes):
-            problems += _role_problems(facts)
+            problems += _find_role_problems(facts)
         for name, server in facts.items():
-            problems += _privilege_problems(name, server, spec)
+            problems += _find_privilege_problems(name, server, spec)
         if spec.makes_tables and not problems:
-            problems += _lag_problems(cluster)
+            problems += _find_lag_problems(cluster)
         if problems:
             raise BadInput(problems, subject=f"servers of {ATTACH_VARIABLE}")
         if lowered := [node.name for node in cluster.nodes if isinstance(node, AttachedNode) and node.is_lowered]:
             print_notice(
-                f"{_names_with_verb(lowered)} queried at repeatable read: "
+                f"{_join_with_verb(lowered)} queried at repeatable read: "
                 "replicas do not support the default, serializable"
             )
         return cluster
 
     def find(self, name: str) -> AttachedCluster | None:
         """Return the attached cluster, reachable or not; None if $LABKIT_ATTACH is not set."""
-        return self._inspect(name)[0] if os.environ.get(ATTACH_VARIABLE) else None
+        return self._inspect_servers(name)[0] if os.environ.get(ATTACH_VARIABLE) else None
 
     def names(self) -> list[str]:
         return ["attached"] if os.environ.get(ATTACH_VARIABLE) else []
@@ -122,7 +122,7 @@ class AttachProvider:
         """Raise ClusterError: labkit does not stop or delete attached servers."""
         refuse_operation(name, "deleted" if purge else "stopped")
 
-    def _inspect(self, name: str) -> tuple[AttachedCluster, dict[str, _ServerFacts]]:
+    def _inspect_servers(self, name: str) -> tuple[AttachedCluster, dict[str, _ServerFacts]]:
         """Connect to the attached servers; return the cluster, and the facts of each server that could be queried."""
         nodes = [AttachedNode(node, dsn) for node, dsn in connection_strings(os.environ).items()]
         tags = {f"labkit-{secrets.token_hex(8)}": node for node in nodes}
@@ -155,7 +155,7 @@ class AttachProvider:
                     opened.append(connection)
                     facts[node.name] = server
                     node.application_name = server.application_name or node.name
-            for duplicates in _find_duplicates(tags, opened):
+            for duplicates in _find_duplicate_nodes(tags, opened):
                 problems.append(_describe_duplicates(duplicates))
                 for node in duplicates[1:]:
                     facts.pop(node.name, None)
@@ -169,7 +169,7 @@ class AttachProvider:
         return cluster, facts
 
 
-def _find_duplicates(
+def _find_duplicate_nodes(
     tags: Mapping[str, AttachedNode], opened: Sequence[psycopg.Connection[Any]]
 ) -> list[list[AttachedNode]]:
     """Return groups of nodes that are really one server: their connections appear in the same pg_stat_activity.
@@ -189,16 +189,16 @@ def _describe_duplicates(duplicates: Sequence[AttachedNode]) -> str:
     return f"{named} are one server under {len(duplicates)} names; name each server once in {ATTACH_VARIABLE}"
 
 
-def _role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
+def _find_role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
     primaries = [name for name, server in facts.items() if not server.in_recovery]
     if not primaries:
         return [
-            f"no primary: {_names_with_verb(list(facts))} in recovery; add the connection string of their primary to "
+            f"no primary: {_join_with_verb(list(facts))} in recovery; add the connection string of their primary to "
             f"{ATTACH_VARIABLE}"
         ]
     if len(primaries) > 1:
         return [
-            f"more than one primary: {_names_with_verb(primaries)} not in recovery; name the servers of one cluster "
+            f"more than one primary: {_join_with_verb(primaries)} not in recovery; name the servers of one cluster "
             "only, and if one of them should be a replica, ask its owner to make it one again"
         ]
     (primary,) = primaries
@@ -209,7 +209,7 @@ def _role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
     ]
 
 
-def _privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec) -> list[str]:
+def _find_privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec) -> list[str]:
     problems = []
     major = int(server.version.split(".")[0])
     if major < MIN_MAJOR:
@@ -244,7 +244,7 @@ def _privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec) -> l
     return problems
 
 
-def _lag_problems(cluster: Cluster) -> list[str]:
+def _find_lag_problems(cluster: Cluster) -> list[str]:
     """Return a problem for each replica that lags too far for new tables to reach it in time."""
     target, problems = cluster.primary().lsn().flushed or 0, []
     for node in cluster.replicas():
@@ -254,7 +254,7 @@ def _lag_problems(cluster: Cluster) -> list[str]:
     return problems
 
 
-def _names_with_verb(names: Sequence[str]) -> str:
+def _join_with_verb(names: Sequence[str]) -> str:
     return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'}"
 
 
@@ -272,13 +272,13 @@ class AttachedCluster(Cluster):
         refuse_operation(f"cluster {self.name}", verb)
 
     def detached_replicas(self) -> dict[str, ClusterError]:
-        """Return no replicas: their owner decides which server they follow, or whether they read an archive."""
+        """Return an empty dict: labkit does not check which upstream or WAL archive an attached replica uses."""
         return {}
 
     def lag(self) -> list[ReplicaLag]:
         """Return each replica's lag. If the primary cannot identify a replica, take the state from its WAL receiver."""
         return [
-            replace(lag, state=_wal_receiver_status(self.node(lag.name))) if lag.state == "disconnected" else lag
+            replace(lag, state=_read_wal_receiver_status(self.node(lag.name))) if lag.state == "disconnected" else lag
             for lag in super().lag()
         ]
 
@@ -294,7 +294,7 @@ class AttachedCluster(Cluster):
         if len(primaries) == 1:
             return self.node(primaries[0])
         problem = (
-            f"more than one primary: {_names_with_verb(primaries)} not in recovery"
+            f"more than one primary: {_join_with_verb(primaries)} not in recovery"
             if primaries
             else "no primary responds"
         )
@@ -303,7 +303,7 @@ class AttachedCluster(Cluster):
         raise ClusterError(reasons, remedy=remedy)
 
 
-def _wal_receiver_status(replica: Node) -> str:
+def _read_wal_receiver_status(replica: Node) -> str:
     with contextlib.suppress(ClusterError), replica.session() as connection:
         row = connection.execute("SELECT status FROM pg_stat_wal_receiver").fetchone()
         return "disconnected" if row is None else row[0] or "unknown"

@@ -29,9 +29,10 @@ _SIGKILLED = 137  # 128 + SIGKILL
 
 
 class ContainerServer:
-    """The control of one node of docker-compose.yaml.
+    """The controller of one PostgreSQL server that runs in a container of docker-compose.yaml.
 
-    Implements NodeControl, Killable, Isolatable, CpuLimitable, Measurable, Repairable and Damageable.
+    Implements NodeControl, Killable, Isolatable, CpuLimitable, SupportsUsageMetrics, SupportsOfflineFileAccess and
+    SupportsFileDamage.
     """
 
     def __init__(self, source: Engine, cluster: str, name: str) -> None:
@@ -82,7 +83,7 @@ class ContainerServer:
                     container.unpause()
                 container.kill(signal=_SIGNALS[mode])
         except ClusterError:
-            if self.running():  # otherwise it has exited by itself meanwhile
+            if self.running():  # ignore the error if the server has exited meanwhile
                 raise
         self._wait_for_exit(STOP_DEADLINE_S, f"the server to stop ({mode})")
 
@@ -112,7 +113,7 @@ class ContainerServer:
         A container exits with its postmaster, and the kernel then kills the backends within milliseconds. Raises
         ClusterError if the node is not running.
         """
-        container = self._running_container()
+        container = self._require_running_container()
         requested_ns = time.monotonic_ns()
         if scope == "postmaster":
             engine.execute(container, ["sh", "-c", f'kill -KILL "$(head -n 1 {DATA}/postmaster.pid)"'])
@@ -128,7 +129,7 @@ class ContainerServer:
 
     def pause(self) -> SignalTiming:
         """Freeze every process of the container: connections stay open but get no response. Raises ClusterError."""
-        container = self._running_container()
+        container = self._require_running_container()
         requested_ns = time.monotonic_ns()
         with engine.translate_errors(self.name):
             if container.status != "paused":
@@ -140,7 +141,7 @@ class ContainerServer:
 
     def resume(self) -> None:
         """Undo `pause`. Raises ClusterError if the node is not running."""
-        container = self._running_container()
+        container = self._require_running_container()
         with engine.translate_errors(self.name):
             if container.status == "paused":
                 container.unpause()
@@ -149,7 +150,7 @@ class ContainerServer:
 
     def isolate(self) -> None:
         """Disconnect the node from the other nodes and from clients; the server keeps running. Raises ClusterError."""
-        self._engine.disconnect(self._running_container(), self.network)
+        self._engine.disconnect(self._require_running_container(), self.network)
 
     def is_isolated(self) -> bool:
         return self.network not in engine.networks(self.container())
@@ -170,7 +171,7 @@ class ContainerServer:
         cpus = int(self.container().attrs["HostConfig"].get("NanoCpus") or 0) / 1e9
         return cpus if 0 < cpus < self._engine.capacity().cpus else None
 
-    # --- Measurable -----------------------------------------------------------------------------------------------
+    # --- SupportsUsageMetrics -------------------------------------------------------------------------------------
 
     @property
     def not_measured(self) -> Mapping[str, str]:
@@ -180,12 +181,14 @@ class ContainerServer:
 
     def usage(self) -> ResourceUsage:
         """Return the container's resource usage since its start. Raises ClusterError if it is not running."""
-        return self._usage(self._stats.newest_with_time)
+        return self._read_usage(self._stats.newest_with_time)
 
     def usage_now(self) -> ResourceUsage:
-        return self._usage(self._stats.read_now if self._engine.has_stats_on_demand else self._stats.newest_with_time)
+        return self._read_usage(
+            self._stats.read_now if self._engine.has_stats_on_demand else self._stats.newest_with_time
+        )
 
-    def _usage(self, read: Callable[[], tuple[stats.Reading, int]]) -> ResourceUsage:
+    def _read_usage(self, read: Callable[[], tuple[stats.Reading, int]]) -> ResourceUsage:
         try:
             reading, read_at_ns = read()
         except ClusterError as error:
@@ -200,13 +203,13 @@ class ContainerServer:
         """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""
         # Files that the server removes while they are being counted make du complain and exit with 1.
         count = f"for folder in {DATA} {DATA}/pg_wal; do du -s --block-size=1 $folder 2>/dev/null || true; done"
-        counted = engine.execute(self._running_container(), ["sh", "-c", count]).splitlines()
+        counted = engine.execute(self._require_running_container(), ["sh", "-c", count]).splitlines()
         if len(counted) != 2:
             raise ClusterError(f"its data directory cannot be measured: {' '.join(counted)}", node=self.name)
         data, wal = (int(line.split()[0]) for line in counted)
         return {"data_directory_bytes": data, "pg_wal_bytes": wal}
 
-    # --- Repairable -----------------------------------------------------------------------------------------------
+    # --- SupportsOfflineFileAccess --------------------------------------------------------------------------------
 
     @property
     def data(self) -> str:
@@ -225,22 +228,24 @@ class ContainerServer:
     def list_files(self, folder: str) -> list[str]:
         """List a folder of the data directory. Raises ClusterError."""
         container, path = self.container(), f"{DATA}/{folder}"
-        listing = self._cached(container, path, lambda: engine.execute_in_sidecar(container, ["ls", path]).encode())
+        listing = self._fetch_with_cache(
+            container, path, lambda: engine.execute_in_sidecar(container, ["ls", path]).encode()
+        )
         return listing.decode().split()
 
     def read_file(self, name: str, offset: int, length: int) -> bytes:
         """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
         container, path, end = self.container(), f"{DATA}/{name}", offset + length
-        # Even a whole WAL segment is copied out in less time than a container takes to start.
-        return self._cached(
+        # Copy the whole file: even for a WAL segment, that is faster than starting a sidecar container.
+        return self._fetch_with_cache(
             container, path, lambda: (engine.read_bytes(container, path) or b"")[offset:end], offset, end
         )
 
-    def _cached(self, container: Container, path: str, fetch: Callable[[], bytes], *span: int) -> bytes:
-        """Fetch a listing or a part of a file, unless the path is unchanged: a failover reads the same ones often.
+    def _fetch_with_cache(self, container: Container, path: str, fetch: Callable[[], bytes], *span: int) -> bytes:
+        """Call `fetch`, or return its cached result if `path` is unchanged. A failover rereads the same files often.
 
-        The fingerprint is taken before the fetch. It can only miss a change within the same tick of the kernel's clock,
-        and that tick is over before the engine has started the fetching process.
+        The path's size and modification time are read before the fetch. They miss only a change within the same kernel
+        clock tick, and that tick ends before the engine starts the fetch.
         """
         key, fingerprint = (path, span), engine.fingerprint(container, path)
         if fingerprint is None:
@@ -260,7 +265,7 @@ class ContainerServer:
 
     def read_setting(self, name: str) -> str:
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
-        # Node.sh stores the configuration in the data directory.
+        # The entrypoint node.sh stores the configuration in the data directory.
         return self.program("postgres", "-D", DATA, "-C", name).strip()
 
     def copy_to(self, folder: Path) -> None:
@@ -270,7 +275,7 @@ class ContainerServer:
         """
         with files.create_atomically(folder, f"a copy of {self.name}") as target:
             engine.copy_out(self.container(), f"{DATA}/.", target)
-            (target / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting there
+            (target / "postmaster.pid").unlink(missing_ok=True)  # this file would block a server's start in the copy
 
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
@@ -280,7 +285,7 @@ class ContainerServer:
             )
         engine.execute_in_sidecar(self.container(), ["rm", "-rf", DATA])
 
-    # --- Damageable -----------------------------------------------------------------------------------------------
+    # --- SupportsFileDamage ---------------------------------------------------------------------------------------
 
     @property
     def owner(self) -> int:
@@ -310,7 +315,7 @@ class ContainerServer:
     def check_settings(self) -> None:
         """Validate the server's configuration with `postgres -C`. Raises ClusterError with the server's message."""
         try:
-            engine.execute(self._running_container(), ["postgres", "-D", DATA, "-C", "max_connections"])
+            engine.execute(self._require_running_container(), ["postgres", "-D", DATA, "-C", "max_connections"])
         except ClusterError as error:
             raise ClusterError("the server rejects its settings", node=self.name, log_tail=str(error)) from error
 
@@ -319,7 +324,7 @@ class ContainerServer:
         self.stop("immediate")
         engine.write_file(self.container(), VOLUME, REBUILD_FILE, "")
 
-    def _running_container(self) -> Container:
+    def _require_running_container(self) -> Container:
         container = self.container()
         if container.status not in ("running", "paused"):
             raise ClusterError("the server is not running", node=self.name, log_tail=self.log_tail(5))

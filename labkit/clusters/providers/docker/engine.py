@@ -72,15 +72,18 @@ class Engine:
     def containers(self, cluster: str) -> dict[str, Container]:
         """Return a cluster's containers, running or not, by node name and in node order."""
         with translate_errors():
-            labelled = self._list_labelled(f"{LABEL}={cluster}")
+            labelled = self._list_labelled_containers(f"{LABEL}={cluster}")
         by_node = {str(container.labels[SERVICE_LABEL]): container for container in labelled}
         self._container_ids.update({(cluster, node): str(container.id) for node, container in by_node.items()})
         return dict(sorted(by_node.items(), key=lambda item: int(item[0].removeprefix("pg"))))
 
     def find(self, cluster: str, node: str) -> Container | None:
-        """Inspect a node's container; None if it has none. Uses the cached ID, as a listing inspects every node."""
+        """Inspect a node's container; None if it has none. The ID is cached, because listing is slow."""
         if container_id := self._container_ids.get((cluster, node)):
-            with translate_errors(), contextlib.suppress(NotFound):  # removed, and perhaps recreated
+            with (
+                translate_errors(),
+                contextlib.suppress(NotFound),
+            ):  # the container may have been recreated with a new ID
                 return self._client.containers.get(container_id)
         return self.containers(cluster).get(node)
 
@@ -98,7 +101,7 @@ class Engine:
     def cluster_names(self) -> list[str]:
         """Return the sorted names of the clusters that have containers or volumes."""
         with translate_errors():
-            containers = self._list_labelled(LABEL)
+            containers = self._list_labelled_containers(LABEL)
             volumes = self._client.volumes.list(filters={"label": LABEL})
         labels = [container.labels for container in containers] + [volume.attrs["Labels"] or {} for volume in volumes]
         return sorted({str(label_set[LABEL]) for label_set in labels})
@@ -117,7 +120,7 @@ class Engine:
             if LABEL in (data_volume.attrs["Labels"] or {}):
                 data_volume.remove()
 
-    def _list_labelled(self, label: str) -> list[Container]:
+    def _list_labelled_containers(self, label: str) -> list[Container]:
         """List the containers, running or not, that have `label`, skipping any that are removed meanwhile."""
         containers: list[Container] = self._client.containers.list(
             all=True, ignore_removed=True, filters={"label": label}
@@ -127,7 +130,7 @@ class Engine:
     def remove_sidecars(self, cluster: str) -> None:
         """Remove the sidecar containers that a killed labkit process left behind for a cluster."""
         with translate_errors():
-            for sidecar in self._list_labelled(f"{SIDECAR_LABEL}={cluster}"):
+            for sidecar in self._list_labelled_containers(f"{SIDECAR_LABEL}={cluster}"):
                 sidecar.remove(force=True, v=True)
 
     def ensure_image(self, image: str) -> None:
@@ -140,7 +143,7 @@ class Engine:
                     self._client.images.pull(image)
                 except APIError as error:
                     raise ProviderUnavailable(
-                        f"the image {image} is not on this machine and cannot be pulled: {_error_message(error)}",
+                        f"the image {image} is not on this machine and cannot be pulled: {_format_api_error(error)}",
                         remedy=[
                             text_remedy("check the network"),
                             env_variable_remedy("LABKIT_PG_IMAGE", "an image that is on this machine"),
@@ -269,9 +272,10 @@ def file_exists(container: Container, path: str) -> bool:
 
 
 def fingerprint(container: Container, path: str) -> str | None:
-    """Return the size, mode and modification time of a file or folder; None if a change might not show in them.
+    """Return a path's size, mode and modification time as a string that changes whenever the path does.
 
-    That is the case for a missing path, a symbolic link, and a time in whole seconds. Raises ClusterError.
+    Return None if that is unreliable: for a missing path, a symbolic link, or a modification time in whole seconds.
+    Raises ClusterError.
     """
     assert container.client is not None
     api = container.client.api
@@ -342,10 +346,10 @@ def translate_errors(node: str | None = None) -> Iterator[None]:
         yield
     except NotFound as error:
         remedy = text_remedy("bring the cluster up again")
-        raise ClusterError(f"{_error_message(error)}: it was removed", node=node, remedy=remedy) from error
+        raise ClusterError(f"{_format_api_error(error)}: it was removed", node=node, remedy=remedy) from error
     except APIError as error:
-        reason = f"the Docker engine rejected the request: {_error_message(error)}"
-        raise ClusterError(reason, node=node, remedy=_remedies(error)) from error
+        reason = f"the Docker engine rejected the request: {_format_api_error(error)}"
+        raise ClusterError(reason, node=node, remedy=_suggest_remedies(error)) from error
     except (DockerException, requests.exceptions.RequestException) as error:
         raise ProviderUnavailable(
             f"the Docker engine no longer responds ({error})",
@@ -355,7 +359,7 @@ def translate_errors(node: str | None = None) -> Iterator[None]:
 
 
 @dataclass(frozen=True)
-class _Endpoint:
+class _EngineEndpoint:
     """The address of the Docker engine, and the variable or context that specifies it."""
 
     host: str
@@ -365,39 +369,41 @@ class _Endpoint:
 
 def _connect() -> docker.DockerClient:
     endpoint = _find_endpoint()
-    _check_local(endpoint)
+    _check_engine_is_local(endpoint)
     try:
         if os.environ.get("DOCKER_HOST"):
             return docker.DockerClient.from_env(timeout=TIMEOUT_S)
         return docker.DockerClient(base_url=endpoint.host, tls=endpoint.tls, version="auto", timeout=TIMEOUT_S)
     except (DockerException, requests.exceptions.RequestException) as error:
-        raise _unavailable_error(f"{endpoint.named_by}, {endpoint.host}: {' '.join(str(error).split())}") from error
+        raise _make_unavailable_error(
+            f"{endpoint.named_by}, {endpoint.host}: {' '.join(str(error).split())}"
+        ) from error
 
 
-def _find_endpoint() -> _Endpoint:
+def _find_endpoint() -> _EngineEndpoint:
     """Find the engine as the docker command does: DOCKER_HOST, then DOCKER_CONTEXT, then the current context."""
     if host := os.environ.get("DOCKER_HOST"):
-        return _Endpoint(host, "DOCKER_HOST")
+        return _EngineEndpoint(host, "DOCKER_HOST")
     try:
         name = os.environ.get("DOCKER_CONTEXT") or get_current_context_name()
         context = docker.ContextAPI.get_context(name)
     except (DockerException, ValueError) as error:
-        raise _unavailable_error(f"the context in use cannot be read: {error}") from error
+        raise _make_unavailable_error(f"the context in use cannot be read: {error}") from error
     if context is not None and context.Host:
         tls = context.TLSConfig
-        return _Endpoint(str(context.Host), f"context {name}", tls if isinstance(tls, TLSConfig) else False)
+        return _EngineEndpoint(str(context.Host), f"context {name}", tls if isinstance(tls, TLSConfig) else False)
     # The SDK finds contexts only beside a config.json, which `docker context create` does not write.
     folder = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
     meta_file = folder / "contexts" / "meta" / hashlib.sha256(name.encode()).hexdigest() / "meta.json"
     if not meta_file.exists():
         remedy = Remedy("list_contexts", "lists the contexts")
-        raise _unavailable_error(f"there is no context {name}", remedy)
-    return _Endpoint(
+        raise _make_unavailable_error(f"there is no context {name}", remedy)
+    return _EngineEndpoint(
         json.loads(meta_file.read_text(encoding="utf-8"))["Endpoints"]["docker"]["Host"], f"context {name}"
     )
 
 
-def _check_local(endpoint: _Endpoint) -> None:
+def _check_engine_is_local(endpoint: _EngineEndpoint) -> None:
     """Raise ProviderUnavailable if the engine is on another machine."""
     parts = urlsplit(endpoint.host)
     if parts.scheme in ("unix", "http+unix", "npipe") or parts.hostname in ("localhost", "127.0.0.1", "::1"):
@@ -414,7 +420,7 @@ def _check_local(endpoint: _Endpoint) -> None:
         )
 
 
-def _unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailable:
+def _make_unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailable:
     return ProviderUnavailable(
         f"no Docker engine responds ({reason})",
         remedy=[
@@ -433,12 +439,12 @@ def networks(container: Container) -> Mapping[str, Any]:
     return attached
 
 
-def _error_message(error: APIError) -> str:
+def _format_api_error(error: APIError) -> str:
     return str(error.explanation or error).strip()
 
 
-def _remedies(error: APIError) -> list[Remedy]:
-    if "port is already allocated" in _error_message(error) or "address already in use" in _error_message(error):
+def _suggest_remedies(error: APIError) -> list[Remedy]:
+    if "port is already allocated" in _format_api_error(error) or "address already in use" in _format_api_error(error):
         recreate = Remedy("recreate", "on other ports", name="NAME", provider="docker", base_port=0)
         return [text_remedy("stop the process that holds the port"), recreate]
     return []

@@ -28,8 +28,8 @@ class Capacity:
 def check(environment: Mapping[str, str], capacity: Capacity) -> None:
     """Raise BadInput, with all problems, if the requested limits are invalid or the engine cannot enforce them."""
     results = [
-        _cpu_problem(environment.get(CPUS_VARIABLE, ""), capacity),
-        _memory_problem(environment.get(MEMORY_VARIABLE, ""), capacity),
+        _find_cpu_limit_problem(environment.get(CPUS_VARIABLE, ""), capacity),
+        _find_memory_limit_problem(environment.get(MEMORY_VARIABLE, ""), capacity),
     ]
     if problems := [problem for problem in results if problem]:
         raise BadInput(problems, subject="limits")
@@ -44,7 +44,7 @@ def parse_memory(text: str) -> int:
     return int(float(number) * _UNITS[unit])
 
 
-def _cpu_problem(text: str, capacity: Capacity) -> str | None:
+def _find_cpu_limit_problem(text: str, capacity: Capacity) -> str | None:
     if not text:
         return None
     try:
@@ -63,7 +63,7 @@ def _cpu_problem(text: str, capacity: Capacity) -> str | None:
     )
 
 
-def _memory_problem(text: str, capacity: Capacity) -> str | None:
+def _find_memory_limit_problem(text: str, capacity: Capacity) -> str | None:
     if not text:
         return None
     try:

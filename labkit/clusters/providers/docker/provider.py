@@ -56,22 +56,22 @@ class ComposeProvider:
             checks.check_replicas(spec, len(existing), shrink)
             ports = _assign_ports(spec, existing)
             engine.ensure_image(os.environ.get(IMAGE) or DEFAULT_IMAGE)
-            environment = self._environment(spec.name, ports)
+            environment = self._build_compose_environment(spec.name, ports)
             _ensure_passwords(spec.name, is_new)
             try:
                 compose_cli.run([*compose, "up", "--no-start", "--quiet-pull", *spec.node_names], environment)
-                return self._start(engine, spec)
+                return self._start_cluster(engine, spec)
             except BaseException:
                 if is_new:
                     _compose_down(compose, environment)
-                    shutil.rmtree(_password_file(spec.name).parent)
+                    shutil.rmtree(_password_file_path(spec.name).parent)
                 raise
 
     def find(self, name: str) -> Cluster | None:
         """Return the cluster in its current state, running or not; None if it has no containers."""
         checks.check_spec(ClusterSpec(name))
         engine = Engine()
-        return self._cluster(engine, name) if engine.containers(name) else None
+        return self._build_cluster(engine, name) if engine.containers(name) else None
 
     def names(self) -> list[str]:
         """Return the sorted names of the clusters that have containers or volumes."""
@@ -92,8 +92,8 @@ class ComposeProvider:
                 for server in sorted(servers, key=lambda server: not server.starts_as_primary()):
                     server.stop()
             elif purge and (containers or engine.volumes(name)):
-                _compose_down(compose_cli.find_command(), self._environment(name, {}))
-                shutil.rmtree(_password_file(name).parent, ignore_errors=True)
+                _compose_down(compose_cli.find_command(), self._build_compose_environment(name, {}))
+                shutil.rmtree(_password_file_path(name).parent, ignore_errors=True)
 
     # --- replicas -------------------------------------------------------------------------------------------------
 
@@ -104,10 +104,10 @@ class ComposeProvider:
         """
         engine = Engine()
         with checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
-            cluster = self._cluster(engine, name)
+            cluster = self._build_cluster(engine, name)
             target = cluster.node(node)
             primary = cluster.source_for(node)
-            _server(target).discard_data()
+            _get_container_server(target).discard_data()
             target.control.start()
             target.wait_ready(READY_DEADLINE_S)
             Cluster(name, self.name, [primary, target], binaries="", version="").wait_streaming(READY_DEADLINE_S)
@@ -116,11 +116,11 @@ class ComposeProvider:
         """Remove every node except the primary, with its data and replication slot; return their names."""
         engine = Engine()
         with checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
-            cluster = self._cluster(engine, name)
+            cluster = self._build_cluster(engine, name)
             primary = cluster.primary()
             replicas = [node for node in cluster.nodes if node is not primary]
             for node in replicas:
-                engine.remove(_server(node).container(), f"labkit-{name}_{node.name}")
+                engine.remove(_get_container_server(node).container(), f"labkit-{name}_{node.name}")
             with primary.session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)
@@ -128,30 +128,32 @@ class ComposeProvider:
 
     # --- helpers --------------------------------------------------------------------------------------------------
 
-    def _start(self, engine: Engine, spec: ClusterSpec) -> Cluster:
-        cluster = self._cluster(engine, spec.name)
+    def _start_cluster(self, engine: Engine, spec: ClusterSpec) -> Cluster:
+        cluster = self._build_cluster(engine, spec.name)
         cluster.heal()
-        checks.check_one_primary(cluster, [node.name for node in cluster.nodes if _server(node).starts_as_primary()])
+        checks.check_one_primary(
+            cluster, [node.name for node in cluster.nodes if _get_container_server(node).starts_as_primary()]
+        )
         settings_before = _apply_settings(cluster, spec.settings)
         try:
             checks.start_all(cluster, READY_DEADLINE_S)
         except ClusterError:
-            # Restore the old settings: the new ones, which stopped servers could not validate, may be the cause.
+            # Restore the old settings. The new ones may have caused the failure: stopped servers could not check them.
             for name, text in settings_before.items():
-                _server(cluster.node(name)).write_settings(text)
+                _get_container_server(cluster.node(name)).write_settings(text)
             raise
-        cluster = self._cluster(engine, spec.name)  # the version is known now
+        cluster = self._build_cluster(engine, spec.name)  # rebuild it, since the servers can now report their version
         cluster.wait_streaming(READY_DEADLINE_S)
         return cluster
 
-    def _cluster(self, engine: Engine, name: str) -> Cluster:
+    def _build_cluster(self, engine: Engine, name: str) -> Cluster:
         secrets = _read_passwords(name)
         containers = engine.containers(name)
         nodes = [
             Node(
                 node,
                 local_ports.HOST,
-                _published_port(container) or 0,
+                _read_published_port(container) or 0,
                 ContainerServer(engine, name, node),
                 secrets,
                 checks.CONNECTION_OPTIONS,
@@ -161,14 +163,14 @@ class ComposeProvider:
             for node, container in containers.items()
         ]
         image = next((str(container.attrs["Config"]["Image"]) for container in containers.values()), "")
-        network = ContainerNetwork({node.name: _server(node) for node in nodes})
-        return Cluster(name, self.name, nodes, binaries=image, version=_server_version(nodes), network=network)
+        network = ContainerNetwork({node.name: _get_container_server(node) for node in nodes})
+        return Cluster(name, self.name, nodes, binaries=image, version=_query_server_version(nodes), network=network)
 
-    def _environment(self, name: str, ports: Mapping[str, int]) -> dict[str, str]:
+    def _build_compose_environment(self, name: str, ports: Mapping[str, int]) -> dict[str, str]:
         return {
             **external_commands.environment(),
             "LABKIT_CLUSTER": name,
-            "LABKIT_PASSWORDS": str(_password_file(name)),
+            "LABKIT_PASSWORDS": str(_password_file_path(name)),
             **{f"LABKIT_PORT_{node.removeprefix('pg')}": str(port) for node, port in ports.items()},
         }
 
@@ -179,7 +181,7 @@ def _compose_down(compose: Sequence[str], environment: Mapping[str, str]) -> Non
 
 def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, int]:
     """Return the port of every node; existing containers keep theirs. Raises ClusterError if a port is taken."""
-    existing = {node: port for node, container in containers.items() if (port := _published_port(container))}
+    existing = {node: port for node, container in containers.items() if (port := _read_published_port(container))}
     if spec.base_port:
         wanted = {node: spec.base_port + int(node.removeprefix("pg")) - 1 for node in spec.node_names}
         if moved := [node for node in existing if existing[node] != wanted[node]]:
@@ -197,7 +199,7 @@ def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dic
     return {node: wanted[node] for node in spec.node_names}
 
 
-def _published_port(container: Container) -> int | None:
+def _read_published_port(container: Container) -> int | None:
     bindings = container.attrs["HostConfig"]["PortBindings"] or {}
     bound = bindings.get(f"{_SERVER_PORT}/tcp")
     return int(bound[0]["HostPort"]) if bound else None
@@ -210,28 +212,28 @@ def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, 
     settings; the old ones then stay in effect.
     """
     text = conf_files.render(settings)
-    before = {node.name: _server(node).settings_text() for node in cluster.nodes}
+    before = {node.name: _get_container_server(node).settings_text() for node in cluster.nodes}
     before = {name: old for name, old in before.items() if old != text}
     differing = {line for old in before.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
     names = {line.split(" = ")[0] for line in differing}
-    if any(_server(cluster.node(name)).starts_as_primary() is not None for name in before):
+    if any(_get_container_server(cluster.node(name)).starts_as_primary() is not None for name in before):
         checks.check_fixed_settings(cluster, names)
     for name in before:
-        _server(cluster.node(name)).write_settings(text)
+        _get_container_server(cluster.node(name)).write_settings(text)
     running = [node for node in cluster.nodes if node.name in before and node.control.running()]
     try:
         for node in running:
-            _server(node).check_settings()
+            _get_container_server(node).check_settings()
     except ClusterError:
         for name, old in before.items():
-            _server(cluster.node(name)).write_settings(old)
+            _get_container_server(cluster.node(name)).write_settings(old)
         raise
     for node in checks.reload_and_find_pending_restart(running, names):
         node.control.stop()
     return before
 
 
-def _server_version(nodes: Sequence[Node]) -> str:
+def _query_server_version(nodes: Sequence[Node]) -> str:
     for node in nodes:
         try:
             return node.settings(["server_version"])["server_version"].split()[0]
@@ -240,12 +242,12 @@ def _server_version(nodes: Sequence[Node]) -> str:
     return "unknown"
 
 
-def _server(node: Node) -> ContainerServer:
+def _get_container_server(node: Node) -> ContainerServer:
     assert isinstance(node.control, ContainerServer)
     return node.control
 
 
-def _password_file(name: str) -> Path:
+def _password_file_path(name: str) -> Path:
     """Return the path of a cluster's libpq password file, which docker-compose.yaml uses as its secret."""
     return DOCKER.root() / name / "passwords"
 
@@ -255,11 +257,11 @@ def _ensure_passwords(name: str, is_new: bool) -> None:
 
     Raises ClusterError if they are lost.
     """
-    file = _password_file(name)
+    file = _password_file_path(name)
     if not is_new and not file.exists():
         raise ClusterError(
             f"the passwords of cluster {name} are gone: {file} does not exist, but its volumes do",
-            remedy=_lost_passwords_remedies(name),
+            remedy=_suggest_lost_password_remedies(name),
         )
     script = paths.configs() / "postgresql" / "passwords.sh"
     subprocess.run(["sh", str(script), str(file)], check=True)
@@ -267,14 +269,14 @@ def _ensure_passwords(name: str, is_new: bool) -> None:
 
 def _read_passwords(name: str) -> dict[str, str]:
     """Return a cluster's passwords by role name. Raises ClusterError if the file is missing or damaged."""
-    file = _password_file(name)
+    file = _password_file_path(name)
     try:
         lines = [line.split(":") for line in file.read_text(encoding="utf-8").splitlines()]
         passwords = {line[3]: line[4] for line in lines}
     except (OSError, IndexError) as error:
         raise ClusterError(
             f"the passwords of cluster {name} cannot be read from {file} ({error})",
-            remedy=_lost_passwords_remedies(name),
+            remedy=_suggest_lost_password_remedies(name),
         ) from error
     if missing := [user for user in USERS.values() if user not in passwords]:
         raise ClusterError(
@@ -283,6 +285,6 @@ def _read_passwords(name: str) -> dict[str, str]:
     return passwords
 
 
-def _lost_passwords_remedies(name: str) -> list[Remedy]:
+def _suggest_lost_password_remedies(name: str) -> list[Remedy]:
     recreate = Remedy("recreate", "starts over without its rows", name=name, provider="docker")
     return [text_remedy("restore the file"), recreate]

@@ -33,8 +33,8 @@ def parse_usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: in
     networks = (reading.get("networks") or {}).values()
     return ResourceUsage(
         cpu_s=cpu["cpu_usage"]["total_usage"] / 1e9,
-        memory_bytes=_sum(memory, f"{total}inactive_anon", f"{total}active_anon"),
-        cached_bytes=_sum(memory, f"{total}inactive_file", f"{total}active_file"),
+        memory_bytes=_sum_counters(memory, f"{total}inactive_anon", f"{total}active_anon"),
+        cached_bytes=_sum_counters(memory, f"{total}inactive_file", f"{total}active_file"),
         read_bytes=block_bytes(reading, "read"),
         written_bytes=block_bytes(reading, "write"),
         # An isolated node has no network interface, and its earlier counters disappeared with the interface.
@@ -53,7 +53,7 @@ def block_bytes(reading: Reading, operation: str) -> int | None:
     return sum(values) if values else None
 
 
-def _sum(memory: Mapping[str, int], *names: str) -> int | None:
+def _sum_counters(memory: Mapping[str, int], *names: str) -> int | None:
     return sum(memory[name] for name in names) if all(name in memory for name in names) else None
 
 
@@ -83,7 +83,7 @@ class StatsStream:
                 return self._reading, self._read_at_ns
         reading, _ = self.read_now()
         with self._lock:
-            self._store(reading)
+            self._store_reading(reading)
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._read_stream, name="labkit-docker-stats", daemon=True)
                 self._thread.start()
@@ -104,9 +104,9 @@ class StatsStream:
                     if not _is_running(reading) or time.monotonic() - self._requested_at > 6 * STALE_S:
                         self._reading = None
                         return
-                    self._store(reading)
+                    self._store_reading(reading)
 
-    def _store(self, reading: Reading) -> None:
+    def _store_reading(self, reading: Reading) -> None:
         self._reading, self._read_at_ns = reading, time.monotonic_ns()
 
 

@@ -52,15 +52,15 @@ class Quota:
             if (first := throttle.stdout.readline()) != b"ready\n":
                 output = (first + throttle.stdout.read()).decode(errors="replace")
                 raise ClusterError("the CPU quota could not be set", log_tail=output)
-        except BaseException:  # also Ctrl-C: nothing else could end this throttle
+        except BaseException:  # clean up on Ctrl-C too, or the throttle process would be left running
             self.release()
             raise
 
     def release(self) -> None:
-        """End the throttle, and return once the server runs freely."""
+        """Stop the throttle process, and return once the server is no longer throttled."""
         if (throttle := self._throttle) is not None:
             self._throttle = None
-            with contextlib.suppress(BrokenPipeError):  # it has ended with its server
+            with contextlib.suppress(BrokenPipeError):  # the throttle has already exited with its server
                 throttle.communicate(b"\n")  # closing the pipe is not enough if a forked child has inherited it
 
 

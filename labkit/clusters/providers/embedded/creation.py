@@ -32,7 +32,7 @@ from labkit.errors import ClusterError
 
 DEADLINE_S = 1800.0
 INITIALIZATION_SETTINGS = {"fsync": "off", "shared_buffers": "16MB", "wal_keep_size": "0", "wal_recycle": "off"}
-"""The primary's settings during `initialize_primary`: no fsync until later, and no spare WAL to be copied."""
+"""Temporary settings for `initialize_primary`. They postpone fsync, and keep no spare WAL segments to copy."""
 _FSYNC_THREADS = 8  # a file system completes concurrent fsyncs with a single flush
 
 
@@ -88,7 +88,7 @@ def base_backup(
     for node in nodes:
         make_folder(node.folder, account)
         write_passfile(node, account, user, password)
-        # -R writes these into primary_conninfo.
+        # pg_basebackup --write-recovery-conf stores this connection string as primary_conninfo.
         source = make_conninfo(
             host=source_host,
             port=source_port,
@@ -136,11 +136,11 @@ def wait_for_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> N
                 output, _ = process.communicate(timeout=DEADLINE_S)
             except subprocess.TimeoutExpired as error:
                 raise ClusterError(
-                    f"{_program_name(process)} did not finish within {DEADLINE_S:g} s", node=node
+                    f"{_get_program_name(process)} did not finish within {DEADLINE_S:g} s", node=node
                 ) from error
             if process.returncode:
                 raise ClusterError(
-                    f"{_program_name(process)} failed (exit {process.returncode})", node=node, log_tail=output
+                    f"{_get_program_name(process)} failed (exit {process.returncode})", node=node, log_tail=output
                 )
     finally:
         for _, process in running:
@@ -175,7 +175,7 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: Binari
         raise port_mismatch_error(spec, [node.port for node in ready], recreate)
 
 
-def _program_name(process: subprocess.Popen[str]) -> str:
+def _get_program_name(process: subprocess.Popen[str]) -> str:
     assert isinstance(process.args, list)
     return Path(str(process.args[0])).name
 
@@ -188,9 +188,9 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
         sql.create_roles(connection, DATABASE, passwords)
     with primary.session() as connection:
         sql.grant_default_privileges(connection)
-        connection.execute("SELECT pg_switch_wal()")  # a replica requests its last segment again from the start
+        connection.execute("SELECT pg_switch_wal()")  # a new replica would stream the current segment again
     primary.control.stop("fast")
-    server_of(primary).state.log.unlink()  # this shutdown would confuse readers of the cluster's log
+    server_of(primary).state.log.unlink()  # keep this setup shutdown out of the cluster's log
 
 
 def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account: Account) -> None:

@@ -42,7 +42,7 @@ def base_backup(primary: sql.Connection, target: Path, account: Account, setting
     """
     source = Path(sql.settings(primary, ["data_directory"])["data_directory"])
     staging = target.with_suffix(".new")
-    shutil.rmtree(staging, ignore_errors=True)  # left by an interrupted backup
+    shutil.rmtree(staging, ignore_errors=True)  # remove the remains of an interrupted backup
     try:
         primary.execute("SELECT pg_backup_start('labkit', true)")
         _copy_folder(source, staging)
@@ -68,7 +68,7 @@ def _copy_folder(source: Path, target: Path) -> None:
     for entry in list(os.scandir(source)):
         if entry.name in _EXCLUDED_FILES:
             continue
-        with contextlib.suppress(FileNotFoundError):  # dropped meanwhile; WAL replay repeats the drop
+        with contextlib.suppress(FileNotFoundError):  # the server has deleted it, and WAL replay would too
             if entry.is_dir(follow_symlinks=False):
                 _copy_folder(Path(entry.path), target / entry.name)
             elif entry.is_file(follow_symlinks=False):
@@ -76,7 +76,7 @@ def _copy_folder(source: Path, target: Path) -> None:
 
 
 def _chown_tree(folder: Path, account: Account) -> None:
-    """Hand a folder tree over to `account`, contents first, so that the account can enter it only at the end."""
+    """Make `account` the owner of a folder tree. Contents go first, so the account has no access until the end."""
     for path in folder.iterdir():
         if path.is_dir():
             _chown_tree(path, account)

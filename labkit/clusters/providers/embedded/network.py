@@ -34,7 +34,7 @@ class OnDemandRelays:
 
     def address(self, node: str) -> tuple[str, int] | None:
         """Return the address of a node's relay; None while no relays run."""
-        return relays.peer_address(node) if (relays := self._running_relays()) else None
+        return relays.peer_address(node) if (relays := self._find_running_relays()) else None
 
     def partition(self, node: str) -> None:
         self._ensure_relays().partition(node)
@@ -43,28 +43,28 @@ class OnDemandRelays:
         self._ensure_relays().delay(node, delay_ms)
 
     def heal(self, node: str = "") -> None:
-        if relays := self._running_relays():
+        if relays := self._find_running_relays():
             relays.heal(node)
 
     def partitioned(self) -> set[str]:
-        return relays.partitioned() if (relays := self._running_relays()) else set()
+        return relays.partitioned() if (relays := self._find_running_relays()) else set()
 
     def remove(self) -> None:
         """Stop the relays, if there are any, and let the replicas connect directly again."""
-        if relays := self._installed_relays():
+        if relays := self._find_installed_relays():
             relays.agent.kill()
             self._update_primary_conninfo({node.name: [relays.peer_address(node.name)] for node in self._nodes})
             relays.delete_files()
         (self._folder / _MARKER).unlink(missing_ok=True)
 
-    def _installed_relays(self) -> control.Relays | None:
+    def _find_installed_relays(self) -> control.Relays | None:
         return control.find_relays(self._folder) if (self._folder / _MARKER).exists() else None
 
-    def _running_relays(self) -> control.Relays | None:
-        return relays if (relays := self._installed_relays()) and relays.agent.running() else None
+    def _find_running_relays(self) -> control.Relays | None:
+        return relays if (relays := self._find_installed_relays()) and relays.agent.running() else None
 
     def _ensure_relays(self) -> control.Relays:
-        if relays := self._running_relays():
+        if relays := self._find_running_relays():
             return relays
         self.remove()  # clean up after relays that have died
         direct = {node.name: node.addresses for node in self._nodes}
@@ -85,7 +85,7 @@ class OnDemandRelays:
             server = server_of(node)
             current = conninfo_to_dict(server.read_setting("primary_conninfo"))
             if upstream := known.get((str(current.get("host")), str(current.get("port")))):
-                # Not ALTER SYSTEM: the server may be stopped or frozen.
+                # Edit the file instead of using ALTER SYSTEM, because the server may be stopped or frozen.
                 line = conf_files.render({"primary_conninfo": node.source(upstream)})
                 server.put("postgresql.auto.conf", line, append=True)
                 server.reload()

@@ -58,7 +58,7 @@ class EmbeddedProvider:
         with checks.lock_cluster(paths.clusters(), spec.name, self.lock_deadline_s):
             recorded = state.read(paths.clusters(), spec.name)
             if recorded is not None and recorded.phase == "creating":
-                self._remove(recorded)
+                self._remove_cluster(recorded)
                 recorded = None
             return self._create(spec) if recorded is None else self._resume(recorded, spec)
 
@@ -68,7 +68,7 @@ class EmbeddedProvider:
         recorded = state.read(paths.clusters(), name)
         if recorded is None or recorded.phase == "creating":
             return None
-        return self._cluster(recorded, [node for node in recorded.nodes if node.ready])
+        return self._build_cluster(recorded, [node for node in recorded.nodes if node.ready])
 
     def names(self) -> list[str]:
         """Return the sorted names of the existing clusters."""
@@ -88,15 +88,15 @@ class EmbeddedProvider:
                 cpu_quota.remove_quota(node.data)
             if recorded is None:
                 if purge:
-                    self._remove_unrecorded(name)
+                    self._remove_unrecorded_cluster(name)
             elif purge or recorded.phase == "creating":
                 # Mark the cluster incomplete, so that the next up or down finishes an interrupted purge.
                 recorded.phase = "creating"
                 state.write(paths.clusters(), recorded)
-                self._stop(recorded, "immediate")  # no clean shutdown: the data is deleted next
-                self._remove(recorded)
+                self._stop_servers(recorded, "immediate")  # skip the clean shutdown: the data is deleted next
+                self._remove_cluster(recorded)
             else:
-                self._stop(recorded)
+                self._stop_servers(recorded)
 
     # --- replicas -------------------------------------------------------------------------------------------------
 
@@ -107,7 +107,7 @@ class EmbeddedProvider:
         """
         with checks.lock_cluster(paths.clusters(), name, self.lock_deadline_s):
             recorded = self._read_state(name)
-            cluster = self._cluster(recorded, recorded.nodes)
+            cluster = self._build_cluster(recorded, recorded.nodes)
             target = cluster.node(node)
             primary = cluster.source_for(node)
             user = account.choose_server_account()
@@ -119,7 +119,7 @@ class EmbeddedProvider:
             # Keep the node in cluster.json: after an interrupted rebuild it may be streaming, and hold the only copy of
             # a commit.
             server_of(target).clear()
-            pair = self._cluster(recorded, [server_of(primary).state, target_state])
+            pair = self._build_cluster(recorded, [server_of(primary).state, target_state])
             self._add_replicas(recorded, pair, [target_state], chosen, user)
             state.write(paths.clusters(), recorded)
 
@@ -127,7 +127,7 @@ class EmbeddedProvider:
         """Remove every node except the primary, with its data and replication slot; return their names."""
         with checks.lock_cluster(paths.clusters(), name, self.lock_deadline_s):
             recorded = self._read_state(name)
-            cluster = self._cluster(recorded, recorded.nodes)
+            cluster = self._build_cluster(recorded, recorded.nodes)
             primary = cluster.primary()
             replicas = [node for node in recorded.nodes if node.name != primary.name]
             for node in replicas:
@@ -170,15 +170,15 @@ class EmbeddedProvider:
         try:
             checks.check_disk(servers, checks.NODE_BYTES * len(recorded.nodes), count(len(recorded.nodes), "server"))
             state.write(clusters, recorded)
-            server_files.kill_and_remove(servers)  # left by a cluster whose cluster.json was lost
+            server_files.kill_and_remove(servers)  # a cluster that lost its cluster.json may remain
             passwords = state.make_passwords(clusters, spec.name, list(USERS.values()))
             creation.initdb(recorded.nodes[0], chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=False)
             unsynced = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
             creation.initialize_primary(
-                self._cluster(unsynced, recorded.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S
+                self._build_cluster(unsynced, recorded.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S
             )
             creation.copy_data_directory(recorded.nodes[0], recorded.nodes[1:], user)
-            cluster = self._cluster(recorded, recorded.nodes)
+            cluster = self._build_cluster(recorded, recorded.nodes)
             creation.configure_replicas(cluster)
             with creation.fsync_in_background(recorded.nodes if recorded.uses_fsync else []):
                 creation.start_new_cluster(cluster, READY_DEADLINE_S)
@@ -187,7 +187,7 @@ class EmbeddedProvider:
             recorded.phase = "created"
             state.write(clusters, recorded)
         except BaseException:
-            self._remove(recorded)
+            self._remove_cluster(recorded)
             raise
         return cluster
 
@@ -236,21 +236,21 @@ class EmbeddedProvider:
         creation.check_matches_spec(recorded, spec, chosen)
         without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
-            server_files.kill_and_remove(node.folder)  # left by an interrupted attempt to add the node
+            server_files.kill_and_remove(node.folder)  # an earlier attempt to add the node was interrupted
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = chosen.folder, chosen.version
-        OnDemandRelays(recorded.servers, self._cluster(recorded, recorded.nodes).nodes).remove()
+        OnDemandRelays(recorded.servers, self._build_cluster(recorded, recorded.nodes).nodes).remove()
         # Reassign ports before checking roles, because an old primary needs a port to rejoin. Skip this under an HA
         # manager, which has the ports in its DCS.
         if not (state.folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
         changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
-        cluster = self._cluster(recorded, recorded.nodes)
+        cluster = self._build_cluster(recorded, recorded.nodes)
         with_data = [node for node in cluster.nodes if node.name not in without_data]
         checks.check_one_primary(cluster, [node.name for node in with_data if server_of(node).starts_as_primary])
         if changed and not without_data:
             self._apply_settings(recorded, spec)
-        cluster = self._cluster(recorded, recorded.nodes)
+        cluster = self._build_cluster(recorded, recorded.nodes)
         checks.start_all(cluster, READY_DEADLINE_S, without_data)
         if chosen.major >= 16 and (
             outdated := [node.name for node in recorded.nodes if processes.lacks_require_auth(node.data)]
@@ -280,7 +280,7 @@ class EmbeddedProvider:
             state.write(clusters, recorded)
             for node in added:
                 server_files.kill_and_remove(node.folder)
-            cluster = self._cluster(recorded, recorded.nodes)
+            cluster = self._build_cluster(recorded, recorded.nodes)
             self._add_replicas(recorded, cluster, added, chosen, user)
         else:
             cluster.wait_streaming(READY_DEADLINE_S)
@@ -292,7 +292,7 @@ class EmbeddedProvider:
 
         Raises ClusterError if a base port is requested.
         """
-        servers = [server_of(node) for node in self._cluster(recorded, recorded.nodes).nodes]
+        servers = [server_of(node) for node in self._build_cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
                 local_ports.check_port_free(node.name, node.port)
@@ -319,27 +319,27 @@ class EmbeddedProvider:
         """
         before, after = recorded.settings, {key: str(value) for key, value in spec.settings.items()}
         differing = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
-        checks.check_fixed_settings(self._cluster(recorded, recorded.nodes), differing)
+        checks.check_fixed_settings(self._build_cluster(recorded, recorded.nodes), differing)
         recorded.settings = after
-        nodes = self._cluster(recorded, recorded.nodes).nodes
+        nodes = self._build_cluster(recorded, recorded.nodes).nodes
         try:
             for node in nodes:
                 server_of(node).write_settings()
         except ClusterError:
             recorded.settings = before
-            for node in self._cluster(recorded, recorded.nodes).nodes:
+            for node in self._build_cluster(recorded, recorded.nodes).nodes:
                 server_of(node).write_settings()
             raise
         restart = checks.reload_and_find_pending_restart([node for node in nodes if node.control.running()], differing)
         state.write(paths.clusters(), recorded)
         if restart:
-            self._stop(recorded)
+            self._stop_servers(recorded)
 
-    def _cluster(self, recorded: ClusterState, nodes: Sequence[NodeState]) -> Cluster:
+    def _build_cluster(self, recorded: ClusterState, nodes: Sequence[NodeState]) -> Cluster:
         user = account.choose_server_account()
         passwords = state.read_passwords(paths.clusters(), recorded.name)
         for node in nodes:
-            if node.folder.exists():  # otherwise it is about to be created, with its password file
+            if node.folder.exists():  # a new node gets its password file when its folder is created
                 creation.write_passfile(node, user, USERS["replication"], passwords[USERS["replication"]])
         members = [
             Node(
@@ -368,13 +368,13 @@ class EmbeddedProvider:
 
     # --- removing -------------------------------------------------------------------------------------------------
 
-    def _stop(self, recorded: ClusterState, mode: StopMode = "fast") -> None:
+    def _stop_servers(self, recorded: ClusterState, mode: StopMode = "fast") -> None:
         """Stop every server, primaries first: in mode `fast` they send their last WAL before they end."""
         background_agents.kill_all(recorded.servers)  # an HA manager would restart the servers, or promote one
         user = account.choose_server_account()
         servers = [EmbeddedServer(node, recorded.binaries, user, recorded.settings) for node in recorded.nodes]
         for server in servers:
-            with contextlib.suppress(ClusterError):  # not running
+            with contextlib.suppress(ClusterError):  # the server is not running
                 server.resume()  # a primary waits for a paused replica until wal_sender_timeout
         for server in sorted(servers, key=lambda server: not server.starts_as_primary):
             try:
@@ -383,11 +383,11 @@ class EmbeddedProvider:
                 server.kill()
             server.end_orphans()
 
-    def _remove(self, recorded: ClusterState) -> None:
+    def _remove_cluster(self, recorded: ClusterState) -> None:
         server_files.kill_and_remove(recorded.servers)
         shutil.rmtree(state.folder(paths.clusters(), recorded.name), ignore_errors=True)
 
-    def _remove_unrecorded(self, name: str) -> None:
+    def _remove_unrecorded_cluster(self, name: str) -> None:
         """Remove a cluster whose cluster.json is missing or unreadable, from the default location of its files."""
         home = state.folder(paths.clusters(), name)
         if home.exists():

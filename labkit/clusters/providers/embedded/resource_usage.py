@@ -51,9 +51,9 @@ class UsageMeter:
 
     def read(self) -> ResourceUsage:
         """Return the usage so far. Raises psutil.NoSuchProcess if the postmaster has exited."""
-        return self._from_proc() if procfs.AVAILABLE else self._from_psutil()
+        return self._read_from_proc() if procfs.AVAILABLE else self._read_from_psutil()
 
-    def _from_proc(self) -> ResourceUsage:
+    def _read_from_proc(self) -> ResourceUsage:
         pid = self.process.pid
         try:
             own = _read_counters(pid, with_children=True)
@@ -61,7 +61,7 @@ class UsageMeter:
                 children = [counters for child in procfs.children(pid) if (counters := _read_counters_or_none(child))]
                 before, own = own, _read_counters(pid, with_children=True)
                 if own == before:
-                    break  # otherwise a child may have been reaped meanwhile, and be counted twice or not at all
+                    break  # no child was reaped during the reading, so each one is counted exactly once
         except OSError as error:
             raise psutil.NoSuchProcess(pid) from error
         cpu_s, private, read, written = zip(own, *children, strict=True)
@@ -69,12 +69,12 @@ class UsageMeter:
         self._cpu_s = max(self._cpu_s, sum(cpu_s))
         return ResourceUsage(
             cpu_s=self._cpu_s,
-            memory_bytes=sum(private) * _PAGE_BYTES + self._shared_memory_bytes(pid),
+            memory_bytes=sum(private) * _PAGE_BYTES + self._measure_shared_memory(pid),
             read_bytes=sum(read),
             written_bytes=sum(written),
         )
 
-    def _shared_memory_bytes(self, pid: int) -> int:
+    def _measure_shared_memory(self, pid: int) -> int:
         """Return the resident bytes of the server's shared memory, whichever process has touched them.
 
         Root can read the figure directly from /proc/PID/map_files. Other users must add up each process's proportional
@@ -89,13 +89,13 @@ class UsageMeter:
         except OSError:
             began_s = time.monotonic()
         if began_s >= self._next_scan_s:
-            mapped = sum(map(_pss_shmem_bytes, [pid, *procfs.children(pid)]))
+            mapped = sum(map(_read_pss_shmem_bytes, [pid, *procfs.children(pid)]))
             self._shared_bytes = max(self._shared_bytes, mapped)
             now_s = time.monotonic()
             self._next_scan_s = now_s + _SCAN_PAUSE_FACTOR * (now_s - began_s)
         return self._shared_bytes
 
-    def _from_psutil(self) -> ResourceUsage:
+    def _read_from_psutil(self) -> ResourceUsage:
         now: dict[int, float] = {}
         for process in [self.process, *self.process.children(recursive=True)]:
             try:
@@ -109,7 +109,7 @@ class UsageMeter:
         return ResourceUsage(cpu_s=self._ended_cpu_s + sum(now.values()))
 
 
-def _pss_shmem_bytes(pid: int) -> int:
+def _read_pss_shmem_bytes(pid: int) -> int:
     """Return a process's proportional share of shared memory (Pss_Shmem); 0 if it has exited."""
     try:
         match = _PSS_SHMEM.search(procfs.read(f"/proc/{pid}/smaps_rollup"))
@@ -126,7 +126,7 @@ def _read_counters(pid: int, *, with_children: bool = False) -> tuple[float, int
     else:
         cpu_s = procfs.exact_cpu_s(pid)
     memory = procfs.read(f"/proc/{pid}/statm").split()
-    # rchar, wchar, syscr, syscw, read_bytes, write_bytes, cancelled_write_bytes: each name before its number.
+    # The file has name-value pairs: rchar, wchar, syscr, syscw, read_bytes, write_bytes, cancelled_write_bytes.
     io = procfs.read(f"/proc/{pid}/io").split()
     return cpu_s, int(memory[1]) - int(memory[2]), int(io[9]), int(io[11])
 
@@ -141,11 +141,11 @@ def _read_counters_or_none(pid: int) -> tuple[float, int, int, int] | None:
 
 def disk_usage(data: Path) -> dict[str, int]:
     """Return the bytes allocated on disk for the data directory, and for pg_wal, which is part of it."""
-    wal = _allocated_bytes(data / "pg_wal")
-    return {"data_directory_bytes": _allocated_bytes(data, skip="pg_wal") + wal, "pg_wal_bytes": wal}
+    wal = _sum_allocated_bytes(data / "pg_wal")
+    return {"data_directory_bytes": _sum_allocated_bytes(data, skip="pg_wal") + wal, "pg_wal_bytes": wal}
 
 
-def _allocated_bytes(folder: Path, skip: str = "") -> int:
+def _sum_allocated_bytes(folder: Path, skip: str = "") -> int:
     total = 0
     try:
         with os.scandir(folder) as entries:
@@ -157,7 +157,7 @@ def _allocated_bytes(folder: Path, skip: str = "") -> int:
                 except FileNotFoundError:  # the server removes files while they are being counted
                     continue
                 if entry.is_dir(follow_symlinks=False):
-                    total += _allocated_bytes(Path(entry.path))
+                    total += _sum_allocated_bytes(Path(entry.path))
     except FileNotFoundError:
         return total
     return total

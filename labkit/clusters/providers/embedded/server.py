@@ -40,9 +40,10 @@ _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.
 
 
 class EmbeddedServer:
-    """The control of one server on this machine.
+    """The controller of one PostgreSQL server that runs as a local process.
 
-    Implements NodeControl, Killable, CpuLimitable, Measurable, Repairable and Damageable.
+    Implements NodeControl, Killable, CpuLimitable, SupportsUsageMetrics, SupportsOfflineFileAccess and
+    SupportsFileDamage.
     """
 
     not_measured: Mapping[str, str] = resource_usage.NOT_MEASURED
@@ -178,12 +179,12 @@ class EmbeddedServer:
         processes.wait_for_exit([process], STOP_DEADLINE_S, f"{self.state.name} (stop mode {mode})")
 
     def kill(self, scope: KillScope = "tree") -> SignalTiming:
-        """Send SIGKILL to all its processes simultaneously, or only to the postmaster, and wait for their exit.
+        """Send SIGKILL to all server processes at once, or only to the postmaster, and wait for their exit.
 
         With the scope `postmaster`, the backends live on briefly until each one notices. Raises ClusterError if the
         server is not running.
         """
-        process = self._process()
+        process = self._require_postmaster()
         if scope == "postmaster":
             members, signalled = [process], signal_simultaneously([process], signal.SIGKILL)
         else:
@@ -202,8 +203,8 @@ class EmbeddedServer:
         return not self.running() and shared_memory.in_use(data) and processes.kill_in_folder(data)
 
     def pause(self) -> SignalTiming:
-        """Send SIGSTOP to all its processes: connections stay open but get no response. Raises ClusterError."""
-        return processes.signal_tree(self._process(), signal.SIGSTOP)[1]
+        """Send SIGSTOP to all server processes: connections stay open but get no response. Raises ClusterError."""
+        return processes.signal_tree(self._require_postmaster(), signal.SIGSTOP)[1]
 
     def is_paused(self) -> bool:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -212,8 +213,8 @@ class EmbeddedServer:
         return False
 
     def resume(self) -> None:
-        """Send SIGCONT to all its processes. Raises ClusterError if the server is not running."""
-        processes.signal_all(processes.process_tree(self._process())[::-1], signal.SIGCONT)
+        """Send SIGCONT to all server processes. Raises ClusterError if the server is not running."""
+        processes.signal_all(processes.process_tree(self._require_postmaster())[::-1], signal.SIGCONT)
 
     def describe(self) -> Mapping[str, str | int | None]:
         """Return the server's pid, data directory and log file."""
@@ -225,14 +226,14 @@ class EmbeddedServer:
 
     def usage(self) -> ResourceUsage:
         """Return the resource usage of the server's processes so far. Raises ClusterError if it is not running."""
-        # Reading the pid file and checking the process each time would double the cost.
+        # Reuse the meter: finding the postmaster again for every reading would double the cost.
         if self._meter is None or not self._meter.process.is_running():
-            self._meter = resource_usage.UsageMeter(self._process())
+            self._meter = resource_usage.UsageMeter(self._require_postmaster())
         try:
             used = self._meter.read()
         except psutil.NoSuchProcess:
             self._meter = None
-            raise self._not_running_error() from None
+            raise self._make_not_running_error() from None
         if (quota := cpu_quota.find(self.state.data)) and quota.is_enforced:
             return dataclasses.replace(used, cpu_limit=quota.cpus, throttled_s=quota.throttled_s)
         return used
@@ -255,7 +256,7 @@ class EmbeddedServer:
     def disk_usage(self) -> Mapping[str, int]:
         return resource_usage.disk_usage(self.state.data)
 
-    # --- Repairable -----------------------------------------------------------------------------------------------
+    # --- SupportsOfflineFileAccess --------------------------------------------------------------------------------
 
     @property
     def data(self) -> str:
@@ -346,7 +347,7 @@ class EmbeddedServer:
             if result.returncode:
                 reason = f"its data cannot be copied: {result.stderr.strip().splitlines()[-1]}"
                 raise ClusterError(reason, node=self.state.name)
-            (target / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting there
+            (target / "postmaster.pid").unlink(missing_ok=True)  # this file would block a server's start in the copy
 
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
@@ -358,7 +359,7 @@ class EmbeddedServer:
         if self.state.data.exists():
             shutil.rmtree(self.state.data)
 
-    # --- Damageable -----------------------------------------------------------------------------------------------
+    # --- SupportsFileDamage ---------------------------------------------------------------------------------------
 
     @property
     def owner(self) -> int:
@@ -374,13 +375,13 @@ class EmbeddedServer:
         if result.returncode:
             raise ClusterError(result.stderr.strip() or f"exit {result.returncode}", node=self.state.name)
 
-    def _process(self) -> psutil.Process:
+    def _require_postmaster(self) -> psutil.Process:
         process = processes.find_postmaster(self.state.data)
         if process is None:
-            raise self._not_running_error()
+            raise self._make_not_running_error()
         return process
 
-    def _not_running_error(self) -> ClusterError:
+    def _make_not_running_error(self) -> ClusterError:
         return ClusterError("the server is not running", node=self.state.name, log_tail=self.log_tail(5))
 
     def _clear_remains(self) -> None:
@@ -399,6 +400,6 @@ class EmbeddedServer:
 
 
 def server_of(node: Node) -> EmbeddedServer:
-    """Return the control of a node in an embedded cluster."""
+    """Return the EmbeddedServer that controls a node of an embedded cluster."""
     assert isinstance(node.control, EmbeddedServer)
     return node.control

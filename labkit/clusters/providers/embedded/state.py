@@ -19,7 +19,7 @@ SCHEMA_VERSION = 1
 
 @dataclass
 class NodeState:
-    """The record of one node. `ready` is false from before its folder is created until it has served a query."""
+    """One node's entry in cluster.json. `ready` is false until the new node has served its first query."""
 
     name: str
     port: int
@@ -46,7 +46,7 @@ class NodeState:
 
 @dataclass
 class ClusterState:
-    """The record of one cluster.
+    """The content of cluster.json for one embedded cluster.
 
     `servers` is the parent of all node folders, in a location that the servers' account can access. `extension` names
     an extension that the cluster's PostgreSQL must have, if any.
@@ -75,12 +75,12 @@ def folder(clusters: Path, name: str) -> Path:
 def read(clusters: Path, name: str) -> ClusterState | None:
     """Read a cluster's state; None if the cluster does not exist. Raises ClusterError if the record is unreadable."""
 
-    def parse(content: dict[str, Any]) -> ClusterState:
+    def parse_cluster_state(content: dict[str, Any]) -> ClusterState:
         nodes = [NodeState(**(node | {"folder": Path(node["folder"])})) for node in content.pop("nodes")]
         servers, binaries = Path(content.pop("servers")), Path(content.pop("binaries"))
         return ClusterState(**content, servers=servers, binaries=binaries, nodes=nodes)
 
-    return read_record(folder(clusters, name) / "cluster.json", SCHEMA_VERSION, parse)
+    return read_record(folder(clusters, name) / "cluster.json", SCHEMA_VERSION, parse_cluster_state)
 
 
 def read_record(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -> T | None:
@@ -96,7 +96,7 @@ def read_record(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -
     except FileNotFoundError:
         return None
     except (OSError, KeyError, TypeError, ValueError, AttributeError) as error:
-        raise _unreadable_error(file, error) from error
+        raise _make_unreadable_error(file, error) from error
 
 
 def write(clusters: Path, state: ClusterState) -> None:
@@ -113,7 +113,7 @@ def read_passwords(clusters: Path, name: str) -> dict[str, str]:
     try:
         return {str(role): str(password) for role, password in json.loads(file.read_text(encoding="utf-8")).items()}
     except (OSError, ValueError, AttributeError) as error:
-        raise _unreadable_error(file, error) from error
+        raise _make_unreadable_error(file, error) from error
 
 
 def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[str, str] = {}) -> dict[str, str]:
@@ -131,7 +131,7 @@ def add_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str]
     return make_passwords(clusters, name, roles, read_passwords(clusters, name))
 
 
-def _unreadable_error(file: Path, error: Exception) -> ClusterError:
+def _make_unreadable_error(file: Path, error: Exception) -> ClusterError:
     return ClusterError(
         f"{file} cannot be read ({type(error).__name__}: {error})",
         remedy=Remedy("down", "removes what is left of this cluster", name=file.parent.name, purge=True),
