@@ -36,7 +36,7 @@ HDR_LOWEST_NS, HDR_HIGHEST_NS, HDR_DIGITS = 1_000, 3_600_000_000_000, 3
 _UNIT_BITS = HDR_LOWEST_NS.bit_length() - 1
 _SUB_BUCKET_BITS = (2 * 10**HDR_DIGITS - 1).bit_length()
 _ENCODING_COOKIE, _COMPRESSION_COOKIE = 0x1C849313, 0x1C849314
-# Cookie, length of the counts, index offset, significant digits, lowest and highest value, conversion ratio.
+# The fields are cookie, payload length, index offset, significant digits, lowest and highest value, conversion ratio.
 _HEADER = struct.Struct(">IIIIQQd")
 
 _CONSISTENCY_FIELDS = (
@@ -93,15 +93,15 @@ def encode_hdr_histogram(latency_ns: npt.NDArray[np.int64]) -> tuple[str, int]:
     payload = bytearray()
     for empty, count in zip((np.diff(indexes, prepend=-1) - 1).tolist(), counts.tolist(), strict=True):
         if empty:  # a run of empty counters is stored as its negated length
-            payload += _varint(-empty)
-        payload += _varint(count)
+            payload += _encode_zigzag_varint(-empty)
+        payload += _encode_zigzag_varint(count)
     header = _HEADER.pack(_ENCODING_COOKIE, len(payload), 0, HDR_DIGITS, HDR_LOWEST_NS, HDR_HIGHEST_NS, 1.0)
     compressed = zlib.compress(header + payload)
     encoded = base64.b64encode(struct.pack(">II", _COMPRESSION_COOKIE, len(compressed)) + compressed)
     return encoded.decode(), int(units.max() << _UNIT_BITS) | ((1 << (int(buckets.max()) + _UNIT_BITS)) - 1)
 
 
-def _varint(value: int) -> bytes:
+def _encode_zigzag_varint(value: int) -> bytes:
     """Encode an integer of less than 56 bits as ZigZag LEB128."""
     zigzag = (value << 1) ^ (value >> 63)
     *leading, last = (zigzag >> shift & 0x7F for shift in range(0, zigzag.bit_length() or 1, 7))
@@ -116,9 +116,9 @@ def write_k6_summary(run: Run, file: TextIO) -> None:
     and arm: `iteration_duration{workload:get-user,arm:primary-only}`.
     """
     blocks = read_measured_blocks(run)
-    metrics = _k6_metrics(blocks, "")
+    metrics = _build_k6_metrics(blocks, "")
     for workload, arm, arm_blocks in groups(run):
-        metrics |= _k6_metrics(arm_blocks, f"{{workload:{workload},arm:{arm}}}")
+        metrics |= _build_k6_metrics(arm_blocks, f"{{workload:{workload},arm:{arm}}}")
     duration_ms = 1e3 * sum(block.measured_s for block in blocks)
     content = {
         "root_group": {"name": "", "path": "", "id": "", "groups": [], "checks": []},
@@ -130,14 +130,14 @@ def write_k6_summary(run: Run, file: TextIO) -> None:
     file.write("\n")
 
 
-def _k6_metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
+def _build_k6_metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
     stats = figures(blocks)
     completed, errors, seconds = stats["requests"] - stats["dropped"], stats["errors"], stats["measured_s"]
     succeeded = completed if np.isnan(errors) else completed - (errors - stats["dropped"])
     values = {
-        "iterations": _k6_metric("counter", count=completed, rate=completed / seconds),
-        "dropped_iterations": _k6_metric("counter", count=stats["dropped"], rate=stats["dropped"] / seconds),
-        "checks": _k6_metric(
+        "iterations": _build_k6_metric("counter", count=completed, rate=completed / seconds),
+        "dropped_iterations": _build_k6_metric("counter", count=stats["dropped"], rate=stats["dropped"] / seconds),
+        "checks": _build_k6_metric(
             "rate", rate=succeeded / completed if completed else 0.0, passes=succeeded, fails=completed - succeeded
         ),
     }
@@ -154,14 +154,14 @@ def _k6_metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
             "p(99)": stats["p99_ms"],
         }
         known = {name: value for name, value in times.items() if not np.isnan(value)}
-        values["iteration_duration"] = _k6_metric("trend", **known)
+        values["iteration_duration"] = _build_k6_metric("trend", **known)
     users = [block.facts.vus for block in blocks if block.facts.vus is not None]
     if users:
-        values["vus"] = _k6_metric("gauge", value=users[-1], min=min(users), max=max(users))
+        values["vus"] = _build_k6_metric("gauge", value=users[-1], min=min(users), max=max(users))
     return {name + tags: metric for name, metric in values.items()}
 
 
-def _k6_metric(kind: str, **values: float) -> dict[str, Any]:
+def _build_k6_metric(kind: str, **values: float) -> dict[str, Any]:
     return {"type": kind, "contains": "time" if kind == "trend" else "default", "values": values}
 
 
@@ -170,7 +170,7 @@ def write_blocks_csv(run: Run, file: TextIO) -> None:
     _write_csv(run, _BLOCK_TABLES.get(run.experiment, blocks)(run), file)
 
 
-def _consistency_blocks(run: Run) -> pd.DataFrame:
+def _tabulate_consistency_blocks(run: Run) -> pd.DataFrame:
     """Return one row per completed block of a read-consistency run, with fields named as in run.json.
 
     - levels (str); think_s, delay_s (float).
@@ -226,7 +226,7 @@ _TRIAL_TABLES = {
 }
 """Experiment name -> the function that builds its table of trials."""
 
-_BLOCK_TABLES: dict[str, Callable[[Run], pd.DataFrame]] = {"read-consistency": _consistency_blocks}
+_BLOCK_TABLES: dict[str, Callable[[Run], pd.DataFrame]] = {"read-consistency": _tabulate_consistency_blocks}
 """Experiment name -> the function that builds its table of blocks, for experiments without `LoadBlock`s."""
 
 FORMATS: dict[str, tuple[str, Callable[[Run, TextIO], None]]] = {
@@ -265,7 +265,7 @@ def export_run(run: Run, name: str, path: Path | None = None) -> Path:
         files.write_atomically(path := run.derived / f"{name}{suffix}", text.getvalue(), durable=False)
         return path
     try:
-        path.write_text(text.getvalue(), encoding="utf-8")  # no atomic replace: the path may be /dev/stdout
+        path.write_text(text.getvalue(), encoding="utf-8")  # Write in place, because the path may be /dev/stdout.
     except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
         raise BadInput(f"{path} cannot be written: {error.strerror}") from error
     return path

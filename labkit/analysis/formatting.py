@@ -45,7 +45,7 @@ class TextTable(Table):
         if not long or not self.columns.is_unique or len(long) == len(self.columns):
             return str(self.to_html(classes=self._classes))
         items = (
-            f"<li><b>{html.escape(_row_name(row))}</b>: {html.escape(str(cell))}</li>"
+            f"<li><b>{html.escape(_format_row_name(row))}</b>: {html.escape(str(cell))}</li>"
             for name in long
             for row, cell in self[name].items()
         )
@@ -58,7 +58,7 @@ class OmittedTable(TextTable):
     _classes = f"words {OMITTED_CSS_CLASS}"
 
 
-def _row_name(row: object) -> str:
+def _format_row_name(row: object) -> str:
     return ", ".join(map(str, row)) if isinstance(row, tuple) else str(row)
 
 

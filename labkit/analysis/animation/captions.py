@@ -75,7 +75,7 @@ def describe_rows(server: ServerView, frame: Frame) -> RichText:
 
 
 def _is_catching_up(server: ServerView, frame: Frame) -> bool:
-    """Return whether replication will deliver all the server's missing rows. Rows its primary lacks never arrive."""
+    """Return whether replication will deliver all rows that the server lacks, which its primary must then have."""
     ends = [node for node in frame.servers if node.name in (server.name, server.follows)]
     others = [node for node in frame.servers if node.role == "primary" and node.state == "up" and node not in ends]
     reached = len(ends) == 2 and all(node.state == "up" and not node.cut_off for node in ends)

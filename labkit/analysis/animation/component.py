@@ -70,7 +70,7 @@ class Clip:
     start_s: float | None = None
     """The moment that is shown first and in print. The default is the first frame."""
     note: str = ""
-    """Shown below the time slider, to explain how the numbers were obtained."""
+    """The text below the time slider, which explains how the numbers were obtained."""
 
 
 def replay_html(reels: Sequence[Clip], *, with_script: bool = True) -> str:
@@ -81,7 +81,7 @@ def replay_html(reels: Sequence[Clip], *, with_script: bool = True) -> str:
     if not reels or not all(clip.frames for clip in reels):
         raise ValueError("a replay needs at least one clip, and each clip at least one frame")
     return (
-        f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_json_element, reels))}</div>"
+        f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_render_json_script, reels))}</div>"
         + f"<script>{build_script()}</script>" * with_script
     )
 
@@ -89,14 +89,14 @@ def replay_html(reels: Sequence[Clip], *, with_script: bool = True) -> str:
 def replay_output(reels: Sequence[Clip]) -> dict[str, str]:
     """Return a replay as a notebook's JavaScript output, by MIME type.
 
-    A sanitizer drops such an output, whereas it would show a script inside HTML as text.
+    An HTML sanitizer removes a JavaScript output cleanly, but would display a script inside an HTML output as text.
     """
     markup = json.dumps(replay_html(reels)).replace("<", "\\u003c")
     code = f"element.append(document.createRange().createContextualFragment({markup}));"
     return {"application/javascript": code, "text/plain": ""}
 
 
-def _json_element(clip: Clip) -> str:
+def _render_json_script(clip: Clip) -> str:
     start_s = clip.frames[0].time_s if clip.start_s is None else clip.start_s
     return (
         f'<script type="application/json" data-label="{escape(clip.label)}" data-note="{escape(clip.note)}"'

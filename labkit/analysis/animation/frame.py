@@ -79,7 +79,7 @@ class ServerView:
     cut_off: bool = False
     timeline: int | None = None
     wal_lsn: int | None = None
-    """Flushed on a primary, received on a replica."""
+    """The flushed LSN on a primary, or the received LSN on a replica."""
     replayed_lsn: int | None = None
     pid: int | None = None
     follows: str | None = None
@@ -92,12 +92,12 @@ class ServerView:
     alone: int = 0
     """The number of acknowledged rows that only this primary has, during a split brain."""
     price: PotentialLoss | None = None
-    """Shown as a line of text if the server has no buttons; otherwise the promote button's note shows it."""
+    """The rows lost by promoting this server, shown on the promote button or, without buttons, as a line of text."""
     offers: tuple[ActionButton, ...] = ()
     caption: str = ""
-    """Shown next to the name. The default is `captions.server_caption()`."""
+    """The text next to the server's name. The default is `captions.describe_role_and_state()`."""
     holds: RichText = ()
-    """Shown below the bar of rows. The default is `captions.describe_rows()`."""
+    """The text below the bar that shows the server's rows. The default is `captions.describe_rows()`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,7 @@ class AuditListing:
     """A list of rows from an audit: lost rows, or rows that only one of two primaries has."""
 
     title: str
-    """Such as "Only on pg1". The count is appended."""
+    """The heading of the list, such as "Only on pg1". The count is appended."""
     count: int
     rows: tuple[str, ...] = ()
     """A sample of at most about 50 rows. The component shows how many more there are."""
@@ -203,11 +203,11 @@ class Frame:
     """One moment of the animation. Without servers, as during startup, only `story` and `hint` are shown."""
 
     time_s: float
-    """Increases from frame to frame."""
+    """The time of the frame in seconds, which increases from frame to frame."""
     story: RichText
     hint: RichText = ()
     servers: tuple[ServerView, ...] = ()
-    """Always in the same order."""
+    """The servers, in the same order in every frame."""
     writers: WriterStats | None = None
     readers: ReaderStats | None = None
     at_risk: int | None = None

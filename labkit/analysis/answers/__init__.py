@@ -5,7 +5,7 @@ Answer in its `answer.py`.
 
     formatting         numbers and confidence intervals as text
     paired_changes     changes between two arms, and the conclusion that their confidence intervals support
-    read_loads         the parts that the summaries of all read loads share
+    read_load_summary  the parts that the summaries of all read loads share
     caveats            warnings about a measurement
     run_comparison     the summary of `labkit compare`
     explain_diagnosis  why a statement is slower on a replica, from EXPLAIN

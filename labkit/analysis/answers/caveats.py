@@ -20,7 +20,10 @@ from labkit.results.store import Run
 
 _MAX_PHRASE_CHARS = 140  # length limit for a warning that quotes a server's error message
 MANUAL_RUN_TAG = "by hand"
-"""The tag for a run stepped through by hand. It outranks shared CPU, because a person's pauses are the longer delay."""
+"""The tag of the warning that a person stepped through the run. It precedes the warning about shared CPU.
+
+A person's pauses distort the timings more than other programs do.
+"""
 
 
 def add_cpu_warnings(run: Run, own: Sequence[Caveat]) -> list[Caveat]:
@@ -28,7 +31,7 @@ def add_cpu_warnings(run: Run, own: Sequence[Caveat]) -> list[Caveat]:
 
     The warning about other programs comes first if they affected at least half of the measurements.
     """
-    own = [*own, *_cpu_quota(run)]
+    own = [*own, *_warn_about_cpu_quota(run)]
     if (sharing := summarize_disturbance(run)) is None:
         return own
     blocks, total, mean = sharing
@@ -40,7 +43,7 @@ def add_cpu_warnings(run: Run, own: Sequence[Caveat]) -> list[Caveat]:
     return [doubt, *own] if comes_first else [*own, doubt]
 
 
-def _cpu_quota(run: Run) -> list[Caveat]:
+def _warn_about_cpu_quota(run: Run) -> list[Caveat]:
     if (host := run.record.host) is None or host.cores_given is None:
         return []
     phrase = f"The run was limited to {host.cores_given:g} of {host.cores} cores: times and rates reflect that quota"

@@ -30,7 +30,10 @@ NON_CAUSES: tuple[Cause, ...] = ("no difference", "cannot tell")
 _Evidence = dict[Cause, str]
 """The evidence for each cause, the main cause first."""
 _DIFFERENT_FACTOR, _SIMILAR_FACTOR = 1.05, 1.15
-"""Times differ if the ratio's CI is entirely beyond the first factor; else they match if it is within the second."""
+"""Two times differ if their ratio's confidence interval is entirely beyond `_DIFFERENT_FACTOR`.
+
+Otherwise they count as equal if the interval is within `_SIMILAR_FACTOR`.
+"""
 _BATCHES = MIN_TURNS
 _PAGE_TOLERANCE = 0.1
 _MIN_MS = 0.001  # the resolution of EXPLAIN's timings
@@ -49,8 +52,8 @@ class Explanation(Chart):
     A notebook displays it as a chart; `str()` returns its sentences.
 
     Attributes:
-        ratio: the replica's time ÷ the primary's, from the fastest execution in each sixth of the turns. `low` and
-            `high` are its 95 % confidence interval, NaN for fewer than six turns.
+        ratio: the replica's time ÷ the primary's, from the fastest of each of six batches of executions. `low` and
+            `high` are its 95 % confidence interval, NaN for fewer than six executions per server.
         says: a sentence that compares the times.
         because: the `cause` with its evidence, or why the cause is unknown.
         also: further causes that the evidence supports.
@@ -76,7 +79,7 @@ class Explanation(Chart):
     @property
     def is_ratio_known(self) -> bool:
         """Whether the confidence interval shows that the times differ, or that they are about equal."""
-        return _is_different(self.low, self.high) or _is_similar(self.low, self.high)
+        return _do_times_differ(self.low, self.high) or _are_times_similar(self.low, self.high)
 
     def bars(self) -> BarChart:
         """Return a bar chart of the time on each server, labelled with its scan types and page count."""
@@ -86,7 +89,10 @@ class Explanation(Chart):
         ]
         bars = []
         for side, role, tone in sides:
-            took_ms, small = _typical_ms(side.took_ms), f"{scan_types(side)}, {count(side.hit + side.read, 'page')}"
+            took_ms, small = (
+                _estimate_typical_ms(side.took_ms),
+                f"{scan_types(side)}, {count(side.hit + side.read, 'page')}",
+            )
             bars.append(Bar(f"{side.node}, {role}", took_ms, formatting.duration(took_ms), small, tone=tone))
         turns = count(len(self.measured.primary.took_ms), "turn")
         return BarChart(f"Execution time of {self.measured.statement}", bars, f"the fastest of {turns}")
@@ -101,7 +107,7 @@ class Explanation(Chart):
 def diagnose(measured: StatementExplained) -> Explanation:
     """Compare a statement's executions on the primary and the replica, and find the cause of any difference."""
     primary, replica = measured.primary, measured.replica
-    ratio, low, high = _time_ratio(primary.took_ms, replica.took_ms)
+    ratio, low, high = _estimate_time_ratio(primary.took_ms, replica.took_ms)
     times = f"{formatting.number(ratio, 3)} times as long"
     says = (
         f"The replica takes {times} ({formatting.number(low, 3, math.floor)} "
@@ -116,19 +122,21 @@ def diagnose(measured: StatementExplained) -> Explanation:
         evidence["cannot tell"] = (
             f"Time allowed only {count(len(primary.took_ms), 'turn')}; a confidence interval needs six."
         )
-    elif _is_different(low, high):
+    elif _do_times_differ(low, high):
         evidence |= _find_causes(primary, replica, low)
-    elif _is_similar(low, high):
+    elif _are_times_similar(low, high):
         says = f"Both take about as long: the replica takes {ratio:.2f} times as long."
         evidence["no difference"] = (
-            "" if primary.plan == replica.plan else f"Yet the plans differ: {_plan_difference(primary, replica)}."
+            ""
+            if primary.plan == replica.plan
+            else f"Yet the plans differ: {_describe_plan_difference(primary, replica)}."
         )
     else:
         evidence["cannot tell"] = "The times vary too much to name a cause."
-    if held_up := "" if "less CPU" in evidence else _throttling_evidence(primary, replica):
+    if held_up := "" if "less CPU" in evidence else _describe_cpu_throttling(primary, replica):
         says, evidence["less CPU"] = f"At best: {says[0].lower()}{says[1:]}", held_up
     cause, *also = [name for name in evidence if name not in NON_CAUSES] or list(evidence)
-    because = " ".join(filter(None, [*evidence.values(), _cold_start_note(primary, replica)]))
+    because = " ".join(filter(None, [*evidence.values(), _describe_cold_start(primary, replica)]))
     return Explanation(measured, ratio, low, high, cause, says, because, tuple(also), bool(held_up))
 
 
@@ -138,46 +146,46 @@ def scan_types(side: StatementTimings) -> str:
     return " + ".join(dict.fromkeys(kinds)) or "no scan"
 
 
-def _fastest(took_ms: tuple[float, ...]) -> list[float]:
-    """Return the fastest time in each batch of turns. Interference only adds time, so the minimum is most reliable."""
-    return _per_batch(took_ms, min)
+def _find_fastest_per_batch(took_ms: tuple[float, ...]) -> list[float]:
+    """Return the fastest execution time in each batch. Interference only adds time, so the minimum is most reliable."""
+    return _aggregate_per_batch(took_ms, min)
 
 
-def _per_batch(took_ms: tuple[float, ...], aggregate: Callable[[list[float]], float]) -> list[float]:
+def _aggregate_per_batch(took_ms: tuple[float, ...], aggregate: Callable[[list[float]], float]) -> list[float]:
     return [max(aggregate(batch.tolist()), _MIN_MS) for batch in np.array_split(took_ms, min(_BATCHES, len(took_ms)))]
 
 
-def _typical_ms(took_ms: tuple[float, ...]) -> float:
-    return statistics.geometric_mean(_fastest(took_ms))
+def _estimate_typical_ms(took_ms: tuple[float, ...]) -> float:
+    return statistics.geometric_mean(_find_fastest_per_batch(took_ms))
 
 
-def _means(took_ms: tuple[float, ...]) -> list[float]:
-    return _per_batch(took_ms, statistics.fmean)
+def _average_per_batch(took_ms: tuple[float, ...]) -> list[float]:
+    return _aggregate_per_batch(took_ms, statistics.fmean)
 
 
-def _time_ratio(
+def _estimate_time_ratio(
     before: tuple[float, ...],
     after: tuple[float, ...],
-    per_batch: Callable[[tuple[float, ...]], list[float]] = _fastest,
+    per_batch: Callable[[tuple[float, ...]], list[float]] = _find_fastest_per_batch,
 ) -> tuple[float, float, float]:
     middle, low, high = map(float, intervals.paired_ratio(per_batch(before), per_batch(after)))
     if len(before) < _BATCHES:
         return middle, math.nan, math.nan
-    return (middle, middle, middle) if math.isnan(low) else (middle, low, high)  # NaN: all ratios are equal
+    return (middle, middle, middle) if math.isnan(low) else (middle, low, high)  # low is NaN if all ratios are equal.
 
 
-def _is_different(low: float, high: float) -> bool:
+def _do_times_differ(low: float, high: float) -> bool:
     return low > _DIFFERENT_FACTOR or high < 1 / _DIFFERENT_FACTOR
 
 
-def _is_similar(low: float, high: float) -> bool:
+def _are_times_similar(low: float, high: float) -> bool:
     return low > 1 / _SIMILAR_FACTOR and high < _SIMILAR_FACTOR
 
 
 def _find_causes(primary: StatementTimings, replica: StatementTimings, low: float) -> _Evidence:
     slow, fast = (replica, primary) if low > 1 else (primary, replica)
     if primary.plan != replica.plan:
-        return {"another plan": f"The plans differ: {_plan_difference(primary, replica)}."}
+        return {"another plan": f"The plans differ: {_describe_plan_difference(primary, replica)}."}
     pages, others = (side.hit + side.read + side.temporary for side in (slow, fast))
     if abs(pages - others) > _PAGE_TOLERANCE * max(pages, others):
         differ = f"{slow.node} handles {count(pages, 'page')} and {fast.node} {others:,}"
@@ -190,20 +198,21 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
         )
         if slow is replica and primary.all_visible_rows:
             evidence["colder cache"] += " The added cost of the replica's visibility checks is unknown."
-    cpu, cpu_low, _ = _time_ratio(fast.control_ms, slow.control_ms)
+    cpu, cpu_low, _ = _estimate_time_ratio(fast.control_ms, slow.control_ms)
     control = f"a statement that reads no table takes {formatting.number(cpu, 3)} times as long there"
     if cpu_low > _DIFFERENT_FACTOR:
         evidence["less CPU"] = f"{slow.node} gets less CPU: {control}."
     if "colder cache" in evidence:
         return evidence
-    # The slowdown that remains after normalising for CPU speed.
-    rest, rest_low, _ = _time_ratio(_normalised_times(fast), _normalised_times(slow), list)
+    # Estimate the slowdown that remains after normalising for CPU speed.
+    rest, rest_low, _ = _estimate_time_ratio(_normalise_by_control_time(fast), _normalise_by_control_time(slow), list)
     same = "the plan and the pages are the same"
     if not rest_low > (_DIFFERENT_FACTOR if evidence else 1):
         return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. It may get less CPU."}
-    extra_ms = _typical_ms(slow.took_ms) * (1 - 1 / rest)
-    # A visibility check costs less per row than the control's generating and counting. A larger cost has another cause.
-    if slow is primary or extra_ms > primary.all_visible_rows * _typical_ms(replica.control_ms) / CONTROL_ROWS:
+    extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / rest)
+    # Checking a row's visibility is cheaper than generating and counting a row, as the control statement does.
+    # So a larger extra cost per row must have another cause.
+    if slow is primary or extra_ms > primary.all_visible_rows * _estimate_typical_ms(replica.control_ms) / CONTROL_ROWS:
         why = "" if slow is primary else ", and no sequential scan reads enough all-visible pages to explain it"
         hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)
         reason = f"The rest is unexplained: {same}{why}." if evidence else f"Cause unknown: {same}{why}.{hint}"
@@ -218,20 +227,23 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
     return evidence | {"visibility check": f"{lead_in} {_VISIBILITY_NOTE} {cost}"}
 
 
-def _normalised_times(side: StatementTimings) -> tuple[float, ...]:
+def _normalise_by_control_time(side: StatementTimings) -> tuple[float, ...]:
     """Divide each batch's fastest time by that of the control statement, which reads no table."""
     return tuple(
-        took / control for took, control in zip(_fastest(side.took_ms), _fastest(side.control_ms), strict=True)
+        took / control
+        for took, control in zip(
+            _find_fastest_per_batch(side.took_ms), _find_fastest_per_batch(side.control_ms), strict=True
+        )
     )
 
 
-def _throttling_evidence(primary: StatementTimings, replica: StatementTimings) -> str:
+def _describe_cpu_throttling(primary: StatementTimings, replica: StatementTimings) -> str:
     """Return evidence that the replica gets less CPU on average; empty if there is none.
 
     A CPU quota or another program lets some executions run at full speed, so only the means reveal it.
     """
-    took, took_low, _ = _time_ratio(primary.took_ms, replica.took_ms, _means)
-    cpu, cpu_low, _ = _time_ratio(primary.control_ms, replica.control_ms, _means)
+    took, took_low, _ = _estimate_time_ratio(primary.took_ms, replica.took_ms, _average_per_batch)
+    cpu, cpu_low, _ = _estimate_time_ratio(primary.control_ms, replica.control_ms, _average_per_batch)
     if not (took_low > _SIMILAR_FACTOR and cpu_low > _SIMILAR_FACTOR):
         return ""
     times = (
@@ -241,14 +253,14 @@ def _throttling_evidence(primary: StatementTimings, replica: StatementTimings) -
     return f"{replica.node} gets less CPU: on average the statement takes {times}."
 
 
-def _plan_difference(primary: StatementTimings, replica: StatementTimings) -> str:
+def _describe_plan_difference(primary: StatementTimings, replica: StatementTimings) -> str:
     """Describe the first line in which the two plans differ."""
     pairs = itertools.zip_longest(primary.plan, replica.plan, fillvalue="nothing")
     one, other = next(pair for pair in pairs if pair[0] != pair[1])
     return f"{primary.node} has {one.strip()} where {replica.node} has {other.strip()}"
 
 
-def _cold_start_note(primary: StatementTimings, replica: StatementTimings) -> str:
+def _describe_cold_start(primary: StatementTimings, replica: StatementTimings) -> str:
     """Report a colder cache on the replica. Only the first execution shows it, because it warms the cache."""
     more = replica.first_read - replica.read - (primary.first_read - primary.read)
     if more <= max(_PAGE_TOLERANCE * (replica.hit + replica.read), 10):

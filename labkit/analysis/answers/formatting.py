@@ -75,7 +75,7 @@ def change(share: float | None) -> str:
     """Format a relative change: `+2 %`, `−0.5 %`. A change smaller than 0.05 % is `0 %`."""
     if share is None:
         return UNKNOWN
-    return "0 %" if abs(share) < 0.0005 else f"{_sign(share)}{abs_percent(share)} %"
+    return "0 %" if abs(share) < 0.0005 else f"{_format_sign(share)}{abs_percent(share)} %"
 
 
 def change_interval(low: float, high: float) -> str:
@@ -85,11 +85,11 @@ def change_interval(low: float, high: float) -> str:
 
 def _format_limit(share: float, *, outwards: bool) -> str:
     if abs(share) < 0.001:
-        return f"{_sign(share)}0.1" if outwards else "0"
-    return f"{_sign(share)}{abs_percent(share, math.ceil if outwards else math.floor)}"
+        return f"{_format_sign(share)}0.1" if outwards else "0"
+    return f"{_format_sign(share)}{abs_percent(share, math.ceil if outwards else math.floor)}"
 
 
-def _sign(share: float) -> str:
+def _format_sign(share: float) -> str:
     return "−" if share < 0 else "+"
 
 
@@ -108,7 +108,7 @@ def row_interval(row: KeyFigure) -> str:
 
 
 def drift_note(rows: Sequence[KeyFigure]) -> list[str]:
-    """Return a note if a change from interleaved turns differs from the ratio of its row's rates; else no note."""
+    """Return a note if a row's change, measured with interleaved arms, disagrees with the two rates that it shows."""
     names = dict.fromkeys(
         row.label.partition(",")[0]
         for row in rows

@@ -33,7 +33,9 @@ def render_answer(answer: Answer, picture: Chart | None, anchor: Callable[[str],
         ),
         tag("p.doubt", render_inline_code(f"{answer.doubt}.")) if answer.doubt else "",
         picture.html() if picture else "",
-        tag("div.cards", [_follow_up_card(follow_up, anchor) for follow_up in answer.next]) if answer.next else "",
+        tag("div.cards", [_render_follow_up_card(follow_up, anchor) for follow_up in answer.next])
+        if answer.next
+        else "",
     )
 
 
@@ -84,7 +86,7 @@ def add_no_break_spaces(sentence: str) -> str:
     return re.sub(r"(?<=\d) (?=%|…|(m?s|cores?)\b)|(?<=[±…]) (?=[−+\d])", "\N{NO-BREAK SPACE}", sentence)
 
 
-def _follow_up_card(follow_up: FollowUp, anchor: Callable[[str], str]) -> Markup:
+def _render_follow_up_card(follow_up: FollowUp, anchor: Callable[[str], str]) -> Markup:
     place = anchor(follow_up.section) if follow_up.section else ""
     more = tag("a", "More", href=f"#{place}", title=follow_up.section) if place else ""
     command = tag("code", follow_up.command) if follow_up.command else ""

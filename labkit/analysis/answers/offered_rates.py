@@ -23,7 +23,7 @@ class OfferedLoadRows:
     """The throughput rows that cannot decide which of baseline and candidate is faster."""
 
     undeciding: tuple[KeyFigure, ...] = ()
-    other_loads: tuple[KeyFigure, ...] = ()  # the subset that shows clearly different offered loads
+    other_loads: tuple[KeyFigure, ...] = ()  # These rows of `undeciding` show clearly different offered loads.
 
 
 def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]) -> OfferedLoadRows:
@@ -34,7 +34,7 @@ def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedB
     round's last requests lengthens the round.
     """
     rates, means, tails = ([r for r in rows if r.measure == name] for name in ("requests/s", "mean, ms", "p99, ms"))
-    # Bounds over all workloads: if they share clients, a slow workload delays the others.
+    # Take the bounds over all workloads, because a slow workload delays the others if they share clients.
     min_ratio = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
     max_ratio = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
     unexplained = [row for row in rates if 1 + (row.low or 0) > max_ratio or 1 + (row.high or 0) < min_ratio]

@@ -88,19 +88,22 @@ def arm_rows(run: Run, arm: str, against: str, metric: str) -> list[KeyFigure]:
 
 
 def format_rate(row: KeyFigure) -> str:
-    """Format the row's rate; empty if its change is from interleaved turns, which the rate may contradict."""
+    """Format the row's throughput. Return "" if the change was measured with interleaved arms, as they may disagree."""
     return "" if row.interleaved else f"{formatting.number(row.value)}/s"
 
 
 def rows_to_plot(rows: Sequence[KeyFigure]) -> Sequence[KeyFigure]:
-    """Leave out the rows without a confidence interval where interleaved turns gave others one."""
+    """Return the rows to plot. If any row comes from interleaved arms, omit the rows without a confidence interval."""
     return [row for row in rows if row.low is not None] if any(row.interleaved for row in rows) else rows
 
 
 def paired_values(
     blocks: pd.DataFrame, arm: str, against: str, metric: str
 ) -> tuple[pd.Series[float], pd.Series[float]]:
-    """Return the metric of `against` and of `arm` in their common rounds. `blocks`: a workload of `frames.rounds`."""
+    """Return the metric of the arms `against` and `arm` in the rounds that both completed.
+
+    `blocks` holds the rows of `frames.rounds` for one workload.
+    """
     before, after = (blocks[blocks["arm"] == name].groupby("round")[metric].first() for name in (against, arm))
     both = before.index.intersection(after.index)
     return before[both], after[both]
@@ -123,30 +126,33 @@ def assess_gain(rows: Sequence[KeyFigure], what: str = "reads", where: str = "on
         n = min((len(row.rounds) for row in rows if row not in with_interval), default=0)
         return GainVerdict("nothing", "Inconclusive.", explain_no_interval(n), "inconclusive")
     better, worse = ([row for row in rows if row.shows == shows] for shows in ("better", "worse"))
-    min_gain = min(_gain_bounds(row)[0] for row in rows)
-    max_gain = max(_gain_bounds(row)[1] for row in rows)
+    min_gain = min(_get_gain_bounds(row)[0] for row in rows)
+    max_gain = max(_get_gain_bounds(row)[1] for row in rows)
     if len(better) == len(rows):
         summary = _describe_change(rows, what)
         return GainVerdict(
-            "gain", f"Yes: {summary}.", f"The gain is at least {_format_size(min_gain, math.floor)}.", summary
+            "gain", f"Yes: {summary}.", f"The gain is at least {_format_effect_size(min_gain, math.floor)}.", summary
         )
     if len(worse) == len(rows):
         summary = _describe_change(rows, what)
         return GainVerdict(
-            "loss", f"No: {summary}.", f"The loss is at least {_format_size(max_gain, math.floor)}.", summary
+            "loss", f"No: {summary}.", f"The loss is at least {_format_effect_size(max_gain, math.floor)}.", summary
         )
     unchanged = [row for row in rows if row.shows == "nothing"]
     if better:
-        summary = f"{_describe_change(better, what)} for {_workload_names(better)}"
+        summary = f"{_describe_change(better, what)} for {_format_workload_names(better)}"
         other = (
-            f"{_workload_names(worse)}: {_describe_change(worse, what)}"
+            f"{_format_workload_names(worse)}: {_describe_change(worse, what)}"
             if worse
-            else f"{_workload_names(unchanged)}: no significant difference"
+            else f"{_format_workload_names(unchanged)}: no significant difference"
         )
         return GainVerdict("some gain", f"In part: {summary}.", f"For {other}.", summary)
     if worse:
-        summary, rest = f"{_describe_change(worse, what)} for {_workload_names(worse)}", assess_gain(unchanged).short
-        return GainVerdict("some loss", f"{summary}.", f"For {_workload_names(unchanged)}: {rest}.", summary)
+        summary, rest = (
+            f"{_describe_change(worse, what)} for {_format_workload_names(worse)}",
+            assess_gain(unchanged).short,
+        )
+        return GainVerdict("some loss", f"{summary}.", f"For {_format_workload_names(unchanged)}: {rest}.", summary)
     return GainVerdict(
         "nothing" if max_gain >= INCONCLUSIVE_GAIN else "no gain", *describe_no_effect("gain", rows, max_gain, where)
     )
@@ -155,7 +161,7 @@ def assess_gain(rows: Sequence[KeyFigure], what: str = "reads", where: str = "on
 def describe_no_effect(
     what: str, rows: Sequence[KeyFigure], most: float, where: str, of: str = ""
 ) -> tuple[str, str, str]:
-    """Return `says`, `adds` and `short` for rows without a significant effect.
+    """Return an Answer's headline, detail and short form for rows without a significant effect.
 
     `what` names the effect, such as "gain". `most` is the largest effect that any of the confidence intervals allows.
     """
@@ -163,14 +169,14 @@ def describe_no_effect(
     if most >= INCONCLUSIVE_GAIN:
         between = limits.replace("…", "and")
         return "Inconclusive.", f"The change{of} is between {between} %.", f"inconclusive ({limits} %)"
-    upper_bound = f"Any {what} {where} is under {_format_size(max(most, 0.001), math.ceil)}."
+    upper_bound = f"Any {what} {where} is under {_format_effect_size(max(most, 0.001), math.ceil)}."
     return f"No significant {what}.", upper_bound, f"no significant {what} ({limits} %)"
 
 
 def list_changes(rows: Sequence[KeyFigure]) -> str:
     """List each row's change and confidence interval: `get-user +2 % (−6 … +11), search-users …`."""
     return ", ".join(
-        f"{_workload_names([row])} "
+        f"{_format_workload_names([row])} "
         + (f"{formatting.change(row.change)} ({formatting.row_interval(row)})" if row.low is not None else "no CI")
         for row in rows
     )
@@ -192,13 +198,13 @@ def truncate_short_answer(short: str) -> str:
     return short if len(short) <= MAX_SHORT_LENGTH else f"{short[: MAX_SHORT_LENGTH - 1]}…"
 
 
-def _gain_bounds(row: KeyFigure) -> tuple[float, float]:
+def _get_gain_bounds(row: KeyFigure) -> tuple[float, float]:
     """Return the smallest and the largest gain within the row's confidence interval."""
     low, high = row.low or 0.0, row.high or 0.0
     return (low, high) if row.better == "more" else (-high, -low)
 
 
-def _format_size(share: float, rounding: formatting.Rounding) -> str:
+def _format_effect_size(share: float, rounding: formatting.Rounding) -> str:
     return f"{formatting.abs_percent(share, rounding)} %"
 
 
@@ -209,5 +215,5 @@ def _describe_change(rows: Sequence[KeyFigure], what: str) -> str:
     return f"{sizes} % {up if (rows[0].change or 0) > 0 else down} {what}"
 
 
-def _workload_names(rows: Sequence[KeyFigure]) -> str:
+def _format_workload_names(rows: Sequence[KeyFigure]) -> str:
     return format_names_or_count([row.label.partition(",")[0] for row in rows], "load")

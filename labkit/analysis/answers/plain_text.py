@@ -11,7 +11,7 @@ from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH, truncate, wrap
 from labkit.analysis.formatting import Sentences, describe_validity_problems
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 
-_TRACK_WIDTHS = (21, 16, 11)  # for the drawing of a confidence interval; the widest that fits is used
+_TRACK_WIDTHS = (21, 16, 11)  # A confidence interval is drawn at the largest of these widths that fits.
 _SCALE_HEADER = "less │ more"
 _TYPICAL_HEADER = "in a typical round"
 _TURNS_HEADER = "change is from turns"
@@ -20,7 +20,7 @@ _MIN_CELL_WIDTH = 12  # a cell is never truncated to less
 
 Style = Callable[[str], str]
 Column = tuple[list[str], str]
-"""The header and the cells, and their alignment."""
+"""A table column: its header followed by its cells, and its alignment character."""
 
 
 def all_sentences(answer: Answer) -> Sentences:
@@ -40,8 +40,8 @@ def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, 
     """
     question = f"{answer.question}  ({answer.setup})"
     head = [question if answer.setup and len(question) <= width else truncate(answer.question, width)]
-    head += _problem_lines(answer.problems, width)
-    head += map(bold, _heading_lines(answer, width))
+    head += _format_validity_problems(answer.problems, width)
+    head += map(bold, _wrap_heading(answer, width))
     doubt = wrap_lines(f"! {answer.doubt}.", width, "  ") if answer.doubt else []
     rows = render_table(answer.rows, answer.sides, width)
     follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
@@ -66,9 +66,9 @@ def render_full(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style = str) 
     """Render the complete Answer, without truncation."""
     head = wrap_lines(f"{answer.question}  ({answer.setup})" if answer.setup else answer.question, width)
     head += [line for item in describe_validity_problems(answer.problems) for line in wrap_lines(item, width, "  ")]
-    head += map(bold, _heading_lines(answer, width))
+    head += map(bold, _wrap_heading(answer, width))
     doubts = [line for doubt in answer.doubts for line in wrap_lines(f"! {doubt.phrase}.", width, "  ")]
-    follow_ups = [line for item in answer.next for line in _follow_up_lines(item, width)]
+    follow_ups = [line for item in answer.next for line in _format_follow_up(item, width)]
     notes = [
         line
         for note in (*formatting.drift_note(answer.rows), *answer.notes)
@@ -79,7 +79,7 @@ def render_full(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style = str) 
     )
 
 
-def _problem_lines(problems: Sequence[str], width: int) -> list[str]:
+def _format_validity_problems(problems: Sequence[str], width: int) -> list[str]:
     """Format the first few validity problems: one line each, or up to two lines if there is only one."""
     messages = describe_validity_problems(problems[:_MAX_PROBLEMS])
     if len(messages) == 1:
@@ -91,13 +91,13 @@ def _problem_lines(problems: Sequence[str], width: int) -> list[str]:
     return lines
 
 
-def _heading_lines(answer: Answer, width: int) -> list[str]:
+def _wrap_heading(answer: Answer, width: int) -> list[str]:
     if len(answer.heading) > width >= max(len(answer.says), len(answer.adds)):
         return [answer.says, answer.adds]
     return wrap_lines(answer.heading, width)
 
 
-def _follow_up_lines(follow_up: FollowUp, width: int) -> Iterator[str]:
+def _format_follow_up(follow_up: FollowUp, width: int) -> Iterator[str]:
     yield follow_up.question
     yield from wrap_lines(f"  {follow_up.answer}", width, "  ")
     if follow_up.command:
@@ -118,9 +118,13 @@ def render_table(
     """
     label, measure, remark = (["", *(getattr(row, name) for row in rows)] for name in ("label", "measure", "remark"))
     # Add a header to the label column only if that does not widen it.
-    if rows and all(row.rounds and not row.interleaved for row in rows) and _widest(label) >= len(_TYPICAL_HEADER):
+    if (
+        rows
+        and all(row.rounds and not row.interleaved for row in rows)
+        and _max_line_width(label) >= len(_TYPICAL_HEADER)
+    ):
         label[0] = _TYPICAL_HEADER
-    elif any(row.interleaved for row in rows) and _widest(label) >= len(_TURNS_HEADER):
+    elif any(row.interleaved for row in rows) and _max_line_width(label) >= len(_TURNS_HEADER):
         label[0] = _TURNS_HEADER
     before = [sides[0], *("" if row.before is None else formatting.number(row.before) for row in rows)]
     value = [sides[1], *(formatting.number(row.value) for row in rows)]
@@ -137,23 +141,25 @@ def render_table(
     ]
     for length in _TRACK_WIDTHS:
         if (
-            _widest(drawn := _align_columns([*columns[:-1], (_draw_intervals(rows, length), "<"), columns[-1]]))
+            _max_line_width(drawn := _align_columns([*columns[:-1], (_draw_intervals(rows, length), "<"), columns[-1]]))
             <= width
         ):
             return drawn
     for cells in () if whole else (remark, before, value, label, measure):
-        if (excess := _widest(_align_columns(columns)) - width) > 0:
-            left = max(_MIN_CELL_WIDTH, _widest(cells) - excess)
+        if (excess := _max_line_width(_align_columns(columns)) - width) > 0:
+            left = max(_MIN_CELL_WIDTH, _max_line_width(cells) - excess)
             cells[:] = [truncate(cell, left) for cell in cells]
     return _align_columns(columns)
 
 
-def _widest(lines: Sequence[str]) -> int:
+def _max_line_width(lines: Sequence[str]) -> int:
     return max(map(len, lines), default=0)
 
 
 def _align_columns(columns: Sequence[Column]) -> list[str]:
-    padded = [[f"{cell:{align}{_widest(cells)}}" for cell in cells] for cells, align in columns if any(cells[1:])]
+    padded = [
+        [f"{cell:{align}{_max_line_width(cells)}}" for cell in cells] for cells, align in columns if any(cells[1:])
+    ]
     return [line for cells in zip(*padded, strict=True) if (line := "  ".join(cells).rstrip())]
 
 

@@ -40,7 +40,7 @@ def inconclusive_on_failure(answer: Callable[[Run], Answer]) -> Callable[[Run], 
     """
 
     @functools.wraps(answer)
-    def checked(run: Run) -> Answer:
+    def answer_unless_failed(run: Run) -> Answer:
         result = answer(run)
         rows = tuple(row.changed(change=None, low=None, high=None) for row in result.rows)
         no_verdict = result.changed(says="Inconclusive.", rows=rows, next=(), notes=())
@@ -57,7 +57,7 @@ def inconclusive_on_failure(answer: Callable[[Run], Answer]) -> Callable[[Run], 
             return no_verdict.changed(says="The result is inconclusive.", adds="", short="inconclusive")
         return result
 
-    return checked
+    return answer_unless_failed
 
 
 def describe_load(run: Run) -> str:
@@ -102,7 +102,7 @@ def early_stopping_notes(run: Run) -> list[str]:
 
 
 def skipped_turns_notes(run: Run) -> list[str]:
-    """Explain why workloads were compared in rounds although turns were asked for."""
+    """Explain why workloads were compared in whole rounds although the user asked for finely interleaved arms."""
     workloads = {block.workload for block in counted_blocks(run)}
     skipped = (result for result in run.record.interleaved if result.skipped and result.workload in workloads)
     return [f"{result.workload} was compared in rounds, not in turns: {result.skipped}." for result in skipped]

@@ -30,7 +30,7 @@ _LOAD_PARAMETERS = ("vus", "rate", "users", "connections", "workloads", "workloa
 """Differences in these parameters are listed first: they affect the results more than duration or rounds do."""
 
 
-class _Measure(NamedTuple):
+class _MetricWording(NamedTuple):
     name: str
     better: Better
     noun: str
@@ -39,18 +39,18 @@ class _Measure(NamedTuple):
 
 
 _MEASURES = {
-    "requests_per_s": _Measure("requests/s", "more", "throughput"),
-    "mean_ms": _Measure("mean, ms", "less", "mean latency"),
-    "p50_ms": _Measure("p50, ms", "less", "median latency"),
-    "p90_ms": _Measure("p90, ms", "less", "p90 latency"),
-    "p95_ms": _Measure("p95, ms", "less", "p95 latency"),
-    "p99_ms": _Measure("p99, ms", "less", "p99 latency"),
-    "max_ms": _Measure("longest, ms", "less", "maximum latency"),
-    "errors": _Measure("errors", "less", "errors", "more", "fewer"),
+    "requests_per_s": _MetricWording("requests/s", "more", "throughput"),
+    "mean_ms": _MetricWording("mean, ms", "less", "mean latency"),
+    "p50_ms": _MetricWording("p50, ms", "less", "median latency"),
+    "p90_ms": _MetricWording("p90, ms", "less", "p90 latency"),
+    "p95_ms": _MetricWording("p95, ms", "less", "p95 latency"),
+    "p99_ms": _MetricWording("p99, ms", "less", "p99 latency"),
+    "max_ms": _MetricWording("longest, ms", "less", "maximum latency"),
+    "errors": _MetricWording("errors", "less", "errors", "more", "fewer"),
 }
 
 
-class _Conclusion(NamedTuple):
+class _ComparisonConclusion(NamedTuple):
     says: str
     adds: str
     short: str
@@ -66,35 +66,39 @@ def build_answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     """
     if not metrics:
         metrics = ["p99_ms"] if any(map(_has_fixed_rate, [*a, *b])) else ["requests_per_s", "p99_ms"]
-    by_measure = {_MEASURES[metric]: _metric_rows(a, b, metric) for metric in metrics}
+    by_measure = {_MEASURES[metric]: _build_metric_rows(a, b, metric) for metric in metrics}
     all_rows = [row for rows in by_measure.values() for row in rows]
     shown = sorted(sorted(all_rows, key=lambda row: row.shows == "nothing")[:MAX_ROWS], key=all_rows.index)
     n, sides = min(len(a), len(b)), compare.side_names(a, b)
     (first, _), (second, _) = compare.called(a, b)
     is_same_run = len(a) == len(b) == 1 and bool(compare.one_run(a[0], b[0]))
-    disturbed, errors = [] if is_same_run else _shared_cpu_warnings(a, b), _error_warnings(a, b)
+    disturbed, errors = [] if is_same_run else _warn_about_shared_cpu(a, b), _warn_about_failed_requests(a, b)
     problems = tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in run.answer.problems))
     offered = (
-        _offered_load_rows(a, b)
+        _find_offered_load_rows(a, b)
         if "requests_per_s" in metrics and n >= FEWEST and not errors
         else offered_rates.OfferedLoadRows()
     )
     if is_same_run:
-        result = _Conclusion("A and B are the same run.", "Name two different runs.", "the same run")
+        result = _ComparisonConclusion("A and B are the same run.", "Name two different runs.", "the same run")
     elif not all_rows:
-        result = _Conclusion("Nothing was compared.", "No workload and arm is in all runs.", "nothing compared")
+        result = _ComparisonConclusion(
+            "Nothing was compared.", "No workload and arm is in all runs.", "nothing compared"
+        )
     elif n < FEWEST:
-        result = _Conclusion(
+        result = _ComparisonConclusion(
             f"Inconclusive with {_describe_run_counts(a, b)}.",
             f"At least {FEWEST} runs of each are needed.",
             "cannot tell",
         )
     elif errors and problems:
-        result = _Conclusion("Inconclusive.", "Too many requests failed.", "cannot tell")
+        result = _ComparisonConclusion("Inconclusive.", "Too many requests failed.", "cannot tell")
     else:
         deciding = {measure: [r for r in rows if r not in offered.undeciding] for measure, rows in by_measure.items()}
         deciding = {measure: rows for measure, rows in deciding.items() if rows} or by_measure
-        result = _conclude(deciding, second, disturbed=any(summarize_disturbance(run) is not None for run in (*a, *b)))
+        result = _state_conclusion(
+            deciding, second, disturbed=any(summarize_disturbance(run) is not None for run in (*a, *b))
+        )
     return Answer(
         question=f"Does {second} differ from {first}?",
         says=result.says,
@@ -106,11 +110,11 @@ def build_answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
         doubts=(
             *errors,
             *[offered_rates.DIFFERENT_LOADS_WARNING] * bool(offered.other_loads),
-            *_confounder_warnings(a, b),
+            *_warn_about_confounders(a, b),
             *disturbed,
         ),
-        next=() if is_same_run else (_parameters_follow_up(a, b), _precision_follow_up(a, b)),
-        notes=() if is_same_run else (*_user_notes(a, b), *compare.disturbances(a, b)),
+        next=() if is_same_run else (_build_parameters_follow_up(a, b), _build_precision_follow_up(a, b)),
+        notes=() if is_same_run else (*_collect_user_notes(a, b), *compare.disturbances(a, b)),
         problems=problems,
     )
 
@@ -150,22 +154,22 @@ def _has_fixed_rate(run: Run) -> bool:
     return frames.is_open(run) or any(isinstance(block, ImportedBlock) and block.paced for block in run.blocks)
 
 
-def _offered_load_rows(a: Side, b: Side) -> offered_rates.OfferedLoadRows:
-    """Find throughput rows that reflect the offered load. Only imports need this: other runs record their load."""
+def _find_offered_load_rows(a: Side, b: Side) -> offered_rates.OfferedLoadRows:
+    """Find throughput rows that only reflect the offered load, which imported runs do not record."""
     if not (blocks := [block for run in (*a, *b) for block in run.blocks if isinstance(block, ImportedBlock)]):
         return offered_rates.OfferedLoadRows()
-    rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _metric_rows(a, b, metric)]
+    rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _build_metric_rows(a, b, metric)]
     return offered_rates.find_offered_load_rows(rows, blocks)
 
 
-def _user_notes(a: Side, b: Side) -> list[str]:
+def _collect_user_notes(a: Side, b: Side) -> list[str]:
     """Return the users' notes on the runs, without duplicates."""
     sides = compare.called(a, b)
     notes = (f"Note on {name}: {run.record.note}" for name, side in sides for run in side if run.record.note)
     return list(dict.fromkeys(notes))
 
 
-def _metric_rows(a: Side, b: Side, metric: str) -> list[KeyFigure]:
+def _build_metric_rows(a: Side, b: Side, metric: str) -> list[KeyFigure]:
     """Build the rows of one metric. Their values are geometric means of the runs, so they agree with the change."""
     sides = [[{(load, arm): figures(blocks)[metric] for load, arm, blocks in groups(run)} for run in s] for s in (a, b)]
     rows = []
@@ -189,7 +193,9 @@ def _metric_rows(a: Side, b: Side, metric: str) -> list[KeyFigure]:
     return rows
 
 
-def _conclude(by_measure: dict[_Measure, list[KeyFigure]], side: str, *, disturbed: bool) -> _Conclusion:
+def _state_conclusion(
+    by_measure: dict[_MetricWording, list[KeyFigure]], side: str, *, disturbed: bool
+) -> _ComparisonConclusion:
     """State what the confidence intervals show.
 
     Unlike rounds, runs are not paired, so other programs' CPU use can cause or hide any difference. If that CPU use is
@@ -198,21 +204,23 @@ def _conclude(by_measure: dict[_Measure, list[KeyFigure]], side: str, *, disturb
     differences = [text for measure, rows in by_measure.items() if (text := _describe_difference(measure, rows))]
     if disturbed:
         caveat = "The runs differ, but other programs may be the cause." if differences else ""
-        return _Conclusion("Inconclusive.", caveat or "Other programs may hide a difference.", "cannot tell")
+        return _ComparisonConclusion("Inconclusive.", caveat or "Other programs may hide a difference.", "cannot tell")
     if differences:
         first, *more = differences
-        return _Conclusion(f"{side} has {first}.", f"{side} has {more[0]}." if more else "", f"{side}: {first}")
+        return _ComparisonConclusion(
+            f"{side} has {first}.", f"{side} has {more[0]}." if more else "", f"{side}: {first}"
+        )
     measure, rows = next(iter(by_measure.items()))
     limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
     if not rows or len(limits) < 2 * len(rows):
-        return _Conclusion("Inconclusive.", paired_changes.explain_no_interval(FEWEST, "run"), "cannot tell")
+        return _ComparisonConclusion("Inconclusive.", paired_changes.explain_no_interval(FEWEST, "run"), "cannot tell")
     where = f"in {measure.noun}"
-    return _Conclusion(
+    return _ComparisonConclusion(
         *paired_changes.describe_no_effect("difference", rows, max(map(abs, limits)), where, f" {where}")
     )
 
 
-def _describe_difference(measure: _Measure, rows: Sequence[KeyFigure]) -> str:
+def _describe_difference(measure: _MetricWording, rows: Sequence[KeyFigure]) -> str:
     """Describe significant changes, such as `18 to 22 % higher throughput in 2 of 4 loads`; empty if none is."""
     moved = [row.change for row in rows if row.shows != "nothing" and row.change is not None]
     if not moved:
@@ -225,7 +233,7 @@ def _describe_difference(measure: _Measure, rows: Sequence[KeyFigure]) -> str:
     return f"{sizes} % {measure.up if up else measure.down} {measure.noun}{where}"
 
 
-def _error_warnings(a: Side, b: Side) -> list[Caveat]:
+def _warn_about_failed_requests(a: Side, b: Side) -> list[Caveat]:
     """Warn about failed requests. They have no latency, so a run with many failures can look faster."""
     warnings = []
     for name, side in compare.called(a, b):
@@ -237,7 +245,7 @@ def _error_warnings(a: Side, b: Side) -> list[Caveat]:
     return warnings
 
 
-def _shared_cpu_warnings(a: Side, b: Side) -> list[Caveat]:
+def _warn_about_shared_cpu(a: Side, b: Side) -> list[Caveat]:
     runs, warnings = [*a, *b], []
     if affected := sum(summarize_disturbance(run) is not None for run in runs):
         phrase = f"Other programs used the CPU in {affected} of {len(runs)} runs: times and rates may be off"
@@ -248,19 +256,19 @@ def _shared_cpu_warnings(a: Side, b: Side) -> list[Caveat]:
     return warnings
 
 
-def _confounder_warnings(a: Side, b: Side) -> list[Caveat]:
+def _warn_about_confounders(a: Side, b: Side) -> list[Caveat]:
     warnings = []
     if mixed := compare.mixed(a, b):
         phrase = f"Runs within A or B differ in {_list_names(mixed)}: they are not repetitions"
         warnings.append(Caveat(phrase=phrase, tag="mixed side"))
-    if len(differing := _differing_parameters(a, b)) > 1:
+    if len(differing := _list_differing_parameters(a, b)) > 1:
         things = "things" if compare.differences(a, b) else "parameters"
         phrase = f"{len(differing)} {things} differ: any of them may be the cause of a difference"
         warnings.append(Caveat(phrase=phrase, tag=f"{len(differing)} things differ"))
     return warnings
 
 
-def _differing_parameters(a: Side, b: Side) -> list[str]:
+def _list_differing_parameters(a: Side, b: Side) -> list[str]:
     rows = [row for row in iter_rows(compare.parameters(a, b)) if row.parameter != "seed"]
     places = {name: place for place, name in enumerate(_LOAD_PARAMETERS)}
     # List parameters that an earlier release did not record last: they may not differ at all.
@@ -278,7 +286,7 @@ def _list_names(names: Sequence[str]) -> str:
     return ", ".join(names[:_MAX_LISTED]) + more
 
 
-def _parameters_follow_up(a: Side, b: Side) -> FollowUp:
+def _build_parameters_follow_up(a: Side, b: Side) -> FollowUp:
     same = "No parameter differs. A difference would come from the machine, or from another version of the software."
     if all(run.experiment == IMPORTED for run in (*a, *b)):
         is_noted = all(run.record.label or run.record.note for run in (*a, *b))
@@ -287,7 +295,7 @@ def _parameters_follow_up(a: Side, b: Side) -> FollowUp:
         )
     elif compare.have_server_details([*a, *b]):
         same = "No parameter differs, nor any setting or index that labkit records. The data or the machine may."
-    differing = _differing_parameters(a, b)
+    differing = _list_differing_parameters(a, b)
     return FollowUp(question="What was changed?", answer=f"{_list_names(differing)}." if differing else same)
 
 
@@ -295,7 +303,7 @@ def _describe_run_counts(a: Side, b: Side) -> str:
     return f"{count(len(a), 'run')} each" if len(a) == len(b) else f"{count(len(a), 'run')} against {len(b)}"
 
 
-def _precision_follow_up(a: Side, b: Side) -> FollowUp:
+def _build_precision_follow_up(a: Side, b: Side) -> FollowUp:
     if min(len(a), len(b)) >= FEWEST:
         text = f"{_describe_run_counts(a, b)}. Each run is one value, so the intervals include the noise between runs."
         return FollowUp(question="How sure is this?", answer=text)

@@ -26,12 +26,14 @@ def throughput_chart(run: Run) -> Chart:
     for workload, measured in rounds.groupby("workload", sort=False):
         sides = {"this run": measured, "original report": original[original["workload"] == workload]}
         rows.append(
-            SideBySide([_throughput_bars(f"{workload}, {side}", frame) for side, frame in sides.items() if len(frame)])
+            SideBySide(
+                [_build_throughput_bars(f"{workload}, {side}", frame) for side, frame in sides.items() if len(frame)]
+            )
         )
     return Stacked(rows)
 
 
-def _throughput_bars(title: str, rounds: pd.DataFrame) -> BarChart:
+def _build_throughput_bars(title: str, rounds: pd.DataFrame) -> BarChart:
     bars = []
     for arm, tone in assign_arm_colours(rounds["arm"]).items():
         rates = rounds.loc[rounds["arm"] == arm, "requests_per_s"]

@@ -85,8 +85,8 @@ class Chart(ABC):
         """Return the chart's HTML, to be placed inside an element of the CSS class `lk`."""
 
     def outputs(self) -> list[CellOutput]:
-        """Return the images, plain tables and text that a notebook's cell shows of the chart."""
-        from labkit.analysis.charts.notebook_conversion import convert_chart  # loads matplotlib
+        """Convert the chart to notebook cell outputs: images, plain tables and text."""
+        from labkit.analysis.charts.notebook_conversion import convert_chart  # This import loads matplotlib.
 
         return list(convert_chart(self))
 

@@ -27,15 +27,15 @@ class Metric:
     lines: tuple[str, ...] = ()
     per: float = 1.0  # the divisor that converts the frame's values to `unit`
     optional: bool = False
-    of_servers: str = ""  # appended to the hint if the requests are known to have gone to PostgreSQL
+    of_servers: str = ""  # This text is appended to the hint if the requests are known to have gone to PostgreSQL.
 
 
-def _latency_metric(name: str, title: str, prefix: str, hint: str) -> Metric:
+def _define_latency_metric(name: str, title: str, prefix: str, hint: str) -> Metric:
     lines = ("p50", "p90", "p99")
     return Metric(name, title, "ms", tuple(f"{prefix}{line}_ms" for line in lines), hint, "per_second", lines=lines)
 
 
-def _byte_metric(name: str, title: str, column: str, hint: str) -> Metric:
+def _define_byte_metric(name: str, title: str, column: str, hint: str) -> Metric:
     unit = "MiB/s" if column.endswith("_per_s") else "MiB"
     return Metric(name, title, unit, (column,), hint, nodes="host" if name.startswith("host") else "servers", per=MIB)
 
@@ -56,7 +56,7 @@ METRICS = (
     Metric(
         "errors", "Errors", "per minute", ("errors_per_minute",), "Requests without a correct response.", "per_second"
     ),
-    _latency_metric("latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
+    _define_latency_metric("latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
     Metric(
         "distribution",
         "Distribution of latency",
@@ -65,13 +65,15 @@ METRICS = (
         "The share of requests up to each latency. A steep curve means little variation; its flat end is the tail.",
         "ecdf",
     ),
-    _latency_metric(
+    _define_latency_metric(
         "acquire time",
         "Waiting for a connection",
         "wait_",
         "If the wait is most of the latency, users queue for connections.",
     ),
-    _latency_metric("service time", "Latency without the wait for a connection", "service_", "Time on the connection."),
+    _define_latency_metric(
+        "service time", "Latency without the wait for a connection", "service_", "Time on the connection."
+    ),
     Metric("connections", "Open connections", "", _CONNECTION_STATES, "More users than connections means waiting."),
     Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "The rest wait for their client."),
     Metric(
@@ -126,21 +128,25 @@ METRICS = (
         nodes="host",
         lines=("1 min", "5 min", "15 min", "runnable now"),
     ),
-    _byte_metric("memory", "Memory", "memory_bytes", f"{_GROWTH_HINT} Each server keeps its own copy of a page."),
-    _byte_metric("host memory", "Memory in use on the host", "memory_used_bytes", _GROWTH_HINT),
-    _byte_metric("cached", "Cached memory of the servers", "cached_bytes", _CACHE_HINT),
-    _byte_metric("host cached", "Cached memory of the host", "cached_bytes", _CACHE_HINT),
-    _byte_metric("data read", "Data read from storage", "read_bytes_per_s", "Reads of cached data need almost none."),
-    _byte_metric(
+    _define_byte_metric(
+        "memory", "Memory", "memory_bytes", f"{_GROWTH_HINT} Each server keeps its own copy of a page."
+    ),
+    _define_byte_metric("host memory", "Memory in use on the host", "memory_used_bytes", _GROWTH_HINT),
+    _define_byte_metric("cached", "Cached memory of the servers", "cached_bytes", _CACHE_HINT),
+    _define_byte_metric("host cached", "Cached memory of the host", "cached_bytes", _CACHE_HINT),
+    _define_byte_metric(
+        "data read", "Data read from storage", "read_bytes_per_s", "Reads of cached data need almost none."
+    ),
+    _define_byte_metric(
         "data written",
         "Data written to storage",
         "written_bytes_per_s",
         "Under a read load, writes come from hint bits, statistics and replication.",
     ),
-    _byte_metric("received", "Network received by the servers", "received_bytes_per_s", _TRAFFIC_HINT),
-    _byte_metric("sent", "Network sent by the servers", "sent_bytes_per_s", _TRAFFIC_HINT),
-    _byte_metric("host received", "Network received by the host", "received_bytes_per_s", _LOOPBACK_HINT),
-    _byte_metric("host sent", "Network sent by the host", "sent_bytes_per_s", _LOOPBACK_HINT),
+    _define_byte_metric("received", "Network received by the servers", "received_bytes_per_s", _TRAFFIC_HINT),
+    _define_byte_metric("sent", "Network sent by the servers", "sent_bytes_per_s", _TRAFFIC_HINT),
+    _define_byte_metric("host received", "Network received by the host", "received_bytes_per_s", _LOOPBACK_HINT),
+    _define_byte_metric("host sent", "Network sent by the host", "sent_bytes_per_s", _LOOPBACK_HINT),
     Metric("lag", "Replication lag", "KiB of WAL", ("lag_bytes",), _LAG_HINT, per=1024),
     Metric("lag in time", "Replication lag in time", "s", ("lag_s",), _LAG_HINT),
 )
@@ -148,21 +154,21 @@ METRICS = (
 _BY_NAME = {metric.name: metric for metric in METRICS}
 
 
-def _overview_metric(name: str, title: str, hint: str = "", **changes: Any) -> Metric:
+def _define_overview_metric(name: str, title: str, hint: str = "", **changes: Any) -> Metric:
     return replace(_BY_NAME[name], title=title, hint=hint, of_servers="", **changes)
 
 
 OVERVIEW_METRICS = (
-    _overview_metric("throughput", "Throughput"),
-    _overview_metric("latency", "Latency", "Includes the wait for a connection."),
-    _overview_metric("CPU", "CPU"),
-    _overview_metric("memory", "Memory", "Private and shared, without the page cache."),
-    _overview_metric("cached", "Page cache", optional=True),
-    _overview_metric("data read", "Disk reads", "Zero while the data is cached."),
-    _overview_metric("data written", "Disk writes"),
-    _overview_metric("received", "Network received", optional=True),
-    _overview_metric("sent", "Network sent", optional=True),
-    _overview_metric(
+    _define_overview_metric("throughput", "Throughput"),
+    _define_overview_metric("latency", "Latency", "Includes the wait for a connection."),
+    _define_overview_metric("CPU", "CPU"),
+    _define_overview_metric("memory", "Memory", "Private and shared, without the page cache."),
+    _define_overview_metric("cached", "Page cache", optional=True),
+    _define_overview_metric("data read", "Disk reads", "Zero while the data is cached."),
+    _define_overview_metric("data written", "Disk writes"),
+    _define_overview_metric("received", "Network received", optional=True),
+    _define_overview_metric("sent", "Network sent", optional=True),
+    _define_overview_metric(
         "load average",
         "Load average",
         "Host-wide. Load average trails by a minute and carries over from the previous arm; runnable tasks do not.",

@@ -24,7 +24,7 @@ def convert_chart(chart: Chart) -> Iterator[CellOutput]:
     """Yield the outputs of one of labkit's chart types. Any other chart keeps its own HTML."""
     match chart:
         case SideBySide() if all(isinstance(child, Drawable) for child in chart.charts):
-            yield from _image_outputs(cast("Sequence[Drawable]", chart.charts))
+            yield from _render_image_rows(cast("Sequence[Drawable]", chart.charts))
         case SideBySide() | Stacked():
             yield from (output for child in chart.charts for output in child.outputs())
         case ChangeChart():
@@ -34,45 +34,47 @@ def convert_chart(chart: Chart) -> Iterator[CellOutput]:
             bars = [Bar(part.name, part.value, part.text, tone=part.tone) for part in chart.parts]
             yield render_image([BarChart(chart.title, bars)])
         case Panels() | Overview() | ChartTabs():
-            yield from _time_series_outputs(chart)
+            yield from _render_time_series(chart)
         case GridChart() | Legend():
-            yield _table_output(chart)
+            yield _render_grid_or_legend(chart)
         case _:
             yield (
                 render_image([chart]) if isinstance(chart, Drawable) else CellOutput({"text/html": chart._repr_html_()})
             )
 
 
-def _image_outputs(charts: Sequence[Drawable], title: str = "") -> Iterator[CellOutput]:
+def _render_image_rows(charts: Sequence[Drawable], title: str = "") -> Iterator[CellOutput]:
     per_row = len(charts) if len(charts) <= _MAX_PER_ROW else 2
     for first in range(0, len(charts), max(1, per_row)):
         yield render_image(charts[first : first + per_row], title)
 
 
-def _time_series_outputs(chart: Panels | Overview | ChartTabs) -> Iterator[CellOutput]:
+def _render_time_series(chart: Panels | Overview | ChartTabs) -> Iterator[CellOutput]:
     if isinstance(chart, ChartTabs):
         yield from (output for view in chart.views.values() for output in view.outputs())
         yield from map(html_output, chart.lines)
         return
     for panels in chart.metrics if isinstance(chart, Overview) else [chart]:
         for name, plots in panels.rows.items():
-            yield from _image_outputs(
+            yield from _render_image_rows(
                 [replace(plot, height=9) for plot in share_axes(plots)], f"{name}: {panels.title}"
             )
         if panels.hint or panels.note:
             yield html_output(panels.hint, panels.note)
 
 
-def _table_output(chart: GridChart | Legend) -> CellOutput:
+def _render_grid_or_legend(chart: GridChart | Legend) -> CellOutput:
     if isinstance(chart, Legend):
-        keys = (tag("span", words, style=_background(tone)) for words, tone in chart.meanings.items())
+        keys = (tag("span", words, style=_format_background_css(tone)) for words, tone in chart.meanings.items())
         return html_output(Markup(" · ").join(keys))
     rows = [tag("tr", tag("td"), [tag("td", tag("b", name), " ") for name in chart.columns])]
     for name, cells in chart.rows.items():
-        values = [tag("td", cell.text, " ", tag("em", cell.small), style=_background(cell.tone)) for cell in cells]
+        values = [
+            tag("td", cell.text, " ", tag("em", cell.small), style=_format_background_css(cell.tone)) for cell in cells
+        ]
         rows.append(tag("tr", tag("td", tag("b", name), " "), values))
     return html_output(tag("b", chart.title) + f" {chart.hint}", tag("table", rows))
 
 
-def _background(tone: Tone | None) -> str:
+def _format_background_css(tone: Tone | None) -> str:
     return f"background-color:{COLOURS[tone]}40" if tone else ""

@@ -68,7 +68,7 @@ def over_time(
     if unknown := [name for name in metrics if name not in known]:
         raise BadInput(f"unknown metric {unknown[0]!r}; there are: {', '.join(known)}")
     a, b = ([side] if isinstance(side, Run) else list(side) for side in (run, other))
-    load = _LoadData(a, b, arms)
+    load = _LoadTimeSeries(a, b, arms)
     if not load.columns:
         return ChartTabs("Over time", {}, ["No load was measured over time."])
     views: dict[str, Panels] = {}
@@ -77,9 +77,9 @@ def over_time(
         lines, absences = load.lines(metric), load.missing_nodes(metric)
         values = np.concatenate([[], *(y for plot in lines.values() for _, y in plot.values())])
         if np.nan_to_num(values).any():
-            views[metric.name] = _build_panels(load, metric, lines, _missing_note(absences, lines))
+            views[metric.name] = _build_panels(load, metric, lines, _describe_missing_nodes(absences, lines))
         elif np.isfinite(values).any():
-            note = "; ".join(filter(None, ("0 throughout", _missing_note(absences, lines))))
+            note = "; ".join(filter(None, ("0 throughout", _describe_missing_nodes(absences, lines))))
             not_drawn.setdefault(note, []).append(metric.title)
         elif load.is_native and (absences or not metric.optional):
             reasons = "; ".join(absences) or "the run has no values"
@@ -93,7 +93,7 @@ def overview_chart(run: Run) -> Chart:
 
     Resources are drawn per server, also where they are zero throughout. A missing metric is named, with the reason.
     """
-    load = _LoadData([run], [], ())
+    load = _LoadTimeSeries([run], [], ())
     roles = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in run.record.nodes}
     rows: dict[str, list[Panels]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
@@ -105,7 +105,7 @@ def overview_chart(run: Run) -> Chart:
                 why: [n for n in nodes if n in roles] for why, nodes in absences.items() if roles.keys() & nodes
             }
         if any(lines.values()):
-            panels = _build_panels(load, metric, lines, _missing_note(absences, lines), roles)
+            panels = _build_panels(load, metric, lines, _describe_missing_nodes(absences, lines), roles)
             for workload, plots in panels.rows.items():
                 rows[workload].append(replace(panels, rows={workload: plots}))
         elif load.is_native and (run.record.provider == "docker" or not metric.optional):
@@ -121,14 +121,14 @@ def overview_chart(run: Run) -> Chart:
 
 def has_time_series(run: Run) -> bool:
     """Return whether the run has a load whose individual requests were recorded."""
-    return any(block.reported is None for block in _load_blocks(run))
+    return any(block.reported is None for block in _list_load_blocks(run))
 
 
-def _load_blocks(run: Run) -> list[LoadBlock]:
+def _list_load_blocks(run: Run) -> list[LoadBlock]:
     return measured_blocks.counted_blocks(run) if any(isinstance(block, LoadBlock) for block in run.blocks) else []
 
 
-class _LoadData:
+class _LoadTimeSeries:
     """The lazily read frames of one run, or of baseline and candidate, and the layout of their plots."""
 
     def __init__(self, a: Sequence[Run], b: Sequence[Run], arms: Collection[str]) -> None:
@@ -137,7 +137,7 @@ class _LoadData:
         if len(a) > 1 and not b:
             raise BadInput("over_time takes one run, or a baseline and a candidate to compare")
         sides = [("A", a), ("B", b)]
-        blocks = [(side, block) for side, runs in sides for run in runs for block in _load_blocks(run)]
+        blocks = [(side, block) for side, runs in sides for run in runs for block in _list_load_blocks(run)]
         self._places = {
             (block.workload, block.arm, side): (f"{block.workload}, {arm_label(block.arm)}", side)
             if b
@@ -154,32 +154,32 @@ class _LoadData:
                 ends = self.dividers[place]
                 ends.append((ends[-1] if ends else 0.0) + block.measured_s)
 
-    def _frame(self, frame_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
+    def _read_combined_frame(self, frame_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
         return compare.together(frame_of, self._a, self._b) if self._b else frame_of(self._a[0]).assign(run="A")
 
     @cached_property
-    def _seconds(self) -> pd.DataFrame:
-        return self._frame(per_second)
+    def _per_second_frame(self) -> pd.DataFrame:
+        return self._read_combined_frame(per_second)
 
     @cached_property
-    def _usage(self) -> pd.DataFrame:
-        return self._frame(_resources)
+    def _resource_frame(self) -> pd.DataFrame:
+        return self._read_combined_frame(_read_resources_with_pool_waits)
 
     @cached_property
-    def _missing(self) -> pd.DataFrame:
+    def _not_measured_frame(self) -> pd.DataFrame:
         return pd.concat([frames.not_measured(run) for run in (*self._a, *self._b)])
 
     def missing_nodes(self, metric: Metric) -> dict[str, list[str]]:
         """Return the nodes on which the metric was not measured, grouped by reason."""
         if metric.frame != "resources":
             return {}
-        rows = _metric_rows(self._missing, metric)
+        rows = _select_metric_rows(self._not_measured_frame, metric)
         return {str(why): list(dict.fromkeys(group["node"])) for why, group in rows.groupby("reason", sort=False)}
 
     def lines(self, metric: Metric) -> LinesByPlot:
         """Return the x and y values of each line of a metric, by plot and by line name."""
         lines: LinesByPlot = {}
-        frame, x = self._long_format(metric), "latency_ms" if metric.frame == "ecdf" else "second"
+        frame, x = self._to_long_format(metric), "latency_ms" if metric.frame == "ecdf" else "second"
         xs, ys = frame[x].to_numpy(float), frame["value"].to_numpy(float) / metric.per
         groups: Any = frame.groupby(["workload", "arm", "run", "line"], sort=False).indices
         for (workload, arm, side, line), rows in groups.items():
@@ -188,22 +188,24 @@ class _LoadData:
                 lines.setdefault(place, {})[line] = xs[ordered], ys[ordered]
         return lines
 
-    def _long_format(self, metric: Metric) -> pd.DataFrame:
+    def _to_long_format(self, metric: Metric) -> pd.DataFrame:
         """Return the metric in long format: a row per point, with the columns `line` and `value`."""
         named = dict(zip(metric.columns, metric.lines or itertools.repeat(""), strict=False))
         if metric.frame == "ecdf":
-            frame = self._latencies()
+            frame = self._read_latency_distribution()
             # A few very fast requests would squeeze all others into a corner.
             return frame.assign(line="", value=100 * frame["share"])[frame["share"] >= 0.002]
         if metric.frame == "per_second":
-            return pd.concat([self._seconds.assign(line=line, value=self._seconds[c]) for c, line in named.items()])
-        rows = _metric_rows(self._usage, metric)
+            return pd.concat(
+                [self._per_second_frame.assign(line=line, value=self._per_second_frame[c]) for c, line in named.items()]
+            )
+        rows = _select_metric_rows(self._resource_frame, metric)
         rows = rows.assign(line=rows["metric"].map(named) if metric.lines else rows["node"])
         # All gauges of one sample share a timestamp, so grouping by time sums each sample.
         keys = ["workload", "arm", "run", "line", "second"]
         return rows.groupby(keys, sort=False)["value"].sum().reset_index() if len(named) > 1 else rows
 
-    def _latencies(self) -> pd.DataFrame:
+    def _read_latency_distribution(self) -> pd.DataFrame:
         has_responses = any(
             block.right for run in (*self._a, *self._b) for block in measured_blocks.read_measured_blocks(run)
         )
@@ -214,17 +216,17 @@ class _LoadData:
         )
 
 
-def _resources(run: Run) -> pd.DataFrame:
+def _read_resources_with_pool_waits(run: Run) -> pd.DataFrame:
     usage = frames.resources(run)
     pooled = (usage["metric"] == "pool_acquires_per_s").any()
     return pd.concat([usage, http_service.acquire_times(usage)], ignore_index=True) if pooled else usage
 
 
-def _metric_rows(frame: pd.DataFrame, metric: Metric) -> pd.DataFrame:
+def _select_metric_rows(frame: pd.DataFrame, metric: Metric) -> pd.DataFrame:
     return frame[frame["metric"].isin(metric.columns) & ((frame["node"] == "host") == (metric.nodes == "host"))]
 
 
-def _missing_note(absences: dict[str, list[str]], lines: LinesByPlot) -> str:
+def _describe_missing_nodes(absences: dict[str, list[str]], lines: LinesByPlot) -> str:
     """Describe which nodes have no line, and why."""
     drawn = {name for plot in lines.values() for name in plot}
     absent = {why: [node for node in nodes if node not in drawn] for why, nodes in absences.items()}
@@ -232,14 +234,14 @@ def _missing_note(absences: dict[str, list[str]], lines: LinesByPlot) -> str:
 
 
 def _build_panels(
-    load: _LoadData, metric: Metric, lines: LinesByPlot, note: str, labels: Mapping[str, str] | None = None
+    load: _LoadTimeSeries, metric: Metric, lines: LinesByPlot, note: str, labels: Mapping[str, str] | None = None
 ) -> Panels:
     named = {name for plot in lines.values() for name in plot}
     order = list(metric.lines) or sorted(named, key=lambda name: (name in _NON_SERVER_STYLES, len(name), name))
     tones = assign_arm_colours(load.columns)
     timed = metric.frame != "ecdf"
 
-    def series(name: str, column: str, x: FloatArray, y: FloatArray) -> Series:
+    def build_series(name: str, column: str, x: FloatArray, y: FloatArray) -> Series:
         place = order.index(name)
         tone, shape = _NON_SERVER_STYLES.get(name) or (
             TONES[place % len(TONES)] if name else tones[column],
@@ -250,19 +252,21 @@ def _build_panels(
             (labels or {}).get(name, name), x.tolist(), y.tolist(), tone, "dots" if np.isfinite(y).sum() == 1 else shape
         )
 
-    def plot(row: str, column: str) -> Plot:
+    def build_plot(row: str, column: str) -> Plot:
         plot_lines, ends = lines.get((row, column), {}), load.dividers[row, column][:-1]
         has_rounds = any(len(round_ends) > 1 for round_ends in load.dividers.values())
         return Plot(
             arm_label(column),
-            [series(name, column, *plot_lines[name]) for name in order if name in plot_lines],
+            [build_series(name, column, *plot_lines[name]) for name in order if name in plot_lines],
             (_TIME_AXIS if has_rounds else _CONTINUOUS_TIME_AXIS) if timed else _LATENCY_AXIS,
             Axis(unit=metric.unit),
             height=6,
             dividers=ends if timed and len(ends) <= _MAX_DIVIDERS else (),
         )
 
-    rows = {row: [plot(row, column) for column in load.columns if (row, column) in load.measured] for row in load.rows}
+    rows = {
+        row: [build_plot(row, column) for column in load.columns if (row, column) in load.measured] for row in load.rows
+    }
     hint = f"{metric.hint} {metric.of_servers * load.is_native}".rstrip()
     return Panels(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
 

@@ -12,7 +12,7 @@ from labkit.analysis.charts.xy_plot import Plot, series_legend
 
 TABS_OPENING_TAG = '<form class="views choice"'
 """The start of a tabbed chart's HTML, by which a report recognises it."""
-_MAX_PER_ROW = 3  # up to this many plots share the first one's y ticks; more plots wrap and get their own
+_MAX_PER_ROW = 3  # Up to this many plots share one set of y ticks. More plots wrap, and each gets its own.
 _CHECKED_RADIO, _UNCHECKED_RADIO = (Markup(f'<input type="radio" name="view"{state}>') for state in (" checked", ""))
 
 

@@ -18,7 +18,7 @@ Shape = Literal["line", "dashed", "dotted", "dots", "line and dots", "columns"]
 _VIEWBOX = 10_000  # width and height of the SVG viewBox
 _TALL_PLOT_LINES = 14  # a plot at least this many text lines high gets more y ticks
 _LINE_HEIGHT = 0.075  # a label's line height, as a fraction of the plot's height
-_CHAR_WIDTH = 0.02  # as a fraction of the plot's width on a narrow screen
+_CHAR_WIDTH = 0.02  # a character's width, as a fraction of the plot's width on a narrow screen
 _LEADER_STYLE = "border:solid var(--grey);border-width:1px 0 0 1px;width:.3em;opacity:.5;pointer-events:none"
 
 
@@ -102,18 +102,18 @@ class Plot(Chart):
                 self._render_dot(each, *point, x, y)
                 for each in self.series
                 if "dots" in each.shape
-                for point in _finite_points(each)
+                for point in _iter_finite_points(each)
             ],
             [_render_annotation(mark, x, y) for mark in self.marks],
             _render_labels(
                 (x.fraction(px), y.fraction(py), label)
                 for each in self.series
-                for px, py, label in _finite_points(each)
+                for px, py, label in _iter_finite_points(each)
                 if label
             ),
             style=f"--lines:{self.height:g}",
-            data_x=_scale_attribute(x, self.x.unit or self.x.name),
-            data_y=_scale_attribute(y, self.y.unit),
+            data_x=_format_scale_attribute(x, self.x.unit or self.x.name),
+            data_y=_format_scale_attribute(y, self.y.unit),
         )
 
     def _render_dot(self, series: Series, px: float, py: float, label: str, x: Scale, y: Scale) -> Markup:
@@ -125,45 +125,50 @@ class Plot(Chart):
 
 def series_legend(series: Iterable[Series]) -> Markup:
     """Render the legend of these series."""
-    return render_legend((line.name, f"{line.tone}.{_css_class(line.shape)}") for line in series)
+    return render_legend((line.name, f"{line.tone}.{_get_shape_css_class(line.shape)}") for line in series)
 
 
-def _scale_attribute(scale: Scale, unit: str) -> str:
+def _format_scale_attribute(scale: Scale, unit: str) -> str:
     return f"{scale.low:.7g} {scale.high:.7g} {'log' if scale.log else 'lin'} {unit}".strip()
 
 
-def _css_class(shape: Shape) -> str:
+def _get_shape_css_class(shape: Shape) -> str:
     return shape.partition(" ")[0]
 
 
-def _finite_points(series: Series) -> Iterator[tuple[float, float, str]]:
+def _iter_finite_points(series: Series) -> Iterator[tuple[float, float, str]]:
     for px, py, label in zip(series.x, series.y, series.labels or itertools.repeat(""), strict=False):
         if math.isfinite(px) and math.isfinite(py):
             yield float(px), float(py), label
 
 
 def _render_series(series: Series, x: Scale, y: Scale) -> Markup:
-    def place(px: float, py: float) -> str:
+    def to_svg_xy(px: float, py: float) -> str:
         return f"{_VIEWBOX * x.fraction(px):.0f} {_VIEWBOX * (1 - y.fraction(py)):.0f}"
 
     path = ""
     if series.shape == "columns":
         half = min((b - a for a, b in itertools.pairwise(series.x)), default=1.0) / 2
         path = "".join(
-            f"M{place(px - half, y.low)} {place(px - half, py)} {place(px + half, py)} {place(px + half, y.low)}z"
-            for px, py, _ in _finite_points(series)
+            f"M{to_svg_xy(px - half, y.low)} {to_svg_xy(px - half, py)} "
+            f"{to_svg_xy(px + half, py)} {to_svg_xy(px + half, y.low)}z"
+            for px, py, _ in _iter_finite_points(series)
             if py
         )
     elif series.shape != "dots":
         pieces = itertools.groupby(zip(series.x, series.y, strict=True), lambda point: math.isfinite(sum(point)))
         # "h0" makes an isolated point visible as a dot.
-        path = "".join(f"M{' '.join(place(*point) for point in piece)}h0" for is_finite, piece in pieces if is_finite)
+        path = "".join(
+            f"M{' '.join(to_svg_xy(*point) for point in piece)}h0" for is_finite, piece in pieces if is_finite
+        )
     error_bars = "".join(
-        f"M{place(px, low)} {place(px, high)}"
+        f"M{to_svg_xy(px, low)} {to_svg_xy(px, high)}"
         for px, low, high in zip(series.x, series.low, series.high, strict=False)
         if math.isfinite(px + low + high)
     )
-    paths = [tag(f"path.{kind}", d=d) for kind, d in ((_css_class(series.shape), path), ("range", error_bars)) if d]
+    paths = [
+        tag(f"path.{kind}", d=d) for kind, d in ((_get_shape_css_class(series.shape), path), ("range", error_bars)) if d
+    ]
     return tag(f"g.{series.tone}", paths, data_name=series.name)
 
 

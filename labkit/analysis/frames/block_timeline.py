@@ -38,7 +38,9 @@ def timed_blocks(run: Run) -> pd.DataFrame:
     - offered_per_s (float): the offered request rate.
     """
     rows = [
-        row | {"block": block.block} for block in run.blocks if block.has_figures and (row := _block_row(run, block))
+        row | {"block": block.block}
+        for block in run.blocks
+        if block.has_figures and (row := _build_block_row(run, block))
     ]
     frame = pd.DataFrame(rows, columns=[*_COLUMNS, *_LOAD_COLUMNS, *METRIC_COLUMNS]).set_index("block")
     frame = frame.astype(dict.fromkeys(["fault_ns", *_LOAD_COLUMNS, *METRIC_COLUMNS], float))
@@ -70,7 +72,7 @@ def faults(run: Run) -> pd.DataFrame:
     # An operation during the warm-up, or in the very first moment, is placed at the start.
     moments = [(max(event.at_ns, timed["from_ns"].min()), event.what, None) for event in run.events_of(UserOperation)]
     moments += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(Stall)]
-    # Trials may run side by side, so their faults belong to one block each.
+    # Trials may run concurrently, so match each trial's fault by block number, not only by time.
     trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
     moments_of_trials = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
     rows = [
@@ -87,7 +89,7 @@ def is_sweep(run: Run) -> bool:
     return run.experiment == "concurrency-sweep"
 
 
-def _block_row(run: Run, block: Block) -> dict[str, Any]:
+def _build_block_row(run: Run, block: Block) -> dict[str, Any]:
     """Return the columns of one block, or an empty dict if the block has no measured time."""
     if block.measured_ns is None:
         return {}

@@ -23,7 +23,7 @@ from labkit.results.schema import WRONG_ANSWER, LoadBlock
 from labkit.results.store import Run
 
 MAX_GENERATOR_CPU_PERCENT = 90.0  # percent of the one core that the load generator's event loop can use
-MAX_DEVIATION_PERCENT = 5.0  # percent
+MAX_DEVIATION_PERCENT = 5.0  # the tolerated deviation from Little's law
 _SLOWDOWN_FACTOR = 1.25  # latency that grows by this factor within a block indicates a growing queue
 
 
@@ -50,15 +50,17 @@ def utilisation(run: Run) -> pd.DataFrame:
         row: dict[str, Any] = {"workload": workload, "arm": arm}
         if cpu is None:
             node_cores = {
-                node: value / 100 for node, value in _means_by_node(mean, "cpu_percent").items() if node != "host"
+                node: value / 100
+                for node, value in _select_means_by_node(mean, "cpu_percent").items()
+                if node != "host"
             }
             row |= {f"{node}_cores": value for node, value in sorted(node_cores.items())}
         else:
             row |= {f"{name}_cores": value for name, value in cores_by_consumer(cpu).items() if name != "cores"}
         row |= {
-            "throttled_percent": max(_means_by_node(mean, "throttled_percent").values(), default=np.nan),
-            "pool_busy": _weighted_mean(blocks, lambda facts: facts.pool_busy_fraction),
-            "wait_share": _wait_share(blocks),
+            "throttled_percent": max(_select_means_by_node(mean, "throttled_percent").values(), default=np.nan),
+            "pool_busy": _average_by_duration(blocks, lambda facts: facts.pool_busy_fraction),
+            "wait_share": _compute_connection_wait_share(blocks),
         }
         rows.append(row)
     frame = pd.DataFrame(rows)
@@ -85,23 +87,23 @@ def utilisation_percent(run: Run) -> pd.DataFrame:
         known = {f"{node}_cpu_percent": value for node, value in used.items() if not np.isnan(value)}
         total = sum(value for node, value in used.items() if node != "host" and not np.isnan(value))
         row: dict[str, Any] = {"workload": workload, "arm": arm}
-        row["client_cpu_percent"] = _weighted_mean(blocks, lambda facts: facts.generator_cpu_percent)
+        row["client_cpu_percent"] = _average_by_duration(blocks, lambda facts: facts.generator_cpu_percent)
         rows.append(row | {"servers_cpu_percent": total or np.nan, "host_cpu_percent": np.nan} | known)
     shares = utilisation(run)[["workload", "arm", "throttled_percent", "pool_busy", "wait_share"]]
     return pd.DataFrame(rows, columns=None if rows else ["workload", "arm"]).merge(shares, on=["workload", "arm"])
 
 
-def _means_by_node(mean: Any, metric: str) -> dict[str, float]:
+def _select_means_by_node(mean: Any, metric: str) -> dict[str, float]:
     return dict(mean[metric]) if metric in mean.index.get_level_values("metric") else {}
 
 
-def _weighted_mean(blocks: list[MeasuredBlock], attribute: Callable[[LoadBlock], float | None]) -> float:
+def _average_by_duration(blocks: list[MeasuredBlock], attribute: Callable[[LoadBlock], float | None]) -> float:
     """Return the duration-weighted mean of a block attribute, skipping blocks in which it is None."""
     known = [(value, block.measured_s) for block in blocks if (value := attribute(block.facts)) is not None]
     return float(np.average([v for v, _ in known], weights=[s for _, s in known])) if known else float("nan")
 
 
-def _wait_share(blocks: list[MeasuredBlock]) -> float:
+def _compute_connection_wait_share(blocks: list[MeasuredBlock]) -> float:
     latency = sum(block.right_latency_ms for block in blocks)
     return sum(block.right_wait_ms for block in blocks) / latency if latency else float("nan")
 
@@ -132,9 +134,9 @@ def littles_law(run: Run) -> pd.DataFrame:
         total_s = sum(
             map(_total_user_time_s, group_by(blocks, lambda block: (block.facts.vus, block.facts.think_s)).values())
         )
-        vus = _weighted_mean(blocks, lambda facts: facts.vus)
+        vus = _average_by_duration(blocks, lambda facts: facts.vus)
         deviation = (total_s / seconds / vus - 1) * 100
-        # Two standard errors in percent, assuming that the standard deviation of the times equals their mean.
+        # Allow two standard errors (in percent), assuming that the standard deviation of the times equals their mean.
         limit = max(MAX_DEVIATION_PERCENT, 200 / np.sqrt(max(responses, 1)))
         rows.append(
             {"workload": workload, "arm": arm, "vus": vus, "answers_per_s": responses / seconds}

@@ -50,7 +50,7 @@ def trials(run: Run) -> pd.DataFrame:
 def summarize_by_cell(
     trials: pd.DataFrame, key: list[str], more: Callable[[pd.DataFrame], dict[str, Any]]
 ) -> pd.DataFrame:
-    """Group trials by `key`, keeping their order; each row has `loss_statistics` and the columns from `more`."""
+    """Group trials by `key`, keeping their order; each row has `summarize_data_loss` and the columns from `more`."""
     groups = trials.groupby(key, sort=False)
     return pd.DataFrame(
         [dict(zip(key, names, strict=True)) | loss_statistics(group) | more(group) for names, group in groups]

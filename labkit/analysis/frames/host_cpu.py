@@ -16,7 +16,7 @@ from labkit.results.schema import IMPORTED, Block, HostCpu, LoadBlock
 from labkit.results.store import Run
 
 MIN_STEADY_SPEED = 0.8
-"""A round in which the CPU ran below this fraction of its highest speed may change a conclusion."""
+"""A warning is given if the CPU speed in any round fell below this fraction of the highest measured speed."""
 _CPU_FIELDS = ("cores", "generator", "lab", "kernel", "others", "idle", "stolen")
 
 
@@ -59,13 +59,13 @@ def cpu_usage_by_block(run: Run) -> dict[int, HostCpu | None]:
     The usage is taken from run.json or, for a load block that lacks it, derived from the samples. Samples miss the CPU
     of a killed server unless one was taken right before the kill.
     """
-    return _usage_of_blocks(run, run.blocks)
+    return _compute_cpu_usage_of_blocks(run, run.blocks)
 
 
-def _usage_of_blocks(run: Run, blocks: Sequence[Block]) -> dict[int, HostCpu | None]:
+def _compute_cpu_usage_of_blocks(run: Run, blocks: Sequence[Block]) -> dict[int, HostCpu | None]:
     usage_by_block = {block.block: block.host_cpu for block in blocks}
     loads = [block for block in blocks if isinstance(block, LoadBlock) and block.host_cpu is None]
-    if loads and (derived := _counters_from_samples(run)):
+    if loads and (derived := _build_cpu_counters_from_samples(run)):
         usage_by_block |= {block.block: derived.usage_between(*block.measured_ns) for block in loads}
     return usage_by_block
 
@@ -74,7 +74,7 @@ def pooled_cpu_usage(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:
     """Return the duration-weighted CPU usage of some blocks; None if it is unknown for any of them."""
     lengths = [(block.block, block.measured_s) for block in blocks]
     numbers = {number for number, _ in lengths}
-    usage_by_block = _usage_of_blocks(run, [block for block in run.blocks if block.block in numbers])
+    usage_by_block = _compute_cpu_usage_of_blocks(run, [block for block in run.blocks if block.block in numbers])
     usages = [(usage_by_block[number], seconds) for number, seconds in lengths]
     known = [(usage, seconds) for usage, seconds in usages if usage is not None]
     return average_usage(known) if known and len(known) == len(usages) else None
@@ -154,7 +154,7 @@ def _measured_blocks_with_usage(run: Run) -> list[tuple[Block, HostCpu | None]]:
 
 
 @cache_per_run
-def _counters_from_samples(run: Run) -> CpuCounters | None:
+def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
     """Build CPU counters from the samples, for a run whose run.json lacks the CPU usage of some or all blocks."""
     host = run.record.host
     if host is None or not run.has("samples"):

@@ -31,11 +31,18 @@ def interleaved(run: Run) -> pd.DataFrame:
 
 
 def paired_rates(run: Run, workload: str, arm: str, against: str) -> tuple[list[float], list[float]] | None:
-    """Return the requests/s per batch of `against` and of `arm`; None if either has no turns or its turns failed."""
+    """Return the requests/s in each interleaved batch for the arms `against` and `arm`.
+
+    Return None if either arm was not interleaved, or had a wrong response or too many errors.
+    """
     for result in run.record.interleaved:
         if result.workload == workload and {arm, against} <= result.arms.keys():
             baseline, candidate = result.arms[against], result.arms[arm]
-            return None if _has_failed(baseline) or _has_failed(candidate) else (baseline.rates, candidate.rates)
+            return (
+                None
+                if _has_failed_requests_over_limit(baseline) or _has_failed_requests_over_limit(candidate)
+                else (baseline.rates, candidate.rates)
+            )
     return None
 
 
@@ -46,9 +53,9 @@ def describe_failures(run: Run) -> list[str]:
         "interleaved turns" + "".join(f"; on {' '.join(text.split())}" for text in list(turns.problems.values())[:1])
         for result in run.record.interleaved
         for arm, turns in result.arms.items()
-        if _has_failed(turns)
+        if _has_failed_requests_over_limit(turns)
     ]
 
 
-def _has_failed(turns: ArmTurns) -> bool:
+def _has_failed_requests_over_limit(turns: ArmTurns) -> bool:
     return WRONG_ANSWER in turns.sqlstates or turns.errors > ERROR_LIMIT * (turns.errors + sum(turns.responses))

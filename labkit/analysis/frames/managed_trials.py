@@ -19,7 +19,10 @@ from labkit.results.store import Run
 
 PHASES: tuple[names.FailoverPhase, ...] = get_args(names.FailoverPhase)
 BUILTIN_MANAGER = "labkit"
-"""The built-in failover. It needs no consensus and kills through the OS, so it is a lower bound, not a competitor."""
+"""The manager name of the built-in failover.
+
+Its outage is a lower bound for real HA managers, because it needs no consensus and fences by killing processes.
+"""
 
 
 @once_a_run
@@ -58,19 +61,19 @@ def trials(run: Run) -> pd.DataFrame:
     """
     if not run.blocks:
         raise RunUnreadable(f"{run.id} has no finished trial: it was interrupted before anything was measured")
-    disturbed, arm = disturbed_blocks(run), _arm_names(run)
+    disturbed, arm = disturbed_blocks(run), _build_arm_display_names(run)
     serves = {kind.fault for kind in run.record.faults if kind.serves}
     return pd.DataFrame(
         [
             {name: getattr(block, name) for name in _COPIED_FIELDS}
             | {"arm": arm[block.manager, block.preset], "disturbed": block.block in disturbed}
             | {name: getattr(block.counts, name, 0) for name in ("kept", "lost", "wrong")}
-            | _timing_columns(block)
-            | _split_brain_columns(block)
+            | _compute_failover_timings(block)
+            | _summarize_split_brain(block)
             | {"fatal": block.fault not in serves}
             | {name: _float_or_nan(getattr(block, name)) for name in ("by_itself", "signalled_ms")}
-            | _necessity_columns(block, fatal=block.fault not in serves)
-            | _successor_columns(block, fatal=block.fault not in serves)
+            | _assess_failover_necessity(block, fatal=block.fault not in serves)
+            | _summarize_new_primary(block, fatal=block.fault not in serves)
             | {"timeout_s": run.parameters.get("timeout_s", np.nan), "through": bool(run.parameters.get("through"))}
             for block in run.blocks_of(ManagedBlock)
         ]
@@ -97,7 +100,7 @@ def manager_declarations(run: Run) -> dict[tuple[str, str], ManagerPreset]:
     return {(declared.manager, declared.preset): declared for declared in run.record.managers}
 
 
-def _arm_names(run: Run) -> dict[tuple[str, str], str]:
+def _build_arm_display_names(run: Run) -> dict[tuple[str, str], str]:
     """Map (manager, preset) to a display name. The preset is omitted if the run tried only the default."""
     titles = {name: declared.title for (name, _), declared in manager_declarations(run).items()}
     presets: dict[str, dict[str, None]] = {}
@@ -110,7 +113,7 @@ def _arm_names(run: Run) -> dict[tuple[str, str], str]:
     }
 
 
-def _timing_columns(block: ManagedBlock) -> dict[str, float]:
+def _compute_failover_timings(block: ManagedBlock) -> dict[str, float]:
     begins, ends = block.last_before_ns, block.first_after_ns
     never = begins is not None and ends is None
     reached = {phase: [event.at_ns for event in block.phases if event.phase == phase] for phase in PHASES}
@@ -125,7 +128,7 @@ def _timing_columns(block: ManagedBlock) -> dict[str, float]:
     }
 
 
-def _necessity_columns(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
+def _assess_failover_necessity(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
     """Return whether the old primary could still serve, and whether the failover was therefore unnecessary.
 
     A primary that is partitioned from its synchronous replicas is alive, but cannot acknowledge any commit.
@@ -134,7 +137,7 @@ def _necessity_columns(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
     return {"able": not fatal and not stuck, "false_failover": 0.0 if stuck else _float_or_nan(block.false_failover)}
 
 
-def _successor_columns(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
+def _summarize_new_primary(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
     """Return which node was primary after the fault, when it became writable, and how long writers took to find it."""
     later = [claim for claim in block.claims if claim.from_ns > block.fault_ns]
     others = [claim for claim in later if claim.node != block.old]
@@ -158,7 +161,7 @@ def _successor_columns(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
     }
 
 
-def _split_brain_columns(block: ManagedBlock) -> dict[str, Any]:
+def _summarize_split_brain(block: ManagedBlock) -> dict[str, Any]:
     split_brain, claimed = block.split_brain, float(longest_overlap_ns(block.claims) > 0) if block.claims else np.nan
     if split_brain is None:
         return {"claimed_by_two": claimed, "divided": False, "by_two": 0, "by_two_survived": 0.0}

@@ -50,8 +50,8 @@ class RequestArrays:
     latency_ms: Float32Array
     wait_ms: Float32Array
     ok: BoolArray
-    due: BoolArray  # due in the measured part
-    came: BoolArray  # completed in the measured part
+    due: BoolArray  # True if the request was due in the measured part.
+    came: BoolArray  # True if the request completed in the measured part.
 
     def successful_ms(self, column: LatencyKind) -> Float32Array:
         """Return a time in ms for each successful request: latency, connection wait, or latency minus that wait."""
@@ -85,19 +85,21 @@ class OpsRowGroup:
         self.block, self.start_ns, self.wait_ns, self.latency_ns = (
             frame[name].to_numpy() for name in ("block", "start_ns", "wait_ns", "latency_ns")
         )
-        outcomes, codes = _decode(frame["outcome"])
+        outcomes, codes = _decode_categorical(frame["outcome"])
         self.ok: BoolArray = (outcomes == "ok")[codes]
-        self.states, self.state_codes = _decode(frame["sqlstate"]) if "sqlstate" in frame else (outcomes[:0], codes[:0])
+        self.states, self.state_codes = (
+            _decode_categorical(frame["sqlstate"]) if "sqlstate" in frame else (outcomes[:0], codes[:0])
+        )
 
 
-def _decode(column: pd.Series[Any]) -> tuple[npt.NDArray[np.object_], npt.NDArray[Any]]:
+def _decode_categorical(column: pd.Series[Any]) -> tuple[npt.NDArray[np.object_], npt.NDArray[Any]]:
     """Return the distinct values of a text column and each row's index into them; a null (index -1) selects ""."""
     values = pd.Categorical(column.array)
     return np.array([*values.categories.tolist(), ""], object), values.codes
 
 
 @dataclass
-class _Chunk:
+class _RequestChunk:
     """The requests of one block within one row group: their location on disk, their number and their time span."""
 
     place: RowGroupLocation
@@ -117,17 +119,17 @@ class MeasuredBlock:
 
     facts: LoadBlock
     begins_s: float  # start of the measured part on the arm's time axis
-    answers: float = 0.0  # successful responses, each weighted by its overlap with the measured part; for throughput
-    ended: float = 0.0  # like `answers`, but including requests that were sent and failed
+    answers: float = 0.0  # Throughput counts successful responses, weighted by overlap with the measured part.
+    ended: float = 0.0  # This count is like `answers`, but includes requests that were sent and failed.
     requests: int = 0
     errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> number of failed requests
-    latency_ms: float = 0.0  # the sum over all requests
-    right_latency_ms: float = 0.0  # the sum over successful requests
+    latency_ms: float = 0.0  # the total latency of all requests
+    right_latency_ms: float = 0.0  # the total latency of successful requests
     right_wait_ms: float = 0.0
-    fastest_ms: float = np.inf  # among successful requests
+    fastest_ms: float = np.inf  # the lowest latency of a successful request
     slowest_ms: float = -np.inf
-    counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # histograms, for `order_statistics`
-    _pieces: list[_Chunk] = field(default_factory=list)
+    counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # latency histograms for exact percentiles
+    _chunks: list[_RequestChunk] = field(default_factory=list)
 
     @property
     def measured_s(self) -> float:
@@ -154,7 +156,7 @@ class MeasuredBlock:
 
     def rows(self) -> Iterator[RequestArrays]:
         """Yield the block's requests in chunks, in the order they were written. Raises RunUnreadable."""
-        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._pieces)
+        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._chunks)
 
     def spans(
         self, width_s: float, count: int | None = None, *, asked: bool = False
@@ -167,16 +169,16 @@ class MeasuredBlock:
         """
         last_span = np.inf if count is None else count - 1
         edges, held = [0.0], 0
-        for chunk in sorted(self._pieces, key=lambda chunk: chunk.begins_s(asked=asked)):
+        for chunk in sorted(self._chunks, key=lambda chunk: chunk.begins_s(asked=asked)):
             span = min(chunk.begins_s(asked=asked) // width_s, last_span)
             if held + chunk.count > ROWS_PER_PASS and span > edges[-1]:
                 edges, held = [*edges, span], 0
             held += chunk.count
         for first, end in itertools.pairwise([*edges, np.inf]):
-            # A chunk's time span is only float32-accurate, so look one bin further on each side and filter by row.
+            # A chunk's time span is only float32-accurate, so include one more bin at each end, then filter.
             near = [
                 chunk
-                for chunk in self._pieces
+                for chunk in self._chunks
                 if chunk.last_s >= (first - 1) * width_s and chunk.begins_s(asked=asked) <= (end + 1) * width_s
             ]
             parts = []
@@ -197,7 +199,7 @@ class MeasuredBlock:
             for span, begin, stop in zip(spans, begins, [*begins[1:], len(order)], strict=True):
                 yield int(span), rows.select(order[begin:stop])
 
-    def _read_chunk(self, chunk: _Chunk) -> RequestArrays:
+    def _read_chunk(self, chunk: _RequestChunk) -> RequestArrays:
         if chunk.rows is not None:
             return chunk.rows
         table = Tables(chunk.place.part.parents[1]).read_at(chunk.place, _TIME_COLUMNS)
@@ -210,7 +212,7 @@ class MeasuredBlock:
         if not len(rows.ok):
             return
         asked_s, first_s, last_s = float(rows.due_s.min()), float(rows.done_s.min()), float(rows.done_s.max())
-        self._pieces.append(_Chunk(place, len(rows.ok), asked_s, first_s, last_s, rows if keep else None))
+        self._chunks.append(_RequestChunk(place, len(rows.ok), asked_s, first_s, last_s, rows if keep else None))
         rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
         self.requests += len(rows.ok)
         self.errors.update(batch.states[codes[~rows.ok]].tolist())
@@ -236,7 +238,7 @@ class MeasuredBlock:
 
     def _drop_cached_rows(self) -> None:
         """Free the cached requests; they are read from disk again when needed."""
-        for chunk in self._pieces:
+        for chunk in self._chunks:
             chunk.rows = None
 
 

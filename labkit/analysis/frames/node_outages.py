@@ -23,7 +23,7 @@ from labkit.results.store import Run
 _PROBE_TIMEOUT_NS = 2_000_000_000
 """How long the sampler waits for a response. A gap of this length is an outage even if no request failed."""
 _BIN_NS = 10_000_000
-_MIN_GAP_NS = 50_000_000  # a server does not restart in less
+_MIN_GAP_NS = 50_000_000  # A shorter gap between responses is too short for a server restart.
 _ERRORS_OF_LIVE_SERVER = re.compile(
     "permission denied|too many|slots are reserved|authentication|canceling|conflict with recovery"
 )
@@ -39,7 +39,7 @@ class NodeOutage:
     node: str
     down_s: float
     load_s: float
-    is_injected: bool  # caused by a recorded operation, such as `node.kill()`
+    is_injected: bool  # True if the cause was a recorded operation, such as `node.kill()`
 
     def __str__(self) -> str:
         if not self.load_s:
@@ -60,16 +60,16 @@ class _UnreachableSpan:
 
 @cache_per_run
 def find_outages(run: Run) -> list[NodeOutage]:
-    """List the outages of serving nodes, ignoring the planned faults of routing trials and injected stalls."""
+    """List the outages of nodes that were under load, except the faults of routing trials and injected stalls."""
     loads = [block for block in run.blocks if isinstance(block, LoadBlock)]
     blocks = [block for block in loads if not (isinstance(block, RouteBlock) and block.trouble)]
     in_turns = {node for result in run.record.interleaved for arm in result.arms.values() for node in arm.nodes}
     node_outages = []
     for (node, is_injected), spans in group_by(
-        _unreachable_spans(run) if blocks else (), lambda span: (span.node, _is_injected(run, span))
+        _find_unreachable_spans(run) if blocks else (), lambda span: (span.node, _is_injected_outage(run, span))
     ).items():
         served = [block for block in blocks if node in block.nodes]
-        if down_ns := sum(_downtime_ns(run, block, span) for block in served for span in spans):
+        if down_ns := sum(_measure_downtime_ns(run, block, span) for block in served for span in spans):
             load_ns = sum(block.to_ns - block.from_ns for block in served)
             node_outages.append(NodeOutage(node, min(down_ns, load_ns) / 1e9, load_ns / 1e9, is_injected))
         elif node in in_turns and any(_is_between_blocks(blocks, span) and not span.timed_out for span in spans):
@@ -88,7 +88,7 @@ def describe_down_nodes(run: Run, nodes: Sequence[str] | None = None) -> str:
     return f"{' and '.join(down)} {'were' if down[1:] else 'was'} down" if down else ""
 
 
-def _unreachable_spans(run: Run) -> Iterator[_UnreachableSpan]:
+def _find_unreachable_spans(run: Run) -> Iterator[_UnreachableSpan]:
     interval_ns = int(1e9 * float(run.parameters.get("sample_interval_s") or 1))
     events = [e for e in run.events_of(Event) if isinstance(e, ProbeFailed | ProbeRecovered) and e.probe == "server"]
     for number, event in enumerate(events):
@@ -101,7 +101,7 @@ def _unreachable_spans(run: Run) -> Iterator[_UnreachableSpan]:
             yield _UnreachableSpan(event.node, earliest_ns, event.t_ns, to_ns, timed_out)
 
 
-def _is_injected(run: Run, span: _UnreachableSpan) -> bool:
+def _is_injected_outage(run: Run, span: _UnreachableSpan) -> bool:
     for operation in run.events_of(UserOperation):
         verb, *objects = operation.what.split()
         can_stop = verb in _CLUSTER_OPERATIONS or (verb in _NODE_OPERATIONS and span.node in objects)
@@ -116,7 +116,7 @@ def _is_between_blocks(blocks: Sequence[LoadBlock], span: _UnreachableSpan) -> b
     return not during and span.noticed_ns > blocks[0].to_ns
 
 
-def _downtime_ns(run: Run, block: LoadBlock, span: _UnreachableSpan) -> int:
+def _measure_downtime_ns(run: Run, block: LoadBlock, span: _UnreachableSpan) -> int:
     """Return how long the node was down during a block; 0 if only the sampler's queries failed."""
     from_ns, to_ns = max(block.from_ns, span.earliest_ns), min(block.to_ns, span.to_ns)
     if from_ns >= to_ns:
@@ -134,6 +134,6 @@ def _downtime_ns(run: Run, block: LoadBlock, span: _UnreachableSpan) -> int:
         bins.append(np.unique(done_ns[ok & inside] // _BIN_NS))
         has_failed, has_served = has_failed or bool((inside & ~ok).any()), has_served or bool(ok.any())
     gap_ns = int(np.diff(np.sort(np.concatenate(bins))).max()) * _BIN_NS
-    # A node that is still down at the end of the load needs no failed request as evidence, however late it died.
+    # If the node is still down at the end of the load, count the outage even if no request failed.
     is_certain = not span.timed_out and (has_failed or span.noticed_ns <= block.to_ns < span.to_ns - _PROBE_TIMEOUT_NS)
     return gap_ns if has_served and gap_ns >= (_MIN_GAP_NS if is_certain else _PROBE_TIMEOUT_NS) else 0

@@ -32,7 +32,7 @@ NODE_METRICS = {name: (name,) for name in _COPIED_METRICS} | {
 HOST_METRICS = {"load1": ("load1",), "runnable": ("runnable",), "host_cpu_percent": ("cpu_percent",)}
 _COLUMNS = ["workload", "arm", "second", "node", "role", *NODE_METRICS, *HOST_METRICS]
 _BIN_HALF_WIDTH = 0.6
-"""How far a bin extends to each side of its middle, in bin widths. Above 0.5, so that samples on its edges count."""
+"""The distance from a bin's middle to its edge, in bin widths. It exceeds 0.5 to include samples on the edge."""
 _MAX_SAMPLE_DISTANCE = 1.5
 """A bin without a sample takes the nearest one, up to this many sampling intervals away."""
 
@@ -52,7 +52,7 @@ def by_node(run: Run) -> pd.DataFrame:
             times_ns = _to_run_clock(
                 rows["second"].to_numpy(), filter_rows(blocks, workload=str(workload), arm=str(arm))
             )
-            node_frames += _frames_by_node(run, rows[["workload", "arm", "second"]], arm_samples, times_ns)
+            node_frames += _build_frame_per_node(run, rows[["workload", "arm", "second"]], arm_samples, times_ns)
     return (
         pd.concat(node_frames).sort_index(kind="stable").reset_index(drop=True)
         if node_frames
@@ -61,7 +61,7 @@ def by_node(run: Run) -> pd.DataFrame:
 
 
 def _to_load_block(block: Any) -> LoadBlock:
-    """Convert a row of `timed_blocks`, even a failover trial, to the minimal LoadBlock for `resources_during`."""
+    """Convert any row of `tabulate_block_times`, even a trial, to the minimal LoadBlock for `resources_during`."""
     times = {"from_ns": block.from_ns, "warm_until_ns": block.from_ns, "to_ns": block.to_ns}
     return LoadBlock.model_construct(workload=block.workload, arm=block.arm, round=block.round, **times)
 
@@ -74,7 +74,9 @@ def _to_run_clock(seconds: Float64Array, blocks: pd.DataFrame) -> Float64Array:
     )
 
 
-def _frames_by_node(run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Float64Array) -> list[pd.DataFrame]:
+def _build_frame_per_node(
+    run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Float64Array
+) -> list[pd.DataFrame]:
     """Return one frame per node, with one row per time bin of a workload and arm."""
     middles = bins["second"].to_numpy()
     width_s = 2 * middles[0]
@@ -85,18 +87,20 @@ def _frames_by_node(run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_n
         # `replay_lag` keeps its last value while a replica sends no feedback, so drop repeated non-zero values.
         series[key] = series[key][series[key]["value"].diff().ne(0) | series[key]["value"].eq(0)]
 
-    def sampled(node: str, metrics: Sequence[str], reach_s: Float64Array = reach_s) -> Float64Array:
+    def sum_metrics_per_bin(node: str, metrics: Sequence[str], reach_s: Float64Array = reach_s) -> Float64Array:
         return np.asarray(sum(_average_in_bins(middles, series.get((node, name)), reach_s) for name in metrics))
 
-    host, frames = {column: sampled("host", metrics) for column, metrics in HOST_METRICS.items()}, []
+    host, frames = {column: sum_metrics_per_bin("host", metrics) for column, metrics in HOST_METRICS.items()}, []
     for node in run.record.nodes:
-        in_recovery = pd.Series(sampled(node.name, ["in_recovery"])).ffill().bfill()
+        in_recovery = pd.Series(sum_metrics_per_bin(node.name, ["in_recovery"])).ffill().bfill()
         role = np.where(in_recovery.isna(), node.role or "down", np.where(in_recovery >= 0.5, "replica", "primary"))
         for trial in (block for block in run.blocks if isinstance(block, TrialBlock) and block.new == node.name):
             role = np.where(times_ns >= trial.promoted_ns, "primary", role)  # earlier releases did not sample roles
-        # The sampler notices a change only at its next tick, so each bin is judged by its end.
+        # The sampler notices an outage only at its next sample, so use the node's state at the end of each bin.
         down = _is_down(run, node.name, times_ns + 1e9 * _BIN_HALF_WIDTH * width_s)
-        values = {name: sampled(node.name, metrics, reach_s * ~down) for name, metrics in NODE_METRICS.items()}
+        values = {
+            name: sum_metrics_per_bin(node.name, metrics, reach_s * ~down) for name, metrics in NODE_METRICS.items()
+        }
         values |= {name: np.where(role == "primary", np.nan, values[name]) for name in ("lag_bytes", "lag_s")}
         frames.append(bins.assign(node=node.name, role=np.where(down, "down", role), **values, **host))
     return frames

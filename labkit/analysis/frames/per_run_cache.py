@@ -22,14 +22,14 @@ def cache_per_run(read: Callable[[Run], T]) -> Callable[[Run], T]:
     cache: WeakKeyDictionary[Run, T] = WeakKeyDictionary()
 
     @functools.wraps(read)
-    def cached(run: Run) -> T:
+    def read_with_cache(run: Run) -> T:
         if run.status == "started":
             return read(run)
         if run not in cache:
             cache[run] = read(run)
         return cache[run]
 
-    return cached
+    return read_with_cache
 
 
 def once_a_run(frame_of: Callable[[Run], pd.DataFrame]) -> Callable[[Run], pd.DataFrame]:
@@ -37,7 +37,7 @@ def once_a_run(frame_of: Callable[[Run], pd.DataFrame]) -> Callable[[Run], pd.Da
     cached = cache_per_run(frame_of)
 
     @functools.wraps(frame_of)
-    def copied(run: Run) -> pd.DataFrame:
+    def copy_cached_frame(run: Run) -> pd.DataFrame:
         return cached(run).copy()
 
-    return copied
+    return copy_cached_frame

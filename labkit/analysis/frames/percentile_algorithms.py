@@ -36,7 +36,7 @@ class BucketCounts:
     @classmethod
     def from_values(cls, values: Float32Array) -> BucketCounts:
         """Count values from 0 to 2 ** 31, which as a latency in ms is 24 days."""
-        return cls._from_dense(np.bincount(_bucket_numbers(values), minlength=BUCKET_COUNT))
+        return cls._from_dense(np.bincount(_assign_buckets(values), minlength=BUCKET_COUNT))
 
     @classmethod
     def merge(cls, histograms: Iterable[BucketCounts]) -> BucketCounts:
@@ -54,7 +54,7 @@ class BucketCounts:
         return counts
 
 
-def _bucket_numbers(values: Float32Array) -> npt.NDArray[np.intp]:
+def _assign_buckets(values: Float32Array) -> npt.NDArray[np.intp]:
     upper = (values.view(np.uint32) >> _LOW_BITS).astype(np.intp)
     return np.maximum(upper - _BUCKET_OFFSET, 0)
 
@@ -76,7 +76,7 @@ class RankSelector:
         self._low_bit_counts = np.zeros((len(chosen), _LOW_MASK + 1), np.uint32)
 
     def add(self, values: Float32Array) -> None:
-        row = self._row_of_bucket[_bucket_numbers(values)]
+        row = self._row_of_bucket[_assign_buckets(values)]
         inside = row >= 0
         low = values.view(np.uint32)[inside] & _LOW_MASK
         np.add.at(self._low_bit_counts.reshape(-1), row[inside] * (_LOW_MASK + 1) + low, 1)
@@ -100,22 +100,22 @@ def percentiles_from_summaries(reports: Sequence[GeneratorSummary], percents: Se
     summaries = [summary for summary in reports if summary.percentiles_ms]
     if not summaries:
         return [np.nan] * len(percents)
-    if not all(_is_dense(summary) for summary in summaries):
+    if not all(_has_dense_percentiles(summary) for summary in summaries):
         listed = summaries[0].percentiles_ms if len(summaries) == 1 else {}
         return [listed.get(f"{percent:g}", np.nan) for percent in percents]
-    curves = [_percentile_curve(summary) for summary in summaries]
+    curves = [_extract_percentile_curve(summary) for summary in summaries]
     times = np.unique(np.concatenate([latency for _, latency in curves]))
     shares = [np.interp(times, latency, share) for share, latency in curves]
     pooled = np.average(shares, axis=0, weights=[summary.successes for summary in summaries])
     return [float(value) for value in np.interp(percents, pooled, times)]
 
 
-def _percentile_curve(report: GeneratorSummary) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+def _extract_percentile_curve(report: GeneratorSummary) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
     """Return the listed percents and their latencies, both ascending."""
     both = np.array(sorted((float(percent), latency) for percent, latency in report.percentiles_ms.items()))
     return both[:, 0], both[:, 1]
 
 
-def _is_dense(report: GeneratorSummary) -> bool:
-    percents, _ = _percentile_curve(report)
+def _has_dense_percentiles(report: GeneratorSummary) -> bool:
+    percents, _ = _extract_percentile_curve(report)
     return percents[0] == 0 and percents[-1] == 100 and bool(np.diff(percents).max() <= _MAX_PERCENT_GAP)

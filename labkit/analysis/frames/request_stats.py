@@ -69,7 +69,7 @@ def rounds(run: Run) -> pd.DataFrame:
     Additional columns: block, round (int); wait_p50_ms, wait_p99_ms (float), the wait for a connection.
     """
     rows = [
-        block.named("block", "workload", "arm", "round") | _stats_with_waits([block])
+        block.named("block", "workload", "arm", "round") | _compute_stats_with_pool_waits([block])
         for block in read_measured_blocks(run)
     ]
     return pd.DataFrame(rows)
@@ -77,10 +77,12 @@ def rounds(run: Run) -> pd.DataFrame:
 
 def figures(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     """Return the statistics of `headline` for the pooled requests of some blocks."""
-    return {name: value for name, value in _stats_with_waits(blocks).items() if not name.startswith("wait_")}
+    return {
+        name: value for name, value in _compute_stats_with_pool_waits(blocks).items() if not name.startswith("wait_")
+    }
 
 
-def _stats_with_waits(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
+def _compute_stats_with_pool_waits(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     seconds = sum(block.measured_s for block in blocks)
     requests, successes, responses = (
         sum(getattr(block, name) for block in blocks) for name in ("requests", "right", "answers")
@@ -169,9 +171,12 @@ def per_second(run: Run) -> pd.DataFrame:
                 continue
             bins = max(1, round(block.measured_s / target_width_s))
             width_s = block.measured_s / bins
-            stats_by_bin = {number: _bin_stats(RequestArrays.concatenate([]), width_s) for number in range(bins)}
+            stats_by_bin = {
+                number: _compute_time_bin_stats(RequestArrays.concatenate([]), width_s) for number in range(bins)
+            }
             stats_by_bin |= {
-                number: _bin_stats(in_bin, width_s) for number, in_bin in block.spans(width_s, bins, asked=True)
+                number: _compute_time_bin_stats(in_bin, width_s)
+                for number, in_bin in block.spans(width_s, bins, asked=True)
             }
             for number, in_bin in block.spans(width_s, bins):
                 stats_by_bin[number]["requests_per_s"] = int(in_bin.ok.sum()) * block.facts.sample_weight / width_s
@@ -186,11 +191,11 @@ def per_second(run: Run) -> pd.DataFrame:
         rows,
         columns=None
         if rows
-        else ["workload", "arm", "round", "second", *_bin_stats(RequestArrays.concatenate([]), 1.0)],
+        else ["workload", "arm", "round", "second", *_compute_time_bin_stats(RequestArrays.concatenate([]), 1.0)],
     )
 
 
-def _bin_stats(rows: RequestArrays, width_s: float) -> dict[str, float]:
+def _compute_time_bin_stats(rows: RequestArrays, width_s: float) -> dict[str, float]:
     successes = int(rows.ok.sum())
     stats = {"requests_per_s": 0.0, "errors_per_minute": (len(rows.ok) - successes) / width_s * 60}
     columns: dict[str, LatencyKind] = {"": "latency", "wait_": "wait", "service_": "service"}
@@ -246,7 +251,7 @@ def scripts(run: Run) -> pd.DataFrame:
         defaultdict[_ScriptKey, float](float),
         dict[_ScriptKey, BucketCounts](),
     )
-    for key, due, responded, latency_ms in _script_chunks(run):
+    for key, due, responded, latency_ms in _read_script_chunks(run):
         requests[key] += due
         responses[key] += responded
         new_counts = BucketCounts.from_values(latency_ms)
@@ -254,7 +259,7 @@ def scripts(run: Run) -> pd.DataFrame:
     successes = {key: int(histogram.counts.sum()) for key, histogram in counts.items()}
     ranks = {key: neighbour_indices(count, _SCRIPT_PERCENTILES) for key, count in successes.items() if count}
     selectors = {key: RankSelector(counts[key], indexes) for key, (indexes, _) in ranks.items()}
-    for key, _, _, latency_ms in _script_chunks(run):
+    for key, _, _, latency_ms in _read_script_chunks(run):
         if key in selectors:
             selectors[key].add(latency_ms)
     names = [f"p{percent}_ms" for percent in _SCRIPT_PERCENTILES]
@@ -270,7 +275,7 @@ def scripts(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=columns)
 
 
-def _script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Float32Array]]:
+def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Float32Array]]:
     """Yield the requests of each script in chunks.
 
     Each item holds the key, the number of requests that were due in the measured part, the successful responses that

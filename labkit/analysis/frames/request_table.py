@@ -62,7 +62,7 @@ def requests(run: Run) -> pd.DataFrame:
     block_columns = labels[[*copied, "from_ns", "begins_s"]].loc[rows["block"]].set_axis(rows.index)
     frame = rows.assign(
         **{name: block_columns[name] for name in copied if name not in rows},
-        in_table=lambda labelled: _is_in_table(run, labelled, blocks),
+        in_table=lambda labelled: _is_counted_in_result_table(run, labelled, blocks),
         latency_ms=rows["latency_ns"].where(rows["latency_ns"] >= 0) / 1e6,
         second=block_columns["begins_s"] + (rows["start_ns"] - block_columns["from_ns"]) / 1e9,
     )
@@ -71,7 +71,7 @@ def requests(run: Run) -> pd.DataFrame:
     return frame.assign(**used)
 
 
-def _is_in_table(run: Run, rows: pd.DataFrame, blocks: pd.DataFrame) -> Any:
+def _is_counted_in_result_table(run: Run, rows: pd.DataFrame, blocks: pd.DataFrame) -> Any:
     """Return a mask of the requests that the statistics in `run.table()` are computed from."""
     if run.experiment == "max-throughput":  # older runs stored the rate with a rounding error
         return np.isclose(rows["offered_per_s"], run.record.found_per_s or np.nan, rtol=1e-9, atol=0.0)
@@ -96,15 +96,15 @@ def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | No
     """
     first = run.blocks[0]
     if isinstance(first, LoadBlock):
-        return _load_requests(run) if run.has("ops") else None
+        return _read_load_requests(run) if run.has("ops") else None
     if isinstance(first, ConsistencyBlock):
-        return _session_requests(run, blocks) if run.has("sessions") else None
+        return _read_session_requests(run, blocks) if run.has("sessions") else None
     if isinstance(first, StreamingReplicationBlock):
-        return _commit_requests(run)
-    return _ledger_requests(run, blocks) if ledger.has_writes(run) else None
+        return _read_commit_requests(run)
+    return _read_ledger_requests(run, blocks) if ledger.has_writes(run) else None
 
 
-def _load_requests(run: Run) -> pd.DataFrame:
+def _read_load_requests(run: Run) -> pd.DataFrame:
     ops = run.table("ops", ["block", "node", "start_ns", "latency_ns", "outcome"])
     start_ns, latency_ns, indexes_by_block = (
         ops["start_ns"].to_numpy(),
@@ -123,14 +123,14 @@ def _join_block_columns(rows: pd.DataFrame, blocks: pd.DataFrame, *columns: str)
     return rows.join(blocks[list(columns)], on="block", how="inner")
 
 
-def _session_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
+def _read_session_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
     rows = _join_block_columns(run.table("sessions"), blocks, "workload", "from_ns", "to_ns")
     rows = rows[(rows["end_ns"] >= rows["from_ns"]) & (rows["end_ns"] < rows["to_ns"])]
     workload = rows["workload"].where(rows["op"] == "read", _COMMIT)
     return rows.assign(workload=workload, latency_ns=rows["end_ns"] - rows["start_ns"])
 
 
-def _commit_requests(run: Run) -> pd.DataFrame | None:
+def _read_commit_requests(run: Run) -> pd.DataFrame | None:
     """Return the commits of a streaming-replication run. start_ns is NaN, as only their order is recorded."""
     latencies_by_level = {commits.level: commits.latency_ms for commits in run.events_of(CommitLatencies)}
     rows = [
@@ -141,7 +141,7 @@ def _commit_requests(run: Run) -> pd.DataFrame | None:
     return pd.DataFrame(rows) if rows else None
 
 
-def _ledger_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
+def _read_ledger_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
     rows = _join_block_columns(ledger.read_writes(run), blocks, "from_ns", "to_ns", "fault_ns")
     done_ns = rows["done_ns"].where(rows["done_ns"] >= 0)
     rows = rows.assign(start_ns=rows["intent_ns"], latency_ns=done_ns - rows["intent_ns"])
@@ -160,12 +160,13 @@ def per_second(run: Run) -> pd.DataFrame:
     for (number, workload), rows in requests(run).groupby(["block", "workload"], observed=True):
         block = blocks[number]
         bins += [
-            {"workload": workload, "arm": block.arm, "round": block.round} | row for row in _bin_stats(rows, block)
+            {"workload": workload, "arm": block.arm, "round": block.round} | row
+            for row in _compute_time_bin_stats(rows, block)
         ]
     return pd.DataFrame(bins, columns=_PER_SECOND_COLUMNS)
 
 
-def _bin_stats(rows: pd.DataFrame, block: Any) -> Iterator[dict[str, float]]:
+def _compute_time_bin_stats(rows: pd.DataFrame, block: Any) -> Iterator[dict[str, float]]:
     """Yield a block's statistics in equal bins of about one second, or in a single bin if start times are unknown."""
     span_s = (block.to_ns - block.from_ns) / 1e9
     bins = max(1, round(span_s)) if rows["second"].notna().all() else 1

@@ -31,10 +31,10 @@ _RATES = {
 }
 _CPU_LIMIT_METRICS = ("cpu_limit_cores", "throttled_percent")
 _SAMPLE_COLUMNS = ("t_ns", "node", "metric", "value")
-_MIN_SAMPLES_PER_BLOCK = 20  # downsampling keeps at least this many
+_MIN_SAMPLES_PER_BLOCK = 20  # Downsampling keeps at least this many samples of each block.
 _MAX_LATENESS = 0.25  # how long after a block's end a sample may still be used, as a fraction of its duration
 _DOCKER_STATS_INTERVAL_S = 1.0
-_INTERVALS_FOR_A_RATE = 2.2  # a block of this many sampling intervals holds two samples, wherever they fall
+_INTERVALS_FOR_A_RATE = 2.2  # A block this many sampling intervals long always holds the two samples a rate needs.
 _DISK_SPACE_METRICS = ["data_directory_bytes", "pg_wal_bytes"]
 _MAX_BUFFERED_BATCHES = 32  # row groups that are held in memory before they are downsampled
 _COLUMNS = ["workload", "arm", "round", "second", "node", "metric", "value"]
@@ -72,7 +72,7 @@ def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     inside = (block_index >= 0) & (times < to_ns[block_index])
     # On a busy machine the sample at the end of a block may come just too late. Without it a short block has no rate.
     late = (block_index >= 0) & ~inside & (times < (to_ns + (to_ns - warm_ns) * _MAX_LATENESS)[block_index])
-    inside |= _late_samples_to_keep(samples, inside & (times >= warm_ns[block_index]), late)
+    inside |= _select_late_samples(samples, inside & (times >= warm_ns[block_index]), late)
     metrics = _counters_to_rates(samples[inside]).sort_values("place", kind="stable")
     metrics = metrics[metrics["t_ns"] >= warm_ns[metrics["place"]]]
     block_index = metrics["place"].to_numpy()
@@ -82,7 +82,7 @@ def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     return joined.assign(second=second)[_COLUMNS]
 
 
-def _late_samples_to_keep(samples: pd.DataFrame, measured: BoolArray, late: BoolArray) -> BoolArray:
+def _select_late_samples(samples: pd.DataFrame, measured: BoolArray, late: BoolArray) -> BoolArray:
     """Select the first late sample of each counter that has exactly one sample in the block's measured part."""
     keys = ["place", "node", "metric"]
     series = samples.groupby(keys, observed=True, sort=False).ngroup().to_numpy()
@@ -172,11 +172,11 @@ def not_measured(run: Run) -> pd.DataFrame:
         for node, reasons in run.record.not_measured.items()
         for metric, reason in reasons.items()
     ]
-    return pd.DataFrame([*rows, *_missing_in_short_blocks(run)], columns=["node", "metric", "reason"])
+    return pd.DataFrame([*rows, *_list_metrics_missing_in_short_blocks(run)], columns=["node", "metric", "reason"])
 
 
 @cache_per_run
-def _missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
+def _list_metrics_missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
     """List the metrics that were sampled but have no value for some arm, because its blocks were too short."""
     if run.record.sampler is None or not run.has("samples") or not any(isinstance(b, LoadBlock) for b in run.blocks):
         return []

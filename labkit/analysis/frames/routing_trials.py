@@ -10,7 +10,7 @@ from labkit.results.schema import RouteBlock
 from labkit.results.store import Run
 
 _MIN_OBSERVATION_NS = 1_500_000_000
-"""A node must be back for this long before one can judge whether it gets its share of the load again."""
+"""The minimum time for which a recovered node is observed before deciding whether the load is balanced again."""
 
 
 @once_a_run

@@ -17,11 +17,11 @@ K = TypeVar("K")
 def iter_rows(frame: pd.DataFrame) -> Iterator[Any]:
     """Iterate over the rows of a frame as named tuples, typed as Any. Faster than `DataFrame.itertuples`."""
     # `itertuples` compiles a class and builds a Series per column on every call: 5 ms for a frame of 50 columns.
-    return map(_row_type(tuple(frame.columns.tolist()))._make, frame.to_numpy(object).tolist())
+    return map(_make_row_namedtuple(tuple(frame.columns.tolist()))._make, frame.to_numpy(object).tolist())
 
 
 @functools.lru_cache(maxsize=256)
-def _row_type(columns: tuple[str, ...]) -> Any:
+def _make_row_namedtuple(columns: tuple[str, ...]) -> Any:
     return namedtuple("Pandas", columns, rename=True)
 
 

@@ -36,7 +36,7 @@ _LINE_STYLES = {"line": "-", "dashed": "--", "dotted": ":", "line and dots": "-"
 def render_image(charts: Sequence[Drawable], title: str = "") -> CellOutput:
     """Draw charts next to each other, and return the image as a notebook's output."""
     width_in = max(_WIDTH_IN, _COLUMN_IN * len(charts))
-    height_in = max(map(_height_in, charts)) + 0.4 * bool(title)
+    height_in = max(map(_estimate_height_inches, charts)) + 0.4 * bool(title)
     buffer = io.BytesIO()
     # Do not parse dollar signs in users' labels as mathtext.
     with style_context(), mpl.rc_context({"text.parse_math": False, "legend.fontsize": _SMALL_PT}):
@@ -56,12 +56,12 @@ def render_image(charts: Sequence[Drawable], title: str = "") -> CellOutput:
         if title:
             figure.suptitle(textwrap.fill(title, line_chars * len(charts)), x=0.01, ha="left", size=11, weight="bold")
         figure.savefig(buffer, format="png", dpi=_DPI, facecolor="white", bbox_inches="tight")
-    alt = "; ".join(filter(None, [title, *map(_alt_text, charts)]))
+    alt = "; ".join(filter(None, [title, *map(_build_alt_text, charts)]))
     data = {"image/png": base64.b64encode(buffer.getvalue()).decode(), "text/plain": alt}
     return CellOutput(data, {"image/png": {"alt": alt, "width": round(_CSS_PX_PER_IN * width_in)}})
 
 
-def _height_in(chart: Drawable) -> float:
+def _estimate_height_inches(chart: Drawable) -> float:
     if isinstance(chart, Plot):
         return 1.2 + 0.15 * chart.height
     if isinstance(chart, BarChart):
@@ -69,7 +69,7 @@ def _height_in(chart: Drawable) -> float:
     return 1.3 + 0.7 * len(chart.rows)
 
 
-def _alt_text(chart: Drawable) -> str:
+def _build_alt_text(chart: Drawable) -> str:
     if isinstance(chart, Plot):
         return f"{chart.title} by {chart.x.label}"
     if isinstance(chart, BarChart):
@@ -161,7 +161,7 @@ def _draw_series(series: Series, ax: Axes, bottom: float) -> Artist:
         ax.vlines(x, np.array(series.low, float), np.array(series.high, float), color=colour, linewidth=1)
     if series.shape == "columns":
         half = min((b - a for a, b in itertools.pairwise(x)), default=1.0) / 2
-        # One outline for all columns: there may be thousands.
+        # Draw all columns as one polygon, because there may be thousands of them.
         edges = np.column_stack([x - half, x - half, x + half, x + half]).ravel()
         floor = np.full(len(y), bottom)
         tops = np.column_stack([floor, *[np.fmax(y, bottom)] * 2, floor]).ravel()

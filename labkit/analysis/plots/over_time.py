@@ -86,7 +86,7 @@ def side_by_side(
     columns = _select_columns(runs, workload, arm)
     given = np.array(ax if axes is None else axes, dtype=object)
     _check_arguments(names, columns, None if ax is None and axes is None else given)
-    grid = _new_axes(len(names), len(columns)) if ax is None and axes is None else given.reshape(len(names), -1)
+    grid = _create_axes_grid(len(names), len(columns)) if ax is None and axes is None else given.reshape(len(names), -1)
     with style_context():
         for number, (name, row) in enumerate(zip(names, grid, strict=True)):
             _draw_row(_METRICS[name], columns, row, is_first=number == 0)
@@ -157,7 +157,7 @@ def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axe
         raise BadInput(problems, subject="arguments")
 
 
-class _PyplotSheet(Sheet):
+class _PyplotManagedFigure(Sheet):
     """A Sheet managed by pyplot. As the last value of a notebook cell it is displayed once, not twice."""
 
     def _repr_mimebundle_(self, **options: Any) -> tuple[dict[str, str], dict[str, dict[str, str]]]:
@@ -169,12 +169,12 @@ class _PyplotSheet(Sheet):
         return {"text/plain": self.alt}, {}  # the inline backend adds the image
 
 
-def _new_axes(rows: int, columns: int) -> Any:
-    from matplotlib import pyplot  # selects a backend, which the other figures do not need
+def _create_axes_grid(rows: int, columns: int) -> Any:
+    from matplotlib import pyplot  # Import late: pyplot selects a backend, which other figures do not need.
 
     size = (2.6 + max(3.0 * columns, 5.0), 0.8 + 1.6 * rows)
-    # Outside `style_context`: the first figure loads the backend, and later figures need the settings that it makes.
-    figure = pyplot.figure(figsize=size, layout="constrained", FigureClass=_PyplotSheet)
+    # Create the figure outside `style_context`, which would undo the rcParams that the backend sets when it loads.
+    figure = pyplot.figure(figsize=size, layout="constrained", FigureClass=_PyplotManagedFigure)
     with style_context():
         return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
 
@@ -184,7 +184,7 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
     roles: dict[str, list[str]] = {}
     top = 0.0
     for ax, column in zip(row, columns, strict=True):
-        lines = _metric_lines(metric, column)
+        lines = _collect_metric_lines(metric, column)
         for name, (x, y, style) in lines.items():
             sparse_style = {"marker": style.get("marker", "o"), "markevery": 1} if np.isfinite(y).sum() < 3 else {}
             (legend[name],) = ax.plot(x, y / metric.divisor, label=name, **style | sparse_style)
@@ -194,7 +194,7 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
                 if roles.setdefault(node, [role])[-1] != role:
                     roles[node].append(role)
         if not lines:
-            reason = wrap_text(_why_missing(metric, column), 40 if len(columns) > 1 else 64)
+            reason = wrap_text(_explain_missing_metric(metric, column), 40 if len(columns) > 1 else 64)
             ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
         ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
         _mark_faults(ax, column.faults, with_labels=is_first)
@@ -206,7 +206,7 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
         row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
-def _metric_lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
+def _collect_metric_lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
     """Return x, y and style of each line that has values, by its name."""
     lines = {}
     if metric.columns[0] in NODE_METRICS:
@@ -224,7 +224,7 @@ def _metric_lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tu
     return {name: (x.to_numpy(), y.to_numpy(float), style) for name, (x, y, style) in lines.items() if y.notna().any()}
 
 
-def _why_missing(metric: _PlottedMetric, column: _FigureColumn) -> str:
+def _explain_missing_metric(metric: _PlottedMetric, column: _FigureColumn) -> str:
     if metric.columns[0] in column.requests:
         return "no request succeeded" if metric.lines else "not recorded"
     if column.resources.empty:

@@ -30,7 +30,7 @@ DrawFunction = Callable[[pd.DataFrame, Axes], Axes]
 _ROW_IN, _LINE_IN, _EMPTY_ROW_IN, _TOP_IN = 1.8, 0.16, 0.8, 0.5
 _TICK_OVERHANG_IN = 0.14  # how far the first and last tick labels overhang a panel
 _MAX_PER_LINE = 3  # four panels are split into two lines of two, to stay readable
-_TITLE_CHARS = 62  # shared by the titles of one line of panels
+_TITLE_CHARS = 62  # the total width of the titles in one row of panels
 
 
 @dataclass(frozen=True)
@@ -89,8 +89,8 @@ def beside(
     rows = [(group, panel) for group in groups for panel in panels]
     # A panel without data takes one line of text for all workloads.
     rows = [r for i, r in enumerate(rows) if len(r[1].rows(frame)) or r[1] not in [panel for _, panel in rows[:i]]]
-    titles = [wrap_arm_label(name, _TITLE_CHARS // _column_count(names)) for name in names]
-    row_in = _line_count(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
+    titles = [wrap_arm_label(name, _TITLE_CHARS // _count_grid_columns(names)) for name in names]
+    row_in = _count_grid_rows(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
     heights = [row_in if len(panel.rows(frame)) else _EMPTY_ROW_IN for _, panel in rows]
     with new_figure(sum(heights) + _TOP_IN) as sheet:
         bands = sheet.subfigures(len(rows), 1, squeeze=False, height_ratios=heights)[:, 0]
@@ -120,18 +120,20 @@ def _has_data(panel: Panel, frame: pd.DataFrame) -> bool:
     return bool(len(panel.rows(frame)))
 
 
-def _line_count(names: Sequence[str]) -> int:
-    """Return the number of lines needed for these panels."""
+def _count_grid_rows(names: Sequence[str]) -> int:
+    """Return the number of grid rows needed for these panels."""
     return math.ceil(len(names) / _MAX_PER_LINE)
 
 
-def _column_count(names: Sequence[str]) -> int:
-    return math.ceil(len(names) / _line_count(names))
+def _count_grid_columns(names: Sequence[str]) -> int:
+    return math.ceil(len(names) / _count_grid_rows(names))
 
 
 def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, str], columns: str) -> None:
-    columns_beside = _column_count(list(titles))
-    axes = band.subplots(_line_count(list(titles)), columns_beside, sharey=True, sharex=True, squeeze=False).flatten()
+    columns_beside = _count_grid_columns(list(titles))
+    axes = band.subplots(
+        _count_grid_rows(list(titles)), columns_beside, sharey=True, sharex=True, squeeze=False
+    ).flatten()
     for ax in axes[len(titles) :]:
         ax.set_axis_off()
     for (name, title), ax in zip(titles.items(), axes, strict=False):

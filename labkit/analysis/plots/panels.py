@@ -49,12 +49,16 @@ def _finish_axes(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
     ax.set_xlabel(_TIME_LABEL)
     ax.set_ylabel(label)
     # Shared axes are drawn one by one, so the limits must include the data of those already drawn.
-    ax.set_xlim(0, _largest_limit(other.dataLim.x1 for other in ax.get_shared_x_axes().get_siblings(ax)) * 1.02)
-    ax.set_ylim(0, _largest_limit(other.dataLim.y1 for other in ax.get_shared_y_axes().get_siblings(ax)) * 1.08)
+    ax.set_xlim(
+        0, _find_largest_axis_limit(other.dataLim.x1 for other in ax.get_shared_x_axes().get_siblings(ax)) * 1.02
+    )
+    ax.set_ylim(
+        0, _find_largest_axis_limit(other.dataLim.y1 for other in ax.get_shared_y_axes().get_siblings(ax)) * 1.08
+    )
     return ax
 
 
-def _largest_limit(limits: Iterable[float]) -> float:
+def _find_largest_axis_limit(limits: Iterable[float]) -> float:
     """Return the largest finite limit, or 1 if that is zero or there is none."""
     return max((limit for limit in limits if np.isfinite(limit)), default=0.0) or 1.0
 
@@ -66,32 +70,32 @@ def draw_throughput(frame: pd.DataFrame, ax: Axes) -> Axes:
     return _finish_axes(frame, ax, "requests/s")
 
 
-def _quantile_lines(prefix: str, label: str) -> DrawFunction:
-    def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
+def _make_percentile_drawer(prefix: str, label: str) -> DrawFunction:
+    def draw_panel(frame: pd.DataFrame, ax: Axes) -> Axes:
         for column, (name, dashes) in _QUANTILES.items():
             colour = arm_colour(frame["arm"].iloc[0])
             _draw_line(frame, ax, prefix + column, name, color=colour, linestyle=dashes)
         return _finish_axes(frame, ax, label)
 
-    return draw
+    return draw_panel
 
 
-def _single_line(column: str, label: str) -> DrawFunction:
+def _make_column_drawer(column: str, label: str) -> DrawFunction:
     """Return a function that draws one column of the `per_second` rows of one workload and arm."""
 
-    def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
+    def draw_panel(frame: pd.DataFrame, ax: Axes) -> Axes:
         _draw_line(frame, ax, column, color=arm_colour(frame["arm"].iloc[0]))
         return _finish_axes(frame, ax, label)
 
-    return draw
+    return draw_panel
 
 
-draw_errors = _single_line("errors_per_minute", "errors/min")
+draw_errors = _make_column_drawer("errors_per_minute", "errors/min")
 
 
 def draw_pool_connections(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw a service's connections in use, and its open connections as a dotted line. `frame`: `resources` rows."""
-    _lines_by("node", "connections")(frame[frame["metric"] == "pool_in_use"], ax)
+    _make_grouped_line_drawer("node", "connections")(frame[frame["metric"] == "pool_in_use"], ax)
     for node, samples in frame[frame["metric"] == "pool_size"].groupby("node"):
         ax.plot(samples["second"], samples["value"], color=node_style(str(node))["color"], linewidth=1, linestyle=":")
     return _finish_axes(frame, ax, "connections")
@@ -120,82 +124,96 @@ def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def _lines_by(key: str, unit: str, *, scale: float = 1.0, short: Callable[[str], str] = str) -> DrawFunction:
+def _make_grouped_line_drawer(
+    key: str, unit: str, *, scale: float = 1.0, short: Callable[[str], str] = str
+) -> DrawFunction:
     """Return a function that draws a line per node or per metric. A node's line is the sum of its metrics."""
 
-    def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
+    def draw_panel(frame: pd.DataFrame, ax: Axes) -> Axes:
         # All gauges of one sample share a timestamp, so grouping by time sums each sample.
         values = frame.groupby(["round", key, "second"], sort=False, as_index=False)["value"].sum()
         values["value"] /= scale
-        for i, (name, line) in enumerate(sorted(values.groupby(key), key=lambda item: _legend_order(str(item[0])))):
+        for i, (name, line) in enumerate(sorted(values.groupby(key), key=lambda item: _legend_sort_key(str(item[0])))):
             style = node_style(str(name)) if key == "node" else node_style(f"pg{i + 1}")
             _draw_line(line, ax, "value", short(str(name)), **style)
         return _finish_axes(frame, ax, unit)
 
-    return draw
+    return draw_panel
 
 
-def _legend_order(name: str) -> tuple[int, int, str]:
+def _legend_sort_key(name: str) -> tuple[int, int, str]:
     return (name in ("host", "service", "generator", "lab", "kernel", "docker-proxy"), len(name), name)
 
 
 _CONNECTION_STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
 
 
-def _resource_panel(title: str, metric: str | tuple[str, ...], unit: str, nodes: str = "", scale: float = 1.0) -> Panel:
-    return Panel(title, _lines_by("node", unit, scale=scale), (metric,) if isinstance(metric, str) else metric, nodes)
+def _define_resource_panel(
+    title: str, metric: str | tuple[str, ...], unit: str, nodes: str = "", scale: float = 1.0
+) -> Panel:
+    return Panel(
+        title,
+        _make_grouped_line_drawer("node", unit, scale=scale),
+        (metric,) if isinstance(metric, str) else metric,
+        nodes,
+    )
 
 
 THROUGHPUT = Panel("throughput", draw_throughput)
 ERRORS = Panel("errors per minute", draw_errors)
-LATENCY = Panel("latency", _quantile_lines("", "latency, ms"))
-ACQUIRE = Panel("waiting for a connection", _quantile_lines("wait_", "wait, ms"))
-SERVICE = Panel("latency without the wait for a connection", _quantile_lines("service_", "service time, ms"))
+LATENCY = Panel("latency", _make_percentile_drawer("", "latency, ms"))
+ACQUIRE = Panel("waiting for a connection", _make_percentile_drawer("wait_", "wait, ms"))
+SERVICE = Panel("latency without the wait for a connection", _make_percentile_drawer("service_", "service time, ms"))
 ECDF = Panel("distribution of latency", draw_ecdf)
-CONNECTIONS = _resource_panel("open connections", _CONNECTION_STATES, "connections", "servers")
-ACTIVE = _resource_panel("connections running a query", "connections_active", "connections", "servers")
-CPU = _resource_panel("CPU of servers, load generator and labkit", "cpu_percent", "% of one core", "servers")
-CPU_OF_LIMIT = _resource_panel(
+CONNECTIONS = _define_resource_panel("open connections", _CONNECTION_STATES, "connections", "servers")
+ACTIVE = _define_resource_panel("connections running a query", "connections_active", "connections", "servers")
+CPU = _define_resource_panel("CPU of servers, load generator and labkit", "cpu_percent", "% of one core", "servers")
+CPU_OF_LIMIT = _define_resource_panel(
     "CPU of the servers, relative to their limit", "cpu_percent_of_limit", "% of limit", "servers"
 )
-HOST_CPU = _resource_panel("CPU of the host", "cpu_percent", "% of all cores", "host")
-THROTTLED = _resource_panel("time throttled by a CPU limit", "throttled_percent", "% of time", "servers")
-MEMORY = _resource_panel("memory", "memory_bytes", "MiB", "servers", MIB)
-HOST_MEMORY = _resource_panel("memory in use on the host", "memory_used_bytes", "MiB", "host", MIB)
-CACHED = _resource_panel("cached memory of the servers", "cached_bytes", "MiB", "servers", MIB)
-HOST_CACHED = _resource_panel("cached memory of the host", "cached_bytes", "MiB", "host", MIB)
-READ = _resource_panel("data read from storage", "read_bytes_per_s", "MiB/s", "servers", MIB)
-WRITTEN = _resource_panel("data written to storage", "written_bytes_per_s", "MiB/s", "servers", MIB)
-RECEIVED = _resource_panel("network received by the servers", "received_bytes_per_s", "MiB/s", "servers", MIB)
-SENT = _resource_panel("network sent by the servers", "sent_bytes_per_s", "MiB/s", "servers", MIB)
-HOST_RECEIVED = _resource_panel("network received by the host", "received_bytes_per_s", "MiB/s", "host", MIB)
-HOST_SENT = _resource_panel("network sent by the host", "sent_bytes_per_s", "MiB/s", "host", MIB)
-LAG_BYTES = _resource_panel("replication lag", "lag_bytes", "KiB of WAL", "servers", 1024)
-LAG_S = _resource_panel("replication lag in time", "lag_s", "s", "servers")
+HOST_CPU = _define_resource_panel("CPU of the host", "cpu_percent", "% of all cores", "host")
+THROTTLED = _define_resource_panel("time throttled by a CPU limit", "throttled_percent", "% of time", "servers")
+MEMORY = _define_resource_panel("memory", "memory_bytes", "MiB", "servers", MIB)
+HOST_MEMORY = _define_resource_panel("memory in use on the host", "memory_used_bytes", "MiB", "host", MIB)
+CACHED = _define_resource_panel("cached memory of the servers", "cached_bytes", "MiB", "servers", MIB)
+HOST_CACHED = _define_resource_panel("cached memory of the host", "cached_bytes", "MiB", "host", MIB)
+READ = _define_resource_panel("data read from storage", "read_bytes_per_s", "MiB/s", "servers", MIB)
+WRITTEN = _define_resource_panel("data written to storage", "written_bytes_per_s", "MiB/s", "servers", MIB)
+RECEIVED = _define_resource_panel("network received by the servers", "received_bytes_per_s", "MiB/s", "servers", MIB)
+SENT = _define_resource_panel("network sent by the servers", "sent_bytes_per_s", "MiB/s", "servers", MIB)
+HOST_RECEIVED = _define_resource_panel("network received by the host", "received_bytes_per_s", "MiB/s", "host", MIB)
+HOST_SENT = _define_resource_panel("network sent by the host", "sent_bytes_per_s", "MiB/s", "host", MIB)
+LAG_BYTES = _define_resource_panel("replication lag", "lag_bytes", "KiB of WAL", "servers", 1024)
+LAG_S = _define_resource_panel("replication lag in time", "lag_s", "s", "servers")
 ORIGINAL = {
     panel.title: panel
     for panel in (
         Panel("Throughput", draw_throughput),
         Panel("Errors per minute", draw_errors),
-        *(Panel(f"Latency, {name}", _single_line(column, "latency, ms")) for column, (name, _) in _QUANTILES.items()),
+        *(
+            Panel(f"Latency, {name}", _make_column_drawer(column, "latency, ms"))
+            for column, (name, _) in _QUANTILES.items()
+        ),
         Panel("Number of database connections", draw_pool_connections, ("pool_in_use", "pool_size"), "servers"),
-        _resource_panel("Connection acquire time", "acquire_ms", "ms", "servers"),
-        _resource_panel("CPU usage", "cpu_percent", "% of one core", "servers"),
-        _resource_panel("Memory usage", "memory_bytes", "MiB", "servers", MIB),
-        _resource_panel("Cached memory", "cached_bytes", "MiB", scale=MIB),
-        _resource_panel("Data written", "written_bytes_per_s", "MiB/s", "servers", MIB),
-        _resource_panel("Data read", "read_bytes_per_s", "MiB/s", "servers", MIB),
-        _resource_panel("Received traffic", "received_bytes_per_s", "MiB/s", scale=MIB),
-        _resource_panel("Sent traffic", "sent_bytes_per_s", "MiB/s", scale=MIB),
+        _define_resource_panel("Connection acquire time", "acquire_ms", "ms", "servers"),
+        _define_resource_panel("CPU usage", "cpu_percent", "% of one core", "servers"),
+        _define_resource_panel("Memory usage", "memory_bytes", "MiB", "servers", MIB),
+        _define_resource_panel("Cached memory", "cached_bytes", "MiB", scale=MIB),
+        _define_resource_panel("Data written", "written_bytes_per_s", "MiB/s", "servers", MIB),
+        _define_resource_panel("Data read", "read_bytes_per_s", "MiB/s", "servers", MIB),
+        _define_resource_panel("Received traffic", "received_bytes_per_s", "MiB/s", scale=MIB),
+        _define_resource_panel("Sent traffic", "sent_bytes_per_s", "MiB/s", scale=MIB),
     )
 }
 """The fourteen charts of the original report, with its titles and in its order.
 
-The first five draw `per_second`. The others draw `resources`, including a service's `acquire_times`.
+The first five draw `per_second`. The others draw `resources`, including a service's `pool_wait_over_time`.
 """
 LOAD = Panel(
     "load average of the host",
-    _lines_by("metric", "runnable tasks", short={"load1": "1 min", "load5": "5 min", "load15": "15 min"}.__getitem__),
+    _make_grouped_line_drawer(
+        "metric", "runnable tasks", short={"load1": "1 min", "load5": "5 min", "load15": "15 min"}.__getitem__
+    ),
     ("load1", "load5", "load15"),
     "host",
 )

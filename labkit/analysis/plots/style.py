@@ -83,13 +83,13 @@ def arm_colour(arm: str) -> str:
 
 def darken_for_text(colour: str) -> str:
     """Darken a colour until text in it has a contrast of 4.5:1 on white (WCAG 2.1, 1.4.3)."""
-    while 1.05 / (_luminance(colour) + 0.05) < 4.5:
+    while 1.05 / (_compute_luminance(colour) + 0.05) < 4.5:
         red, green, blue = to_rgb(colour)
         colour = to_hex((0.98 * red, 0.98 * green, 0.98 * blue))
     return colour
 
 
-def _luminance(colour: str) -> float:
+def _compute_luminance(colour: str) -> float:
     """Return the relative luminance from 0 (black) to 1 (white), as WCAG 2.1 defines it."""
     linear = [part / 12.92 if part <= 0.03928 else ((part + 0.055) / 1.055) ** 2.4 for part in to_rgb(colour)]
     return 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2]

@@ -60,7 +60,7 @@ def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
     """Plot each arm's throughput next to the original report's. Each workload has its own row and scale."""
     workloads = list(dict.fromkeys(rounds["workload"]))
     sides = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
-    many = rounds["arm"].nunique() > 2  # too many to label below the bars
+    many = rounds["arm"].nunique() > 2  # With more than two arms, the labels do not fit below the bars.
     with new_figure(2.4 * len(workloads)) as sheet:
         widths = (3, 2)[: len(sides)] if many else None
         grid = sheet.subplots(len(workloads), len(sides), squeeze=False, width_ratios=widths)

@@ -56,7 +56,7 @@ class NodeSample:
 
     @property
     def wal_end(self) -> int:
-        """The end of the WAL that the node would keep if promoted. For a primary, where its own timeline began."""
+        """The last LSN that the node would keep if promoted. For a primary, the LSN at which its timeline began."""
         return max(self.received, self.replayed)
 
 
@@ -95,7 +95,7 @@ class FailoverRecord:
     nodes: Sequence[str]
     old: str
     new: str | None
-    """The primary at the end."""
+    """The node that was primary when the trial ended."""
     victim: str
     harm: FaultEffect
     from_ns: int
@@ -103,12 +103,12 @@ class FailoverRecord:
     to_ns: int
     confirmed: Mapping[str, AcknowledgedRows]
     samples: Mapping[str, Sequence[NodeSample]]
-    """Empty if the run recorded no WAL positions."""
+    """The samples of each node; empty if the run recorded no WAL positions."""
     replication: Replication | None = None
-    """None if the setting is unknown or differs between writers."""
+    """The synchronous replication setting; None if it is unknown or differs between writers."""
     rows_per_tx: int = 1
     estimated: bool = False
-    """The run stores only row counts and time spans, so the rows are assumed to be evenly spaced."""
+    """True if the run stores only row counts and time spans, so that the rows are assumed to be evenly spaced."""
     lost: int | None = None
     """The number of lost rows according to the audit; None without an audit."""
     missed: Mapping[str, MissingRows] = field(default_factory=dict)
@@ -124,4 +124,4 @@ class FailoverRecord:
     steps: Sequence[tuple[int, str]] = ()
     """The start time and a one-sentence description of each step of the failover."""
     by_steps: bool = False
-    """The built-in failover was used, which keeps the old primary out of the cluster until `back_ns`."""
+    """True if the built-in failover was used, which keeps the old primary out of the cluster until `back_ns`."""

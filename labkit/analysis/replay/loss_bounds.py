@@ -60,7 +60,7 @@ class PrimaryTenure:
             int_array([s.t_ns for s in samples]),
         )
         self._waits_for = [sample.waits_for for sample in samples]
-        # After a crash the WAL resumes from an earlier LSN. Make both series monotonic, each conservatively.
+        # After a crash the WAL resumes from an earlier LSN. Make both series monotonic, erring towards wider bounds.
         self._acknowledged_lsn = np.maximum.accumulate(
             int_array([s.flushed if flushes else s.inserted for s in samples])
         )
@@ -105,7 +105,7 @@ def find_tenures(record: FailoverRecord) -> list[PrimaryTenure]:
     """Return the old primary's tenure, followed by one for each promotion of a different node."""
     starts = [(claim.from_ns, claim.node) for claim in record.claims]
     for node, samples in record.samples.items():
-        starts += [(at_ns, node) for at_ns in _promotion_times(samples)]
+        starts += [(at_ns, node) for at_ns in _find_promotion_times(samples)]
     starts += [(int(rows.done_ns[0]), node) for node, rows in record.confirmed.items() if len(rows.done_ns)]
     if record.new and record.promoted_ns is not None:
         starts.append((record.promoted_ns, record.new))
@@ -130,7 +130,7 @@ def _was_promoted(record: FailoverRecord, node: str, at_ns: int) -> bool:
     return after.timeline != samples[0].timeline if after else record.new == record.old
 
 
-def _promotion_times(samples: Sequence[NodeSample]) -> list[int]:
+def _find_promotion_times(samples: Sequence[NodeSample]) -> list[int]:
     """Return the time at which the node was first sampled as the primary of each timeline."""
     first: dict[int | None, int] = {}
     for sample in samples:
@@ -153,7 +153,7 @@ class RowBounds:
 
 @dataclass(frozen=True, slots=True)
 class NodeObservation:
-    """A node's state at one moment. Its WAL ended between the LSN `surely` and the position in `sample`."""
+    """A node's state at one moment. `surely` is a lower bound on its last LSN, and `sample` gives the upper bound."""
 
     sample: NodeSample
     surely: int
@@ -164,7 +164,7 @@ class LossEstimator:
 
     def __init__(self, record: FailoverRecord) -> None:
         self.record, self.tenures = record, find_tenures(record)
-        # Synchronous replication proves nothing if the audit found lost rows despite it.
+        # Rely on synchronous replication for the bounds only if the audit found no lost rows.
         self.trusts_sync = (
             record.replication is not None and record.replication.guaranteed_replicas > 0 and not record.lost
         )
@@ -208,12 +208,13 @@ class LossEstimator:
         tenure = self.tenure_at(at_ns)
         others = [node for node in self.record.nodes if node != tenure.node]
         states = {node: sighting for node in others if (sighting := self.observe(node, at_ns))}
-        safe = self._synchronous_replicas(tenure, states, at_ns)
+        safe = self._find_synchronous_replicas(tenure, states, at_ns)
         by_node = {
-            node: self._bounds_from_audit(tenure, node, at_ns) for node in others if node not in self.record.samples
+            node: self._bound_loss_from_audit(tenure, node, at_ns) for node in others if node not in self.record.samples
         }
         by_node |= {
-            node: self._bounds_from_sample(tenure, state, at_ns, safe=node in safe) for node, state in states.items()
+            node: self._bound_loss_from_sample(tenure, state, at_ns, safe=node in safe)
+            for node, state in states.items()
         }
         return {node: bounds for node, bounds in by_node.items() if bounds}
 
@@ -226,10 +227,12 @@ class LossEstimator:
             rows = sum(missed.count_until(at_ns, node) for node in missed.rows if node != tenure.node)
             return RowBounds(rows, rows)
         return (
-            self._missing_between(before, tenure.fork_lsns[1], tenure.fork_lsns[0], at_ns) if tenure.fork_lsns else None
+            self._bound_missing_rows(before, tenure.fork_lsns[1], tenure.fork_lsns[0], at_ns)
+            if tenure.fork_lsns
+            else None
         )
 
-    def _bounds_from_sample(
+    def _bound_loss_from_sample(
         self, tenure: PrimaryTenure, state: NodeObservation, at_ns: int, *, safe: bool
     ) -> RowBounds | None:
         sample, before = state.sample, self.previous_tenure(tenure)
@@ -240,7 +243,7 @@ class LossEstimator:
         if sample.role == "primary" or tenure.is_followed_by(sample):
             if before and sample.timeline is None and sample.streams and self._is_primary(before.node, at_ns):
                 return None  # there are two primaries, and the sample does not show which one the replica follows
-            own = self._missing_between(tenure, sample.wal_end, state.surely, at_ns)
+            own = self._bound_missing_rows(tenure, sample.wal_end, state.surely, at_ns)
             own = RowBounds(0, 0) if safe and not own.least else own
         elif before is not None and any(
             earlier.is_followed_by(sample) for earlier in self.tenures[: self.tenures.index(tenure)]
@@ -251,7 +254,7 @@ class LossEstimator:
         lost = self.lost_rows(tenure, at_ns)
         if before is None or tenure.fork_lsns is None or lost is None or sample.wal_end >= tenure.fork_lsns[0]:
             return own
-        older = self._missing_between(before, sample.wal_end, state.surely, at_ns)
+        older = self._bound_missing_rows(before, sample.wal_end, state.surely, at_ns)
         assert own.most is not None
         assert older.most is not None
         assert lost.most is not None
@@ -261,7 +264,7 @@ class LossEstimator:
         state = self.observe(node, at_ns)
         return state is not None and state.sample.role == "primary"
 
-    def _missing_between(self, tenure: PrimaryTenure, at_most: int, at_least: int, at_ns: int) -> RowBounds:
+    def _bound_missing_rows(self, tenure: PrimaryTenure, at_most: int, at_least: int, at_ns: int) -> RowBounds:
         """Bound the number of a primary's rows missing on a node whose WAL ends between `at_least` and `at_most`."""
         least, most = tenure.min_rows_after(at_most, at_ns), tenure.max_rows_after(at_least, at_ns)
         if tenure is self.tenures[0] and len(self.tenures) == 2:
@@ -276,7 +279,7 @@ class LossEstimator:
                     most = min(most, rows)
         return RowBounds(least, max(least, most))
 
-    def _synchronous_replicas(
+    def _find_synchronous_replicas(
         self, tenure: PrimaryTenure, states: Mapping[str, NodeObservation], at_ns: int
     ) -> set[str]:
         """Return the replicas that must have every row because of synchronous replication.
@@ -297,7 +300,7 @@ class LossEstimator:
         ]
         return {node for node, lsn in following.items() if top_lsns and lsn >= top_lsns[-1]}
 
-    def _bounds_from_audit(self, tenure: PrimaryTenure, node: str, at_ns: int) -> RowBounds | None:
+    def _bound_loss_from_audit(self, tenure: PrimaryTenure, node: str, at_ns: int) -> RowBounds | None:
         """Bound a node's missing rows from the audit alone, without WAL positions.
 
         A row that was missing at the end had been missing ever since it was acknowledged.

@@ -27,7 +27,7 @@ def narrate(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int)
     serving = [server.name for server in servers if server.role == "primary" and server.state == "up"]
     step = next((text for since_ns, text in reversed(record.steps) if since_ns <= at_ns), "")
     if at_ns < record.fault_ns:
-        return _before_fault(views, at_ns)
+        return _narrate_before_fault(views, at_ns)
     if len(serving) > 1:
         losers = [name for name in serving if record.new in serving and name != record.new]
         hint = (
@@ -42,14 +42,14 @@ def narrate(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int)
     if tenure is not views.losses.tenures[0]:
         when = (
             "after" if record.samples or record.claims or record.promoted_ns else "within"
-        )  # only its first row is known
+        )  # Without these records, only the time of the new primary's first commit is known.
         took = f"{tenure.node} took over {when} {duration((tenure.from_ns - _failure_time_ns(record)) / MS)}. "
         return (took, _describe_loss(views.losses.lost_rows(tenure, at_ns))), (
-            _hint_after_promotion(views, servers, at_ns),
+            _describe_state_after_promotion(views, servers, at_ns),
         )
     if not views.is_fault_active(at_ns) and serving:
         return (f"{record.old} is {'still' if record.harm.state == 'up' else 'again'} the primary.",), (
-            _hint_without_promotion(record),
+            _describe_state_without_promotion(record),
         )
     fault = f"{record.harm.words.format(record.victim)}."
     if not serving or record.harm.cuts == "everything":
@@ -59,7 +59,7 @@ def narrate(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int)
     return (bold_span(fault),), (step or f"{record.old} is the primary.",)
 
 
-def _before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichText, RichText]:
+def _narrate_before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichText, RichText]:
     record = views.record
     replicas = [node for node in record.nodes if node != record.old]
     waits = record.replication.guaranteed_replicas if record.replication else None
@@ -77,7 +77,7 @@ def _before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichText, RichT
 
 
 def _failure_time_ns(record: FailoverRecord) -> int:
-    """Return when the primary stopped serving. An operator acts late, so then its last acknowledgement counts."""
+    """Return when the primary failed. If an operator caused the failure, use the primary's last acknowledged commit."""
     if record.harm.sign != "switch" or record.steps or record.old not in record.confirmed:
         return record.fault_ns
     others = [
@@ -101,7 +101,7 @@ def _describe_loss(lost_rows: RowBounds | None) -> TextSpan | str:
     return failure_span(f"{between}{count(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost.")
 
 
-def _hint_after_promotion(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int) -> str:
+def _describe_state_after_promotion(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int) -> str:
     record, tenure = views.record, views.losses.tenure_at(at_ns)
     if any(
         server.name == record.old and server.follows == tenure.node and server.wire == "whole" for server in servers
@@ -114,7 +114,7 @@ def _hint_after_promotion(views: ServerViewBuilder, servers: Sequence[ServerView
     return f"The writers continue on {tenure.node}."
 
 
-def _hint_without_promotion(record: FailoverRecord) -> str:
+def _describe_state_without_promotion(record: FailoverRecord) -> str:
     if record.new not in (None, record.old) or record.lost is None:
         return "No replica has taken over."
     return f"No replica took over. {to_plain_text((_describe_loss(RowBounds(record.lost, record.lost)),))}"

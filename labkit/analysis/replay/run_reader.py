@@ -47,7 +47,7 @@ _FAULT_EFFECTS: Mapping[str, FaultEffect] = {
     "slow-link": FaultEffect("The links of {} are slow", "switch"),
     "lossy-link": FaultEffect("The links of {} fail repeatedly", "cut"),
 }
-"""The effects, by prefix of the fault's name."""
+"""The effect of each fault, keyed by a prefix of the fault's name."""
 _DEFAULT_EFFECT = FaultEffect("The operator is in control of the servers", "switch")
 _STEP_TEXTS = {
     failover_steps.SURVEY: "Each replica is queried for its WAL position.",
@@ -63,7 +63,7 @@ _PHASE_TEXTS = {
 
 
 def find_failovers(run: Run) -> list[Block]:
-    """Return the blocks that contain a failover. Of a routing trial, return only the first block."""
+    """Return the blocks that contain a failover. For a routing trial, return only its first block."""
     blocks: list[Block] = []
     trials = set()
     for block in sorted(run.blocks, key=lambda b: b.block):
@@ -79,19 +79,21 @@ def find_failovers(run: Run) -> list[Block]:
 def read_failover(run: Run, block: Block) -> FailoverRecord | None:
     """Read the failover in a block from `find_failovers`; None if too little was stored. Raises RunUnreadable."""
     if isinstance(block, TrialBlock):
-        return _read_builtin(run, block)
+        return _read_builtin_failover(run, block)
     if isinstance(block, ManagedBlock):
-        return _read_managed(run, block)
+        return _read_managed_failover(run, block)
     if isinstance(block, ConsistencyBlock):
-        return _read_consistency(run, block)
-    return _read_routing(run, block) if isinstance(block, RouteBlock) else None
+        return _read_consistency_failover(run, block)
+    return _read_routing_failover(run, block) if isinstance(block, RouteBlock) else None
 
 
-def _read_audited(run: Run, block: TrialBlock | ManagedBlock, spans: list[tuple[str, int, int, int]]) -> FailoverRecord:
+def _read_audited_trial(
+    run: Run, block: TrialBlock | ManagedBlock, spans: list[tuple[str, int, int, int]]
+) -> FailoverRecord:
     """Read the data that all audited trials share. `spans` replace the write ledger if it was not stored."""
     writes = run.table("writes", block=block.block) if run.has("writes", block.block) else None
-    confirmed = _spread_rows(spans) if writes is None else _acknowledged_rows(writes)
-    # Samples cannot bound rows whose times are only estimated.
+    confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
+    # Without the write ledger, commit times are estimates, so WAL samples cannot bound the lost rows.
     samples = {} if writes is None else _read_samples(run, block.block)
     faults = [event for event in run.events_of(happened.Fault) if event.block == block.block]
     node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
@@ -123,7 +125,7 @@ def _read_audited(run: Run, block: TrialBlock | ManagedBlock, spans: list[tuple[
         present = None if writes is None else audit.present_keys(run, view, block.block)
         if node and writes is not None and present is not None:
             read = run.table("survivors", ["node"], block.block, view)["node"]
-            missed[str(read.iloc[0]) if len(read) else node] = MissingRows(_acknowledged_rows(writes, present))
+            missed[str(read.iloc[0]) if len(read) else node] = MissingRows(_group_acknowledged_rows(writes, present))
         elif node and rows is not None:
             missed[node] = MissingRows(_infer_lost_rows(block, confirmed, rows))
     return dataclasses.replace(record, missed=missed)
@@ -142,12 +144,12 @@ def _infer_lost_rows(
     return {node: AcknowledgedRows(done, done) for node, done in tails.items()}
 
 
-def _read_builtin(run: Run, block: TrialBlock) -> FailoverRecord:
+def _read_builtin_failover(run: Run, block: TrialBlock) -> FailoverRecord:
     last_ns, first_ns = block.last_before_ns or block.fault_ns, block.first_after_ns or block.to_ns
     total = block.counts.kept + block.counts.lost
     before = min(total, round(block.rate_per_s * (min(last_ns, block.fault_ns) - block.from_ns) / 1e9))
     spans = [(block.old, block.from_ns, last_ns, before), (block.new, first_ns, block.to_ns, total - before)]
-    record = _read_audited(run, block, spans)
+    record = _read_audited_trial(run, block, spans)
     ended = {step: block.times.get(f"{step}_ns", block.promoted_ns) for step in failover_steps.FAILOVER}
     events = [event for event in run.events_of(happened.StepEvent) if event.block == block.block]
     held = {
@@ -181,8 +183,8 @@ def _read_builtin(run: Run, block: TrialBlock) -> FailoverRecord:
     )
 
 
-def _read_managed(run: Run, block: ManagedBlock) -> FailoverRecord:
-    record = _read_audited(run, block, [(s.node, s.from_ns, s.to_ns, s.rows) for s in block.acknowledged])
+def _read_managed_failover(run: Run, block: ManagedBlock) -> FailoverRecord:
+    record = _read_audited_trial(run, block, [(s.node, s.from_ns, s.to_ns, s.rows) for s in block.acknowledged])
     title = next((item.title for item in run.record.managers if item.manager == block.manager), block.manager)
     texts = [] if block.manager == "external" else [(block.fault_ns, f"Handling the fault is up to {title}.")]
     phase_texts = _PHASE_TEXTS | ({"elected": "The manager has elected the primary."} if block.new == block.old else {})
@@ -195,17 +197,19 @@ def _read_managed(run: Run, block: ManagedBlock) -> FailoverRecord:
     )
 
 
-def _read_consistency(run: Run, block: ConsistencyBlock) -> FailoverRecord | None:
+def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRecord | None:
     killed = [item for item in block.disturbances if item.node == block.primary]
     if not killed:
         return None
     if kept := run.has("sessions", block.block):
         done = run.table("sessions", ["op", "node", "start_ns", "end_ns", "outcome"], block.block)
         writes = done[done["op"] == "write"].rename(columns={"start_ns": "intent_ns", "end_ns": "done_ns"})
-        confirmed = _acknowledged_rows(writes.assign(rows=1))
+        confirmed = _group_acknowledged_rows(writes.assign(rows=1))
     else:
         commits = (item for item in block.served if item.what == "commits")
-        confirmed = _spread_rows((item.node, item.from_ns, item.to_ns, item.operations) for item in commits)
+        confirmed = _estimate_evenly_spaced_rows(
+            (item.node, item.from_ns, item.to_ns, item.operations) for item in commits
+        )
     return FailoverRecord(
         block=block.block,
         title=block.cell,
@@ -225,7 +229,7 @@ def _read_consistency(run: Run, block: ConsistencyBlock) -> FailoverRecord | Non
     )
 
 
-def _read_routing(run: Run, first: RouteBlock) -> FailoverRecord | None:
+def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None:
     """Read the failover of a routing trial, combining the writes of all routes."""
     trial = [block for block in run.blocks_of(RouteBlock) if block.trouble_ns == first.trouble_ns]
     writing = [block for block in trial if block.workload == names.APPEND_ROWS and run.has("ops", block.block)]
@@ -233,7 +237,7 @@ def _read_routing(run: Run, first: RouteBlock) -> FailoverRecord | None:
     if writing:
         ops = pd.concat([run.table("ops", block=block.block).astype({"node": str}) for block in writing])
         times = {"intent_ns": ops["start_ns"] + ops["wait_ns"], "done_ns": ops["start_ns"] + ops["latency_ns"]}
-        confirmed = _acknowledged_rows(ops.assign(rows=1, **times))
+        confirmed = _group_acknowledged_rows(ops.assign(rows=1, **times))
     samples = _read_samples(run, first.block)
     primaries = [node for node, taken in samples.items() if taken[0].role == "primary"]
     old = next(iter(primaries or sorted(confirmed, key=lambda node: confirmed[node].done_ns[0])), None)
@@ -255,7 +259,7 @@ def _read_routing(run: Run, first: RouteBlock) -> FailoverRecord | None:
     )
 
 
-def _acknowledged_rows(writes: pd.DataFrame, present: np.ndarray | None = None) -> dict[str, AcknowledgedRows]:
+def _group_acknowledged_rows(writes: pd.DataFrame, present: np.ndarray | None = None) -> dict[str, AcknowledgedRows]:
     """Return a ledger's acknowledged rows by node. If `present` is given, return only rows with other keys."""
     by_node = {}
     for node, group in writes[writes["outcome"] == "ok"].sort_values("done_ns").groupby("node", observed=True):
@@ -269,7 +273,7 @@ def _acknowledged_rows(writes: pd.DataFrame, present: np.ndarray | None = None) 
     return by_node
 
 
-def _spread_rows(spans: Iterable[tuple[str, int, int, int]]) -> dict[str, AcknowledgedRows]:
+def _estimate_evenly_spaced_rows(spans: Iterable[tuple[str, int, int, int]]) -> dict[str, AcknowledgedRows]:
     """Estimate evenly spaced rows from spans of (node, first time, last time, row count)."""
     times: dict[str, list[np.ndarray]] = {}
     for node, first_ns, last_ns, rows in spans:

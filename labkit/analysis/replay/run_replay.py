@@ -36,7 +36,8 @@ _MIN_ROWS_PER_RATE = 40
 def build_clip(record: FailoverRecord, label: str, about: str = "") -> Clip:
     """Build the clip of a failover.
 
-    It opens on a split brain if there was one, else just before the promotion, else when most rows were at risk.
+    The first frame shown is the split brain, if there was one. Otherwise it is the frame just before the promotion
+    or, without a promotion, the frame with the most rows at risk.
     """
     views = ServerViewBuilder(LossEstimator(record))
     times = choose_frame_times(views)
@@ -53,8 +54,8 @@ def build_clip(record: FailoverRecord, label: str, about: str = "") -> Clip:
                 headline,
                 hint,
                 servers,
-                _writer_stats(views, servers, before_ns, at_ns),
-                at_risk=_rows_at_risk(servers, record.new),
+                _compute_writer_stats(views, servers, before_ns, at_ns),
+                at_risk=_count_rows_at_risk(servers, record.new),
                 marks=marks,
                 noun="row",
             )
@@ -87,7 +88,7 @@ def choose_frame_times(views: ServerViewBuilder) -> list[int]:
         min(key_times) - _MARGIN_NS,
         *(min(samples[0].asked_ns, record.from_ns + SECOND) for samples in record.samples.values()),
     )
-    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)  # late enough to compute a write rate
+    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)  # A write rate needs earlier rows.
     last_ns = max(key_times + ends) + _MARGIN_NS if later or ends else record.to_ns
     last_ns = max(min(last_ns, max(record.to_ns, *ends, first_ns)), *key_times)
     sampled = [at_ns for at_ns in sampled or range(first_ns, last_ns + 1, _STEP_NS) if first_ns <= at_ns <= last_ns]
@@ -110,7 +111,9 @@ def choose_frame_times(views: ServerViewBuilder) -> list[int]:
     return kept[::-1]
 
 
-def _writer_stats(views: ServerViewBuilder, servers: Sequence[ServerView], before_ns: int, at_ns: int) -> WriterStats:
+def _compute_writer_stats(
+    views: ServerViewBuilder, servers: Sequence[ServerView], before_ns: int, at_ns: int
+) -> WriterStats:
     """Compute the write rate since the previous frame, or over a longer window if writes are too few for that."""
     record, per_s, to = views.record, 0.0, []
     for server in servers:
@@ -130,7 +133,7 @@ def _writer_stats(views: ServerViewBuilder, servers: Sequence[ServerView], befor
     return WriterStats(views.losses.acknowledged_count(at_ns), round(per_s), tuple(to))
 
 
-def _rows_at_risk(servers: Sequence[ServerView], final_primary: str | None) -> int:
+def _count_rows_at_risk(servers: Sequence[ServerView], final_primary: str | None) -> int:
     """Return the rows that the best replica certainly lacks; in a split brain, those only on the losing primary."""
     alone = [server.alone for server in servers if server.alone and server.name != final_primary]
     missing = [server.lacks for server in servers if server.role == "replica" and server.lacks is not None]
@@ -199,27 +202,27 @@ def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
     if len(blocks) == 1 or not trials:
         kinds = {getattr(block, "trouble", None) or block.cell: block for block in reversed(blocks)}
         return sorted(kinds.items(), key=lambda item: item[1].block)[:_MAX_CLIPS]
-    losing = [trial for trial in trials if _lost_rows(trial)]
-    lossless = [trial for trial in trials if trial.counts and not _lost_rows(trial) and trial.new != trial.old]
+    losing = [trial for trial in trials if _count_lost_rows(trial)]
+    lossless = [trial for trial in trials if trial.counts and not _count_lost_rows(trial) and trial.new != trial.old]
     criteria: list[tuple[str, Sequence[AuditedBlock], Callable[[AuditedBlock], object]]] = [
         (
             "Synchronous, yet rows lost",
             [trial for trial in losing if trial.replication.guaranteed_replicas],
-            _lost_rows,
+            _count_lost_rows,
         ),
-        ("Most rows lost", losing, _lost_rows),
+        ("Most rows lost", losing, _count_lost_rows),
         (
             "Synchronous, none lost",
             [trial for trial in lossless if trial.replication.guaranteed_replicas],
-            _lossless_rank,
+            _rank_lossless_trial,
         ),
-        ("Two primaries", [trial for trial in trials if _split_brain_rows(trial)], _split_brain_rows),
-        ("Fewest rows lost", losing, lambda trial: -_lost_rows(trial)),
+        ("Two primaries", [trial for trial in trials if _count_split_brain_rows(trial)], _count_split_brain_rows),
+        ("Fewest rows lost", losing, lambda trial: -_count_lost_rows(trial)),
         ("Longest outage", trials, _outage_ms),
         (
             "Asynchronous, none lost",
             [trial for trial in lossless if not trial.replication.guaranteed_replicas],
-            _lossless_rank,
+            _rank_lossless_trial,
         ),
         ("Shortest outage", trials, lambda trial: -_outage_ms(trial)),
     ]
@@ -233,17 +236,20 @@ def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
     return list(chosen.values())[:_MAX_CLIPS]
 
 
-def _lost_rows(trial: AuditedBlock) -> int:
+def _count_lost_rows(trial: AuditedBlock) -> int:
     return trial.counts.lost if trial.counts else 0
 
 
-def _lossless_rank(trial: AuditedBlock) -> tuple[int, bool, bool]:
-    """Rank a lossless trial: first by the other replica's loss, then lagging replicas, then `synchronous_commit=on`."""
+def _rank_lossless_trial(trial: AuditedBlock) -> tuple[int, bool, bool]:
+    """Return a sort key that favours instructive trials among those that lost no rows.
+
+    Prefer a large loss on the replica that was not promoted, then a lagging replica, then `synchronous_commit=on`.
+    """
     other = trial.other_lost or 0 if isinstance(trial, TrialBlock) else 0
     return other, trial.fault.endswith(("behind", "cut-off")), trial.level == "on"
 
 
-def _split_brain_rows(trial: AuditedBlock) -> int:
+def _count_split_brain_rows(trial: AuditedBlock) -> int:
     """Return the rows acknowledged by the less used primary of a split brain; 0 without a split brain."""
     both = trial.split_brain if isinstance(trial, ManagedBlock) else None
     return min(both.acknowledged.values(), default=0) if both else 0

@@ -23,7 +23,7 @@ class ServerViewBuilder:
 
     def servers(self, at_ns: int) -> tuple[ServerView, ...]:
         losses, tenure = self.losses, self.losses.tenure_at(at_ns)
-        views = [self._base_view(node, at_ns) for node in self.record.nodes]
+        views = [self._build_base_view(node, at_ns) for node in self.record.nodes]
         serving = [view.name for view in views if view.role == "primary" and view.state == "up"]
         lost, missing = losses.lost_rows(tenure, at_ns), losses.potential_losses(at_ns)
         rows = losses.acknowledged_count(at_ns) - (lost.least if lost else 0)
@@ -47,7 +47,7 @@ class ServerViewBuilder:
     def is_fault_active(self, at_ns: int) -> bool:
         return self.record.fault_ns <= at_ns < self.recovered_ns
 
-    def _base_view(self, node: str, at_ns: int) -> ServerView:
+    def _build_base_view(self, node: str, at_ns: int) -> ServerView:
         """Return a view with the node's role, state and WAL positions."""
         record, state = self.record, self.losses.observe(node, at_ns)
         faulted = node == record.victim and self.is_fault_active(at_ns)
@@ -57,7 +57,7 @@ class ServerViewBuilder:
         if stopped or at_ns < record.fault_ns:
             is_primary = node == record.old
         elif node == self.losses.tenure_at(at_ns).node != record.old:
-            is_primary = sample is None or sample.role == "primary" or not self._has_served(node, at_ns)
+            is_primary = sample is None or sample.role == "primary" or not self._was_sampled_as_primary(node, at_ns)
         elif not any(tenure.node == node and tenure.from_ns <= at_ns for tenure in self.losses.tenures):
             is_primary = False
         else:
@@ -80,7 +80,7 @@ class ServerViewBuilder:
             return dataclasses.replace(view, state="dead", caption="unresponsive")
         return view
 
-    def _has_served(self, node: str, at_ns: int) -> bool:
+    def _was_sampled_as_primary(self, node: str, at_ns: int) -> bool:
         """Return whether the newest primary has been sampled as primary. Until then, replica samples are stale."""
         from_ns = self.losses.tenure_at(at_ns).from_ns
         return any(sample.role == "primary" and from_ns <= sample.t_ns <= at_ns for sample in self.record.samples[node])
@@ -127,9 +127,9 @@ class ServerViewBuilder:
         holds: RichText = ()
         if self.record.estimated:
             holds = (
-                (failure_span(_approximate_rows(alone)), " only here")
+                (failure_span(_format_approximate_rows(alone)), " only here")
                 if alone
-                else (f"{_approximate_rows(rows)} acknowledged",)
+                else (f"{_format_approximate_rows(rows)} acknowledged",)
             )
         return dataclasses.replace(view, has=rows, lacks=0, alone=alone, holds=holds)
 
@@ -144,7 +144,7 @@ class ServerViewBuilder:
             and 0 < bounds.least < sum(len(part.done_ns) for part in missed.rows.values())
         ):
             # An estimate is not a bound, so it is not shown as a potential loss.
-            return dataclasses.replace(view, holds=(failure_span(_approximate_rows(bounds.least)), " missing"))
+            return dataclasses.replace(view, holds=(failure_span(_format_approximate_rows(bounds.least)), " missing"))
         holds: RichText = ()
         if bounds.most and not bounds.least:
             holds = (f"at most {format_count(bounds.most, 'row')} missing",)
@@ -160,7 +160,7 @@ def _with_consistent_lsn(view: ServerView, views: list[ServerView]) -> ServerVie
     return dataclasses.replace(view, wal_lsn=max([view.wal_lsn, *sent]))
 
 
-def _approximate_rows(rows: int) -> str:
+def _format_approximate_rows(rows: int) -> str:
     return f"about {format_count(int(float(f'{rows:.2g}')), 'row')}"
 
 

@@ -34,25 +34,29 @@ class Download:
 
 def run_downloads(run: Run, summary: Summary) -> list[Download]:
     """Return CSV files of a run's results, and of the blocks, trials or seconds that they are computed from."""
-    csv_files = _frame_download("headline", "the results", pd.DataFrame(summary.headline))
-    csv_files += _frame_download(
+    csv_files = _frame_to_download("headline", "the results", pd.DataFrame(summary.headline))
+    csv_files += _frame_to_download(
         "differences", "the differences with their confidence intervals", pd.DataFrame(summary.differences)
     )
     for name in export.table_formats(run) if run.blocks else ():
         file = io.StringIO()
         export.FORMATS[name][1](run, file)
         csv_files.append(Download(f"{name}.csv", _ROW_DESCRIPTIONS[name], file.getvalue()))
-    csv_files += _frame_download("turns", "one row for each batch of interleaved turns", frames.interleaved(run))
+    csv_files += _frame_to_download("turns", "one row for each batch of interleaved turns", frames.interleaved(run))
     return csv_files + (
-        _frame_download("seconds", "throughput and latency over time", per_second(run)) if has_time_series(run) else []
+        _frame_to_download("seconds", "throughput and latency over time", per_second(run))
+        if has_time_series(run)
+        else []
     )
 
 
 def comparison_downloads(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
     """Return CSV files of the results of baseline and candidate, and of their differences."""
-    sides = _frame_download("headline", "the results of baseline and candidate", compare.pooled(a, b))
-    return sides + _frame_download("differences", "the differences with their confidence intervals", compare.runs(a, b))
+    sides = _frame_to_download("headline", "the results of baseline and candidate", compare.pooled(a, b))
+    return sides + _frame_to_download(
+        "differences", "the differences with their confidence intervals", compare.runs(a, b)
+    )
 
 
-def _frame_download(name: str, rows: str, frame: pd.DataFrame) -> list[Download]:
+def _frame_to_download(name: str, rows: str, frame: pd.DataFrame) -> list[Download]:
     return [Download(f"{name}.csv", rows, export.to_safe_csv(frame, "%.7g"))] if len(frame) else []

@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 
 from labkit.analysis.formatting import MIN_FONT_PX, SMALL_FONT_PT
 
-_LETTER_PX, _BOLD_PX, _PADDING_PX = 7.5, 8.5, 14  # as in the style sheet's tables
+_LETTER_PX, _BOLD_PX, _PADDING_PX = 7.5, 8.5, 14  # These sizes match the tables in the style sheet.
 _SENTENCE_PX = 70  # minimum width of a sentence cell in a text table (class `words`)
 _SENTENCE_CHARS = 30  # longer text counts as a sentence; an estimate with its confidence interval is shorter
 _MAX_WORD_CHARS = 20  # a longer word, such as a path, may break anywhere
@@ -28,10 +28,10 @@ def min_table_width(page: str) -> int:
 
     Numbers never wrap. Headings, row labels and text tables wrap between words, and sentences wherever they must.
     """
-    return max((_table_width(table) for table in re.findall(r"<table.*?</table>", page, re.DOTALL)), default=0)
+    return max((_estimate_table_width(table) for table in re.findall(r"<table.*?</table>", page, re.DOTALL)), default=0)
 
 
-def _table_width(table: str) -> int:
+def _estimate_table_width(table: str) -> int:
     is_text_table = re.match(r"<table[^>]*\bwords\b", table) is not None
     column_widths: dict[int, float] = {}
     for row in re.findall(r"<tr.*?</tr>", table, re.DOTALL):
@@ -41,10 +41,10 @@ def _table_width(table: str) -> int:
         # Count columns from the right: a label that spans rows appears only in the first of them.
         for column, (kind, text) in enumerate(reversed(cells)):
             needed: float
-            if is_text_table and kind == "td" and _is_sentence(text) and _longest_word(text) > _MAX_WORD_CHARS:
+            if is_text_table and kind == "td" and _is_sentence(text) and _longest_word_length(text) > _MAX_WORD_CHARS:
                 needed = _SENTENCE_PX
             elif is_text_table or kind == "th":
-                needed = _longest_word(text) * (_BOLD_PX if kind == "th" else _LETTER_PX) + _PADDING_PX
+                needed = _longest_word_length(text) * (_BOLD_PX if kind == "th" else _LETTER_PX) + _PADDING_PX
             else:
                 needed = min(len(text), _SENTENCE_CHARS) * _LETTER_PX + _PADDING_PX
             column_widths[column] = max(column_widths.get(column, 0.0), needed)
@@ -53,21 +53,21 @@ def _table_width(table: str) -> int:
 
 def mark_sentence_cells(page: str) -> str:
     """Add the CSS class `sentence` to table cells that hold a sentence, so that they may wrap."""
-    return re.sub(r"<td>(.*?)</td>", _mark_cell, page, flags=re.DOTALL)
+    return re.sub(r"<td>(.*?)</td>", _mark_sentence_cell, page, flags=re.DOTALL)
 
 
-def _mark_cell(cell: re.Match[str]) -> str:
+def _mark_sentence_cell(cell: re.Match[str]) -> str:
     text = _plain_text(cell[1])
     if not _is_sentence(text):
         return cell[0]
-    return f'<td class="sentence{" path" * (_longest_word(text) > _MAX_WORD_CHARS)}">{cell[1]}</td>'
+    return f'<td class="sentence{" path" * (_longest_word_length(text) > _MAX_WORD_CHARS)}">{cell[1]}</td>'
 
 
 def _is_sentence(text: str) -> bool:
     return len(text) > _SENTENCE_CHARS and re.search(r"[a-z]{4}", text) is not None
 
 
-def _longest_word(text: str) -> int:
+def _longest_word_length(text: str) -> int:
     return max(map(len, text.split()), default=0)
 
 
@@ -96,20 +96,20 @@ def _inline_svg(svg: str, alt: str, prefix: str) -> str:
     root = ElementTree.fromstring(svg)
     for element in root.iter():
         for child in [*element]:
-            name = _local_name(child.tag)
+            name = _strip_xml_namespace(child.tag)
             if name in _REMOVED_SVG_TAGS or (name == "title" and element is root):  # aria-label replaces the root title
                 element.remove(child)
-        attributes = {_local_name(name): value for name, value in element.attrib.items()}
+        attributes = {_strip_xml_namespace(name): value for name, value in element.attrib.items()}
         if (element_id := attributes.pop("id", None)) in used:
             attributes["id"] = f"{prefix}{element_id}"
         if attributes.get("href", "").startswith("#"):
             attributes["href"] = f"#{prefix}{attributes['href'][1:]}"
-        element.tag = _local_name(element.tag)
+        element.tag = _strip_xml_namespace(element.tag)
         element.attrib = {name: value.replace("url(#", f"url(#{prefix}") for name, value in attributes.items()}
     root.attrib |= {"role": "img", "aria-label": alt, "style": f"min-width: {min_figure_width(svg)}px"}
     return ElementTree.tostring(root, encoding="unicode")
 
 
-def _local_name(name: str) -> str:
+def _strip_xml_namespace(name: str) -> str:
     """Strip the XML namespace from a name."""
     return name.rpartition("}")[2]

@@ -34,17 +34,17 @@ def collect_results(tests: Mapping[str, GeneratorSummary], workload: str, runs: 
     """
     rows: list[Any] = [
         {"source": name, "arm": "", "counted": "iterations" if isinstance(test, IterationSummary) else "requests"}
-        | _test_metrics(test)
+        | _compute_k6_test_metrics(test)
         for name, test in tests.items()
     ]
-    sources = [(run.id, _main_arms_headline(run)) for run in runs] + [("original", frames.reference())]
+    sources = [(run.id, _summarize_main_arms(run)) for run in runs] + [("original", frames.reference())]
     for source, headline in sources:
         of_workload = headline[headline["workload"] == workload]
         rows += of_workload.assign(source=source, counted="requests").to_dict("records")
     return pd.DataFrame(rows, columns=["source", "arm", *tables.FIGURES, "counted"])
 
 
-def _main_arms_headline(run: Run) -> pd.DataFrame:
+def _summarize_main_arms(run: Run) -> pd.DataFrame:
     headline = frames.headline(run)
     return headline[headline["arm"].isin(compare.ARMS)] if run.experiment == "service" else headline
 
@@ -74,7 +74,7 @@ def newest_comparable_run(workload: str) -> Run | None:
     return None
 
 
-def _test_metrics(test: GeneratorSummary) -> dict[str, Any]:
+def _compute_k6_test_metrics(test: GeneratorSummary) -> dict[str, Any]:
     """Compute a k6 test's metrics by wrapping it in a LoadBlock whose other fields are placeholders."""
     load_block = LoadBlock(
         block=0,

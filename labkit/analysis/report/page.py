@@ -57,14 +57,18 @@ def render_page(notebook: Document, front: FrontMatter) -> str:
     results = [entry for entry in all_sections if entry.heading not in _METHOD_HEADINGS]
     if front.every_metric and not any(TABS_OPENING_TAG in part for entry in all_sections for part in entry.parts):
         results.append(Section(_OVER_TIME, [tag("div.lk", front.every_metric().html())]))
-    results += [entry for entry in (_notes_section(front.answer), _downloads_section(front.downloads)) if entry.parts]
+    results += [
+        entry
+        for entry in (_build_notes_section(front.answer), _build_downloads_section(front.downloads))
+        if entry.parts
+    ]
     method = sorted(
         (entry for entry in all_sections if entry.heading in _METHOD_HEADINGS),
         key=lambda entry: _METHOD_HEADINGS.index(entry.heading),
     )
-    names = _section_ids([*results, *method])
+    names = _assign_section_ids([*results, *method])
     anchors = {entry.heading: name for entry, name in zip([*results, *method], names, strict=True)}
-    folded = [_collapsed_section(entry, name) for entry, name in zip([*results, *method], names, strict=True)]
+    folded = [_render_collapsed_section(entry, name) for entry, name in zip([*results, *method], names, strict=True)]
     links = [("Replay", "replay")] * bool(front.replay) + [("Over time", "over-time")] * bool(front.over_time)
     links += [*((entry.heading, anchors[entry.heading]) for entry in results), *[("Method", "method")] * bool(method)]
     title = front.answer.question if front.answer else title or "labkit"
@@ -81,16 +85,16 @@ def render_page(notebook: Document, front: FrontMatter) -> str:
             _render_command(front),
         ),
         _render_replay(front.replay),
-        tag("section", _group_heading("Over time", "over-time"), tag("div.lk", front.over_time.html()))
+        tag("section", _render_group_heading("Over time", "over-time"), tag("div.lk", front.over_time.html()))
         if front.over_time
         else "",
-        tag("section", _group_heading("Details", "details"), folded[: len(results)]) if results else "",
-        tag("section", _group_heading("Set-up and method", "method"), folded[len(results) :]) if method else "",
+        tag("section", _render_group_heading("Details", "details"), folded[: len(results)]) if results else "",
+        tag("section", _render_group_heading("Set-up and method", "method"), folded[len(results) :]) if method else "",
     )
-    return _html_document(title, main + tag("footer", front.footer))
+    return _render_html_document(title, main + tag("footer", front.footer))
 
 
-def _html_document(title: str, body: Markup) -> str:
+def _render_html_document(title: str, body: Markup) -> str:
     css, script = ((_HERE / name).read_text(encoding="utf-8") for name in ("page.css", "page.js"))
     scripts = [script, *([animation.build_script()] if REPLAY_HTML_PREFIX in body else [])]
     digests = (base64.b64encode(hashlib.sha256(each.encode()).digest()).decode() for each in scripts)
@@ -137,11 +141,11 @@ def _render_thresholds(verdicts: ThresholdReport | None) -> Markup:
 def _render_replay(replay: Replay | None) -> Markup:
     if not replay:
         return Markup()
-    heading = _group_heading("Replay: what would be lost if a replica took over now?", "replay")
+    heading = _render_group_heading("Replay: what would be lost if a replica took over now?", "replay")
     return tag("section.replay", heading, Markup(replay.html(with_script=False)))
 
 
-def _section_ids(page_sections: Sequence[Section]) -> list[str]:
+def _assign_section_ids(page_sections: Sequence[Section]) -> list[str]:
     """Derive a unique HTML id for each section from its heading."""
     taken = list(_RESERVED_IDS)
     for section in page_sections:
@@ -153,17 +157,17 @@ def _section_ids(page_sections: Sequence[Section]) -> list[str]:
     return taken[len(_RESERVED_IDS) :]
 
 
-def _permalink(name: str, heading: str) -> Markup:
+def _render_permalink(name: str, heading: str) -> Markup:
     return tag("a.here", "#", href=f"#{name}", aria_label=f"Link to {heading}")
 
 
-def _group_heading(heading: str, name: str) -> Markup:
-    return tag("h2", heading, _permalink(name, heading), id=name)
+def _render_group_heading(heading: str, name: str) -> Markup:
+    return tag("h2", heading, _render_permalink(name, heading), id=name)
 
 
-def _collapsed_section(section: Section, name: str) -> Markup:
+def _render_collapsed_section(section: Section, name: str) -> Markup:
     """Render a collapsed section. The id is on the hidden content, so a link to it expands it without JavaScript."""
-    heading = tag("h3", html.render_inline_code(section.heading), _permalink(name, section.heading))
+    heading = tag("h3", html.render_inline_code(section.heading), _render_permalink(name, section.heading))
     return tag("details.section", tag("summary", heading), tag("div", section.parts, id=name))
 
 
@@ -177,13 +181,13 @@ def _render_command(front: FrontMatter) -> Markup:
     return tag("p.command", tag("code", front.command, tabindex=0), id="made") if front.command else Markup()
 
 
-def _notes_section(answer: Answer | None) -> Section:
+def _build_notes_section(answer: Answer | None) -> Section:
     """Build the section for the warnings and notes that do not fit on the first screen."""
     notes = [*(f"{warning.phrase}." for warning in answer.doubts[1:]), *answer.notes] if answer else []
     return Section(_NOTES, [tag("ul", [tag("li", html.render_inline_code(each)) for each in notes])] if notes else [])
 
 
-def _downloads_section(downloads: Sequence[Download]) -> Section:
+def _build_downloads_section(downloads: Sequence[Download]) -> Section:
     files = [
         tag("li", tag("a", each.name, href=each.data_url, download=each.name), f": {each.rows}") for each in downloads
     ]

@@ -64,7 +64,7 @@ def export_run(
     front = FrontMatter(
         answer=judged.applied_to(summary.answer) if judged is not None and summary.answer else summary.answer,
         picture=picture,
-        facts=[*filter(None, [run.label]), *_header_facts([run]), *filter(None, [run.record.note])],
+        facts=[*filter(None, [run.label]), *_collect_header_facts([run]), *filter(None, [run.record.note])],
         command=command,
         over_time=overview_chart(run) if timed else None,
         every_metric=(lambda: over_time(run)) if timed else None,
@@ -91,7 +91,10 @@ def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged:
     front = FrontMatter(
         answer=answer,
         picture=run_comparison.build_chart(answer),
-        facts=[*_header_facts([*a, *b]), *(f"{name} is {_short_ids(side)}" for name, side in (("A", a), ("B", b)))],
+        facts=[
+            *_collect_header_facts([*a, *b]),
+            *(f"{name} is {_format_short_run_ids(side)}" for name, side in (("A", a), ("B", b))),
+        ],
         command=f"labkit compare {ids[0]} {ids[1]}",
         over_time=over_time(a, b, metrics=_MAIN_METRICS) if all(map(has_time_series, (*a, *b))) else None,
         downloads=csv_downloads.comparison_downloads(a, b),
@@ -101,13 +104,13 @@ def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged:
     return export_notebook(executed.path, html, front)
 
 
-def _short_ids(side: Sequence[Run]) -> str:
+def _format_short_run_ids(side: Sequence[Run]) -> str:
     """Return the runs' short ids, as `labkit runs` lists them, with their label if they have one."""
     ids = ", ".join(run.path.name.rpartition("-")[2] for run in side)
     return f"“{label}” ({ids})" if (label := label_of(side)) else ids
 
 
-def _header_facts(runs: Sequence[Run]) -> list[str]:
+def _collect_header_facts(runs: Sequence[Run]) -> list[str]:
     """Return the experiment, date, PostgreSQL version and core count of the runs, where recorded."""
     records = [run.record for run in runs]
     days = [dt.datetime.fromisoformat(record.epoch.utc) for record in records]

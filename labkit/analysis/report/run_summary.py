@@ -44,7 +44,7 @@ class AnswerModule(Protocol):
     """The summary text and main chart of one experiment."""
 
     def answer(self, run: Run, /) -> Answer:
-        """Return the run's summary. `complete_answer` adds the problems and warnings common to all experiments."""
+        """Return the run's summary. `add_run_warnings` adds the problems and warnings common to all experiments."""
         ...
 
     def picture(self, run: Run, /) -> Chart | None:

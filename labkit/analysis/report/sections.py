@@ -56,13 +56,13 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
     )
     markdown_texts, embed_svg = iter(texts), html_embedding.make_svg_embedder()
 
-    def named(heading: str) -> Section:
+    def find_or_create_section(heading: str) -> Section:
         return next((section for section in ordered if section.heading == heading), None) or Section(heading)
 
-    def add(text: str) -> None:
+    def add_markdown(text: str) -> None:
         for index, part in enumerate(re.split(r"(?m)^## +(.+)$", text)):
             if index % 2:
-                ordered.append(named(part.strip()))
+                ordered.append(find_or_create_section(part.strip()))
             elif part.strip():
                 ordered[-1].parts.append(Markup(_markdown(part)))
 
@@ -73,17 +73,17 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
                 if cell["cell_type"] == "code"
                 else html.unescape(next(markdown_texts))
             )
-            ordered.insert(-1, listed := named("Parameters"))
+            ordered.insert(-1, listed := find_or_create_section("Parameters"))
             lines = re.findall(r"(?m)^\w+ = .+", source)
-            listed.parts.append(_collapsed_code("the parameters with their defaults", "\n".join(lines)))
+            listed.parts.append(_render_collapsed_code("the parameters with their defaults", "\n".join(lines)))
         elif cell["cell_type"] == "code":
             ordered[-1].parts += _render_code_cell(cell, embed_svg)
         elif cell["cell_type"] == "markdown":
             text = next(markdown_texts)
             if not title and (first := re.search(r"(?m)^# +(.+)$", text)):
                 title, text = first[1].strip(), text.replace(first[0], "", 1)
-            add(text)
-    add(glossary)
+            add_markdown(text)
+    add_markdown(glossary)
     unique = {section.heading: section for section in ordered}
     return title, [section for section in unique.values() if section.parts and section.heading != without]
 
@@ -105,11 +105,11 @@ def _without_empty_tables(cells: list[Document]) -> list[Document]:
 
 def _render_code_cell(cell: Document, embed_svg: Callable[[str, str], str]) -> list[Markup]:
     """Render a code cell's outputs, followed by its collapsed source."""
-    code = _collapsed_code("code", notebook_json.join_lines(cell["source"]))
+    code = _render_collapsed_code("code", notebook_json.join_lines(cell["source"]))
     return [*(_render_output(output, embed_svg) for output in cell["outputs"]), code]
 
 
-def _collapsed_code(name: str, source: str) -> Markup:
+def _render_collapsed_code(name: str, source: str) -> Markup:
     return tag("details.code", tag("summary", name), tag("pre", source))
 
 
@@ -161,14 +161,14 @@ def _rewrite_links(texts: list[str]) -> tuple[list[str], str]:
     """
     known, used = read_glossary(), set[str]()
 
-    def rewrite(link: re.Match[str]) -> str:
+    def rewrite_link(link: re.Match[str]) -> str:
         words, file, heading = link.groups()
         if not file.endswith(_GLOSSARY) or heading not in known:
             return words
         used.add(heading)
         return f"[{words}](#term-{heading})"
 
-    rewritten = [_FILE_LINK.sub(rewrite, text) for text in texts]
+    rewritten = [_FILE_LINK.sub(rewrite_link, text) for text in texts]
     lines = [
         f'<a id="term-{anchor}"></a>**{name}**: {definition}'
         for anchor, (name, definition) in known.items()

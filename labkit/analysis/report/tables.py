@@ -92,7 +92,7 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
         for figure, label in labels.items():
             row = {arm_label(arm): number(value) for arm, value in by_arm_name[figure].items()}
             for comparison in iter_rows(filter_rows(compared, workload=workload, metric=figure)):
-                row |= _difference_cells(comparison, _format_typical_round(run, rounds, comparison), alone=alone)
+                row |= _format_difference_cells(comparison, _format_typical_round(run, rounds, comparison), alone=alone)
             if figure in original:
                 row |= {f"original: {arm_label(arm)}": number(value) for arm, value in original[figure].items()}
             if figure in compare.METRICS and set(compare.ARMS) <= set(original.index):
@@ -141,7 +141,7 @@ def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> st
         rates := paired_rates(run, comparison.workload, comparison.arm, comparison.against)
     ):
         return " → ".join(number(paired_changes.geometric_mean(side)) for side in rates)
-    if run.record.interleaved and comparison.n == 1:  # it would repeat the arms' columns
+    if run.record.interleaved and comparison.n == 1:  # One round would repeat the arms' own columns.
         return ""
     sides = paired_changes.paired_values(
         rounds[rounds["workload"] == comparison.workload], comparison.arm, comparison.against, comparison.metric
@@ -149,7 +149,7 @@ def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> st
     return " → ".join(number(paired_changes.geometric_mean(side)) for side in sides)
 
 
-def _difference_cells(comparison: Any, typical: str, *, alone: bool) -> dict[str, str]:
+def _format_difference_cells(comparison: Any, typical: str, *, alone: bool) -> dict[str, str]:
     """Return the cells of one comparison: three columns if it is the only one, else one column named after it."""
     size, limits = percent(comparison.relative), percent_interval(comparison.relative_low, comparison.relative_high)
     if alone:
@@ -193,13 +193,13 @@ def comparisons(run: Run) -> pd.DataFrame:
 
 @compare.of_sides
 def two_runs(a: Side, b: Side) -> pd.DataFrame:
-    """Tabulate the metrics of A and B, pooling the requests of each side's runs. Rows: workload, arm, metric.
+    """Tabulate the pooled requests of the baseline runs A and the candidate runs B, by workload, arm and metric.
 
     `difference` and `95 % interval` compare the mean of B's runs with the mean of A's, as in `compare.runs`. There is a
-    dash with fewer than three runs per side.
+    dash if A or B has fewer than three runs.
     """
     compared, figures = compare.runs(a, b), compare.pooled(a, b).set_index(["side", "workload", "arm"])
-    rows, names = {}, _side_names(a, b)
+    rows, names = {}, _name_baseline_and_candidate(a, b)
     for key in (tuple(row) for row in compared[["workload", "arm"]].drop_duplicates().itertuples(index=False)):
         for figure, label in FIGURES.items():
             row = {name: number(float(figures.loc[(side, *key), figure])) for side, name in names.items()}
@@ -215,10 +215,10 @@ def parameters(a: Side, b: Side) -> pd.DataFrame:
     found = compare.parameters(a, b)
     if found.empty:
         return placeholder_table("parameters that differ", "none")
-    return TextTable(found.set_index("parameter").rename_axis(None).rename(columns=_side_names(a, b)))
+    return TextTable(found.set_index("parameter").rename_axis(None).rename(columns=_name_baseline_and_candidate(a, b)))
 
 
-def _side_names(a: Side, b: Side) -> dict[str, str]:
+def _name_baseline_and_candidate(a: Side, b: Side) -> dict[str, str]:
     return {letter: name for letter, (name, _) in zip("AB", compare.called(a, b), strict=True)}
 
 
@@ -332,13 +332,13 @@ def replication(run: Run) -> pd.DataFrame:
 
 def conditions(run: Run) -> pd.DataFrame:
     """Tabulate the machine, software versions and parameters of a run, one per row."""
-    return TextTable({"value": pd.Series(_condition_values(run))})
+    return TextTable({"value": pd.Series(_collect_run_conditions(run))})
 
 
 def conditions_of(a: Side, b: Side) -> pd.DataFrame:
     """Tabulate `conditions` for all runs of A and B, one column per run: A, or A 1, A 2 … for several runs."""
     columns = {
-        f"{side} {place}" if len(runs) > 1 else side: pd.Series(_condition_values(run))
+        f"{side} {place}" if len(runs) > 1 else side: pd.Series(_collect_run_conditions(run))
         for side, runs in compare.called(a, b)
         for place, run in enumerate(runs, start=1)
     }
@@ -357,7 +357,7 @@ def _describe_checksums(run: Run) -> str:
     return f"of {files}; none of {', '.join(lacking)}" if lacking else f"of {files}, {' and '.join(more)}"
 
 
-def _condition_values(run: Run) -> dict[str, str]:
+def _collect_run_conditions(run: Run) -> dict[str, str]:
     record = run.record
     host, git, version = record.host, record.git, record.versions.get("labkit")
     servers = ", ".join(f"{node.name} ({node.role})" if node.role else node.name for node in record.nodes)

@@ -44,21 +44,21 @@ def read_cells(template: Path) -> list[NotebookCell]:
             parts.append(("code", part))
         else:
             parts += [("markdown", text.strip()) for text in re.split(r"(?m)^(?=## )", part) if text.strip()]
-    return [_cell(f"report-{number}", *part) for number, part in enumerate(parts)]
+    return [_build_cell(f"report-{number}", *part) for number, part in enumerate(parts)]
 
 
 def build_run_notebook(template: Path, question: str, parameters: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
     """Build the notebook that reports the run `run_id`. `parameters` are the rows of `Parameters.table()`."""
     lines = [f"{row['name']} = {row['default']!r}  # {row['meaning']}" for row in parameters]
     defaults = "\n".join(["The parameters with their defaults:", "", "```python", *lines, "```"])
-    listing = [_cell("defaults", "markdown", defaults, "parameters")] if lines else []
-    return _notebook(question, "run = labkit.open_run(run_id)\nrun", [*listing, *read_cells(template)])
+    listing = [_build_cell("defaults", "markdown", defaults, "parameters")] if lines else []
+    return _build_notebook(question, "run = labkit.open_run(run_id)\nrun", [*listing, *read_cells(template)])
 
 
 def build_comparison_notebook() -> dict[str, Any]:
     """Build the notebook that compares `runs_a` with `runs_b`."""
     setup = "a, b = labkit.compare.sides(runs_a, runs_b)"
-    return _notebook("What differs between two runs?", setup, read_cells(COMPARISON))
+    return _build_notebook("What differs between two runs?", setup, read_cells(COMPARISON))
 
 
 def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Path) -> ExecutedNotebook:
@@ -76,7 +76,7 @@ def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Pat
         if cells.failed is None:
             raise
         remedies = []
-        with contextlib.suppress(OSError, RunError):  # as on a full disk: the cell's error says more
+        with contextlib.suppress(OSError, RunError):  # If writing fails too, report the cell's error.
             notebook_json.write(notebook, output)
             remedies.append(text_remedy(f"see the executed notebook, {output}"))
         if isinstance(error, LabkitError):
@@ -89,12 +89,15 @@ def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Pat
     return ExecutedNotebook(notebook, output, notebook_json.displayed_run(notebook))
 
 
-def _notebook(title: str, setup: str, body: Sequence[NotebookCell]) -> dict[str, Any]:
-    head = [_cell("title", "markdown", f"# {title}"), _cell("setup", "code", f"import labkit\n\n{setup}", "shown")]
+def _build_notebook(title: str, setup: str, body: Sequence[NotebookCell]) -> dict[str, Any]:
+    head = [
+        _build_cell("title", "markdown", f"# {title}"),
+        _build_cell("setup", "code", f"import labkit\n\n{setup}", "shown"),
+    ]
     return {"cells": [*head, *body], "metadata": {"kernelspec": dict(_KERNEL)}, "nbformat": 4, "nbformat_minor": 5}
 
 
-def _cell(cell_id: str, cell_type: str, source: str, tag: str = "") -> NotebookCell:
+def _build_cell(cell_id: str, cell_type: str, source: str, tag: str = "") -> NotebookCell:
     cell = {"id": cell_id, "cell_type": cell_type, "source": source, "metadata": {"tags": [tag]} if tag else {}}
     return {**cell, "outputs": [], "execution_count": None} if cell_type == "code" else cell
 
@@ -105,7 +108,7 @@ def _inject_parameters(cells: list[NotebookCell], parameters: Mapping[str, Any])
     source = "".join(["# Parameters\n", *(f"{name} = {value!r}\n" for name, value in plain.items())])
     code = [index for index, cell in enumerate(cells) if cell["cell_type"] == "code"]
     place = next((index + 1 for index in code if "parameters" in notebook_json.cell_tags(cells[index])), code[0])
-    cells.insert(place, _cell("injected-parameters", "code", source, "injected-parameters"))
+    cells.insert(place, _build_cell("injected-parameters", "code", source, "injected-parameters"))
 
 
 def as_runs(value: object) -> list[Run]:
@@ -142,24 +145,26 @@ class CellExecutor:
             with (
                 progress.report_mode(),
                 contextlib.redirect_stdout(printed),
-                pd.option_context("display.max_columns", None),  # otherwise the terminal's width applies
+                pd.option_context("display.max_columns", None),  # Do not fit tables to the terminal.
             ):
-                value = self._evaluate(notebook_json.join_lines(cell["source"]).lstrip("\n"), f"<cell {self.number}>")
+                value = self._evaluate_source(
+                    notebook_json.join_lines(cell["source"]).lstrip("\n"), f"<cell {self.number}>"
+                )
                 if self._as_images and isinstance(value, Chart):
                     results = [{"output_type": "display_data", **asdict(each)} for each in value.outputs()]
                 elif value is not None:
                     results = [
-                        {"output_type": "execute_result", "execution_count": self.number, **_display_data(value)}
+                        {"output_type": "execute_result", "execution_count": self.number, **_build_display_data(value)}
                     ]
         except Exception as error:
-            self.failed = _error_output(error)
+            self.failed = _build_error_output(error)
             results = [self.failed]
             raise
         finally:
             stream = printed.getvalue() and {"output_type": "stream", "name": "stdout", "text": printed.getvalue()}
             cell.update(execution_count=self.number, outputs=[each for each in (stream, *results) if each])
 
-    def _evaluate(self, source: str, name: str) -> object:
+    def _evaluate_source(self, source: str, name: str) -> object:
         self._variables["In"].append(source)
         linecache.cache[name] = (len(source), None, source.splitlines(keepends=True), name)  # for tracebacks
         tree = ast.parse(source, name)
@@ -175,7 +180,7 @@ class CellExecutor:
         return None if source.rstrip().endswith(";") else value
 
 
-def _error_output(error: Exception) -> dict[str, Any]:
+def _build_error_output(error: Exception) -> dict[str, Any]:
     while (entry := error.__traceback__) and entry.tb_frame.f_code.co_filename == __file__:
         error.__traceback__ = entry.tb_next  # as in Jupyter, a traceback begins in the cell
     short_traceback = error._render_traceback_() if isinstance(error, LabkitError) else None
@@ -183,7 +188,7 @@ def _error_output(error: Exception) -> dict[str, Any]:
     return {"output_type": "error", "ename": type(error).__name__, "evalue": str(error), "traceback": lines}
 
 
-def _display_data(value: Any) -> dict[str, Any]:
+def _build_display_data(value: Any) -> dict[str, Any]:
     """Return the `data` and `metadata` of a value's cell output, following IPython's display protocol."""
     bundle = value._repr_mimebundle_() if hasattr(value, "_repr_mimebundle_") else {}
     data, metadata = bundle if isinstance(bundle, tuple) else (bundle or {}, {})

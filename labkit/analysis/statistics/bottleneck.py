@@ -97,13 +97,16 @@ def interventions(run: Run) -> pd.DataFrame:
         if names[0] != "nothing" or len(names) < 2:
             continue
         numbers = sorted(set().union(*by_change.values()))
-        rates = [[_throughput(by_change[name].get(number)) for name in names] for number in numbers]
+        rates = [[_compute_throughput(by_change[name].get(number)) for name in names] for number in numbers]
         for change, *limits in zip(names[1:], *intervals.ratios_to_baseline(rates), strict=True):
             unchanged, changed = by_change["nothing"], by_change[change]
             relative, low, high = (float(limit) - 1 for limit in limits)
             rows.append(
                 {"workload": workload, "arm": arm, "intervention": change}
-                | {"before_per_s": _throughput(*unchanged.values()), "after_per_s": _throughput(*changed.values())}
+                | {
+                    "before_per_s": _compute_throughput(*unchanged.values()),
+                    "after_per_s": _compute_throughput(*changed.values()),
+                }
                 | {"relative": relative, "low": low, "high": high, "n": len(unchanged.keys() & changed.keys())}
             )
     return pd.DataFrame(rows, columns=_COLUMNS)
@@ -140,7 +143,7 @@ def more_connections(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=_ARM_COLUMNS)
 
 
-def _throughput(*blocks: MeasuredBlock | None) -> float:
+def _compute_throughput(*blocks: MeasuredBlock | None) -> float:
     """Return the successful responses per second of some blocks; NaN if all of them are None."""
     known = [block for block in blocks if block is not None]
     return sum(block.answers for block in known) / sum(block.measured_s for block in known) if known else np.nan
@@ -169,8 +172,10 @@ def bottleneck(run: Run) -> pd.DataFrame:
             ],
             "in the short rounds afterwards": short_blocks,
         }
-        changes = _collect_changes(list(iter_rows(filter_rows(tried, workload=workload, arm=arm))), larger_pools)
-        limit, reason = _find_limit(run, evidence, bool(short_blocks), changes)
+        changes = _collect_intervention_effects(
+            list(iter_rows(filter_rows(tried, workload=workload, arm=arm))), larger_pools
+        )
+        limit, reason = _identify_bottleneck(run, evidence, bool(short_blocks), changes)
         rows.append({"workload": workload, "arm": arm, "limit": limit, "reason": reason})
     limits = pd.DataFrame(rows, columns=["workload", "arm", "limit", "reason"])
     return limits.merge(utilisation_percent(run), how="left", on=["workload", "arm"])
@@ -193,7 +198,7 @@ def _has_same_load(one: LoadBlock, other: LoadBlock) -> bool:
 
 
 @dataclass(frozen=True)
-class _Change:
+class _InterventionEffect:
     """One intervention and its effect on throughput, as fractions, measured in `n` short or regular rounds."""
 
     limit: str
@@ -222,15 +227,15 @@ class _Change:
         return f"{self.words} ({percent(self.relative)}, {limits})"
 
 
-def _collect_changes(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_Change]:
+def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_InterventionEffect]:
     """Collect the changes from short rounds and from arms with more connections. A doubling is listed only once."""
     changes = [
-        _Change("pool", _describe_connections(row), row.relative, row.low, row.high, row.n, "measured")
+        _InterventionEffect("pool", _describe_connections(row), row.relative, row.low, row.high, row.n, "measured")
         for row in larger_pools
     ]
     has_doubled_arm = any(row.after == 2 * row.before for row in larger_pools)
     return changes + [
-        _Change(*_INTERVENTIONS[row.intervention], row.relative, row.low, row.high, row.n)
+        _InterventionEffect(*_INTERVENTIONS[row.intervention], row.relative, row.low, row.high, row.n)
         for row in short
         if not (has_doubled_arm and row.intervention == "connections doubled")
     ]
@@ -240,8 +245,8 @@ def _describe_connections(row: Any) -> str:
     return f"{count(row.after, 'connection')} instead of {number(row.before)}"
 
 
-def _find_limit(
-    run: Run, evidence: Mapping[str, Sequence[LoadBlock]], tried: bool, changes: Sequence[_Change]
+def _identify_bottleneck(
+    run: Run, evidence: Mapping[str, Sequence[LoadBlock]], tried: bool, changes: Sequence[_InterventionEffect]
 ) -> tuple[str, str]:
     """Return the limit and the reason for it.
 
@@ -270,7 +275,7 @@ def _find_limit(
         busy = "" if usage is None else f", with {_describe_cpu_usage(usage)} busy"
         return raised[0].limit, f"{join_and(change.raised for change in raised)} raised throughput{busy}"
     if not tried:
-        return UNKNOWN, _explain_not_tried(run, "nothing but connections" if changes else "nothing")
+        return UNKNOWN, _explain_missing_interventions(run, "nothing but connections" if changes else "nothing")
     if not changes:
         return UNKNOWN, "no intervention was possible, or there is no baseline to compare it with"
     if without_interval := [change for change in changes if np.isnan(change.low)]:
@@ -301,7 +306,7 @@ def classify_gain(low: float, high: float) -> Literal["gain", "no gain", "nothin
     return "gain" if low > 0 else "no gain" if high < MIN_RELEVANT_GAIN else "nothing"
 
 
-def _explain_not_tried(run: Run, what: str) -> str:
+def _explain_missing_interventions(run: Run, what: str) -> str:
     if "interventions_s" not in run.parameters:
         return f"{what} was changed to find the bottleneck"
     if not run.parameter("interventions_s", float):

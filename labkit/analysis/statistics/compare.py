@@ -8,7 +8,7 @@ measured one after the other.
 
 When runs are compared, each of the two groups is called a side: A is the baseline, and B the candidate.
 
-A comparison of runs also lists how the servers of the two sides differ: version, settings, indexes, TLS and scripts.
+A comparison of runs also lists how the servers of A and B differ: version, settings, indexes, TLS and scripts.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDifference]:
         return result + compare_values(VERSION, versions) * (len(versions) == len(records))
     tls = list(compare_nodes("TLS", lambda item: "on" if item.tls else "off"))
     result += [*compare_nodes(VERSION, lambda item: item.version), *tls]
-    indexes = [_recorded_indexes(run) for run in (*a, *b)]
+    indexes = [_get_recorded_indexes(run) for run in (*a, *b)]
     if len(known := [item for item in indexes if item is not None]) == len(indexes):
         for name in sorted(set[str]().union(*known)):
             result += compare_values(
@@ -96,37 +96,39 @@ def differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDifference]:
             )
     servers = [record.configured[node] for record in records for node in nodes]
     defaults = {name: tuned.default for server in servers for name, tuned in server.settings.items()}
-    # A default is recorded only by servers that override it, and it may differ between major versions.
+    # Only servers that override a setting record its default, and defaults may differ between major versions.
     one_major = len({server.version.partition(".")[0] for server in servers}) == 1
     for name in sorted(defaults.keys() - ({"ssl"} if tls else set())):  # report enabling TLS only once
-        result += compare_nodes(name, _setting_getter(name, defaults[name] if one_major else "default"))
+        result += compare_nodes(name, _make_setting_getter(name, defaults[name] if one_major else "default"))
     return result
 
 
-def _setting_getter(name: str, default: str) -> Callable[[ServerConfiguration], str]:
+def _make_setting_getter(name: str, default: str) -> Callable[[ServerConfiguration], str]:
     return lambda server: server.settings[name].value if name in server.settings else default
 
 
-def _recorded_indexes(run: Run) -> dict[str, str] | None:
+def _get_recorded_indexes(run: Run) -> dict[str, str] | None:
     return next((server.indexes for server in run.record.configured.values() if server.indexes is not None), None)
 
 
 def have_server_details(runs: Sequence[Run]) -> bool:
     """Return whether all these runs recorded their servers' settings and indexes."""
-    return all(_recorded_indexes(run) is not None for run in runs)
+    return all(_get_recorded_indexes(run) is not None for run in runs)
 
 
 def of_sides(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function that compares two lists of runs, so that it also accepts a single Run for either."""
 
-    def side(given: Any) -> Any:
+    def wrap_single_run(given: Any) -> Any:
         return [given] if isinstance(given, Run) else given
 
     @functools.wraps(function)
-    def called(*args: P.args, **by_name: P.kwargs) -> R:
-        return function(*map(side, args), **{name: side(value) for name, value in by_name.items()})
+    def call_with_run_lists(*args: P.args, **by_name: P.kwargs) -> R:
+        return function(
+            *map(wrap_single_run, args), **{name: wrap_single_run(value) for name, value in by_name.items()}
+        )
 
-    return called
+    return call_with_run_lists
 
 
 def _compare_metrics(
@@ -236,7 +238,7 @@ def sides(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
 def named(runs_a: str, runs_b: str, opened: Callable[[str], Run] = open_run) -> tuple[list[Run], list[Run]]:
     """Open the baseline and candidate runs like `sides`, but do not check that they are comparable."""
     b = _open_by_names(runs_b, opened)
-    return [_previous_run(b)] if runs_a.strip() == PREVIOUS and b else _open_by_names(runs_a, opened), b
+    return [_find_previous_run(b)] if runs_a.strip() == PREVIOUS and b else _open_by_names(runs_a, opened), b
 
 
 def _open_by_names(names: str, opened: Callable[[str], Run]) -> list[Run]:
@@ -250,18 +252,18 @@ def label_of(side: Side) -> str:
 
 
 def side_names(a: Side, b: Side) -> tuple[str, str]:
-    """Return the names of both sides: their labels, or A and B if the labels are missing or equal."""
+    """Return the names of baseline and candidate: their labels, or A and B if the labels are missing or equal."""
     names = label_of(a) or "A", label_of(b) or "B"
     return names if names[0] != names[1] else ("A", "B")
 
 
 def called(a: Side, b: Side) -> tuple[tuple[str, Side], tuple[str, Side]]:
-    """Return (display name, runs) for both sides, with labels in quotation marks for use in sentences and tables."""
+    """Return (display name, runs) for baseline and candidate, with labels quoted for use in sentences."""
     first, second = (name if name in ("A", "B") else f"“{name}”" for name in side_names(a, b))
     return (first, a), (second, b)
 
 
-def _previous_run(side: Side) -> Run:
+def _find_previous_run(side: Side) -> Run:
     first = min(run.path.name for run in side)
     earlier = [path for path in recorded() if path.parent.name == side[0].path.parent.name and path.name < first]
     if not earlier:
@@ -274,13 +276,13 @@ def runs(a: Side, b: Side, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     """Compare the runs `b` with the runs `a`, for each workload and arm that all have. The columns are as in `arms`.
 
     `against` is "run A". Each run counts as one observation, because its rounds share that run's noise. n (int) is the
-    number of runs on the smaller side; with fewer than three, no difference can be shown. The confidence intervals come
+    number of runs in the smaller group; with fewer than three, the result is inconclusive. The intervals come
     from `intervals.unpaired_ratio`.
     """
-    blocks = [_blocks_by_arm(side) for side in (a, b)]
+    blocks = [_group_blocks_by_arm(side) for side in (a, b)]
     rows = [
         {"workload": workload, "arm": arm, "against": "run A", **row}
-        for workload, arm in _common_arms([*a, *b])
+        for workload, arm in _find_common_arms([*a, *b])
         for row in _compare_metrics(
             blocks[0][workload, arm], blocks[1][workload, arm], metrics, intervals.unpaired_ratio
         )
@@ -288,7 +290,7 @@ def runs(a: Side, b: Side, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *FIELDS])
 
 
-def _blocks_by_arm(side: Side) -> dict[tuple[str, str], list[list[MeasuredBlock]]]:
+def _group_blocks_by_arm(side: Side) -> dict[tuple[str, str], list[list[MeasuredBlock]]]:
     blocks_by_arm: dict[tuple[str, str], list[list[MeasuredBlock]]] = {}
     for run in side:
         for workload, arm, blocks in groups(run):
@@ -296,20 +298,20 @@ def _blocks_by_arm(side: Side) -> dict[tuple[str, str], list[list[MeasuredBlock]
     return blocks_by_arm
 
 
-def _common_arms(all_runs: Side) -> list[tuple[str, str]]:
+def _find_common_arms(all_runs: Side) -> list[tuple[str, str]]:
     """Return the (workload, arm) pairs that all these runs have, in the order of the first run."""
     measured = [[(workload, arm) for workload, arm, _ in groups(run)] for run in all_runs]
     return [key for key in measured[0] if all(key in other for other in measured[1:])]
 
 
 def pooled(a: Side, b: Side) -> pd.DataFrame:
-    """Return the statistics of `headline` with all runs of a side pooled, by side ("A" or "B"), workload and arm."""
+    """Return the `headline` statistics by workload and arm, pooled separately for baseline and candidate."""
     return pd.DataFrame(
         [
             {"side": name, "workload": key[0], "arm": key[1]} | figures([block for run in blocks for block in run])
             for name, side in (("A", a), ("B", b))
-            for key, blocks in _blocks_by_arm(side).items()
-            if key in _common_arms([*a, *b])
+            for key, blocks in _group_blocks_by_arm(side).items()
+            if key in _find_common_arms([*a, *b])
         ]
     )
 
@@ -343,7 +345,7 @@ def _parameter_value(run: Run, name: str) -> object:
 def parameters(a: Side, b: Side) -> pd.DataFrame:
     """List the parameters and server settings that differ between the runs. Columns: parameter, A and B.
 
-    A and B hold the value on each side, or a text that lists several values if the runs of that side disagree.
+    A holds the baseline's value and B the candidate's. If runs within a group disagree, the cell lists all values.
     """
     rows = []
     for name in dict.fromkeys(name for run in (*a, *b) for name in run.parameters):
@@ -354,11 +356,11 @@ def parameters(a: Side, b: Side) -> pd.DataFrame:
     rows += [
         {"parameter": entry.thing, "A": " or ".join(entry.a), "B": " or ".join(entry.b)} for entry in differences(a, b)
     ]
-    return pd.DataFrame([*rows, *_connection_differences(a, b)], columns=["parameter", "A", "B"], dtype=object)
+    return pd.DataFrame([*rows, *_list_connection_differences(a, b)], columns=["parameter", "A", "B"], dtype=object)
 
 
-def _connection_differences(a: Side, b: Side) -> list[dict[str, Any]]:
-    """List arms whose actual connections differ despite an equal `connections`, which older runs applied per node."""
+def _list_connection_differences(a: Side, b: Side) -> list[dict[str, Any]]:
+    """List arms whose connection counts differ although `connections` is equal. Older runs applied it per node."""
     if len({run.parameters.get("connections") for run in (*a, *b)}) > 1:
         return []
     first, second = (
@@ -378,7 +380,7 @@ def _connection_differences(a: Side, b: Side) -> list[dict[str, Any]]:
 
 
 def mixed(a: Side, b: Side) -> list[str]:
-    """List the parameters that vary within one side, which means that its runs do not repeat the same measurement."""
+    """List the parameters that vary within the baseline or the candidate runs, which are then not repetitions."""
     return [
         name
         for name in parameters(a, b)["parameter"]
@@ -388,10 +390,10 @@ def mixed(a: Side, b: Side) -> list[str]:
 
 @of_sides
 def together(frame_of: Callable[[Run], pd.DataFrame], a: Side, b: Side) -> pd.DataFrame:
-    """Concatenate a time series of all runs, with each side's runs joined end to end and a column run: "A" or "B".
+    """Join the time series of the baseline runs end to end, and likewise the candidates. Column run is A or B.
 
     `frame_of` must return the columns workload, arm, round and second, as `per_second` and `resources` do. With only
-    one run per side, it may return any frame.
+    one baseline and one candidate run, it may return any frame.
     """
     frames = []
     for name, side in (("A", a), ("B", b)):
@@ -411,11 +413,11 @@ def together(frame_of: Callable[[Run], pd.DataFrame], a: Side, b: Side) -> pd.Da
 
 
 def latencies(a: Side, b: Side) -> pd.DataFrame:
-    """Return `frames.ecdf` with all runs of a side pooled, and a column run: "A" or "B"."""
+    """Return `frames.ecdf` of the pooled baseline runs and the pooled candidate runs. The column run is A or B."""
     curves = [
         distribution([block for run in blocks for block in run]).assign(workload=key[0], arm=key[1], run=name)
         for name, side in (("A", a), ("B", b))
-        for key, blocks in _blocks_by_arm(side).items()
+        for key, blocks in _group_blocks_by_arm(side).items()
         if any(block.right for run in blocks for block in run)
     ]
     return pd.concat(curves, ignore_index=True)
@@ -423,9 +425,9 @@ def latencies(a: Side, b: Side) -> pd.DataFrame:
 
 @of_sides
 def comparable(a: Side, b: Side) -> None:
-    """Check that the two sides can be compared.
+    """Check that the baseline and the candidate runs can be compared.
 
-    Raises BadInput if a side is empty, if a run appears twice among more than two (even as a copy in another folder),
+    Raises BadInput if A or B is empty, if a run appears twice among more than two (even as a copy in another folder),
     if the experiments differ, or if the runs share no workload and arm. Raises RunUnreadable if the experiment is not
     in `COMPARABLE`.
     """
@@ -445,7 +447,7 @@ def comparable(a: Side, b: Side) -> None:
             f"runs of {kind} cannot be compared. A comparison needs throughput and latency, which these experiments "
             f"measure: {', '.join(COMPARABLE)}"
         )
-    if not _common_arms(all_runs):
+    if not _find_common_arms(all_runs):
         raise BadInput(f"{', '.join(run.id for run in all_runs)} have no workload and arm in common")
 
 

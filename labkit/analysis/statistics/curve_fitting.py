@@ -91,11 +91,11 @@ def fit_curve(
         name: (max(float(value - m), 0.0), float(value + m))
         for name, value, m in zip(start, values, margin, strict=True)
     }
-    missed, scatter = _relative_errors(n, np.log(x), np.log(law(n, *values)))
+    missed, scatter = _compute_fit_errors(n, np.log(x), np.log(law(n, *values)))
     return values.tolist(), FitQuality(intervals=limits, missed=missed, scatter=scatter)
 
 
-def _relative_errors(n: Vector, measured: Vector, predicted: Vector) -> tuple[dict[float, float], float]:
+def _compute_fit_errors(n: Vector, measured: Vector, predicted: Vector) -> tuple[dict[float, float], float]:
     """Return `missed` and `scatter` of a fit, given the logarithms of the measured and the predicted values."""
     levels = np.unique(n)
     means = {float(level): float(measured[n == level].mean()) for level in levels}

@@ -32,7 +32,7 @@ Interval = tuple[Vector, Vector, Vector]
 """(estimate, low, high), each with one value per sample; scalars for a single sample."""
 
 MIN_ROUNDS_TO_STOP = 6
-EARLY_STOP_WIDENING = 1.1  # see `can_stop_early`
+EARLY_STOP_WIDENING = 1.1  # Intervals are widened by this factor after early stopping; see `can_stop_early`.
 
 
 def proportion_upper_bound(found: int, trials: int) -> float:
@@ -105,7 +105,7 @@ def mean(values: npt.ArrayLike) -> Interval:
     sample = np.asarray(values, dtype=np.float64)
     middle = _mean_or_nan(sample)
     positive = np.where(middle > 0, middle, np.nan)
-    factor = np.exp(_nan_if_zero(_half_width(sample, _QUANTILE_FOR_MEAN) / positive))
+    factor = np.exp(_nan_if_zero(_t_interval_half_width(sample, _QUANTILE_FOR_MEAN) / positive))
     return middle, positive / factor, positive * factor
 
 
@@ -177,7 +177,7 @@ def geometric_mean(values: npt.ArrayLike) -> Interval:
     identical values.
     """
     logarithms = _log_or_nan(values)
-    middle, half = _mean_or_nan(logarithms), _nan_if_zero(_half_width(logarithms))
+    middle, half = _mean_or_nan(logarithms), _nan_if_zero(_t_interval_half_width(logarithms))
     return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
 
 
@@ -193,7 +193,7 @@ def unpaired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
     middle = np.asarray(b.mean(axis=-1) - a.mean(axis=-1))
     if min(a.shape[-1], b.shape[-1]) < MIN_ROUNDS:
         return np.exp(middle), np.full_like(middle, np.nan), np.full_like(middle, np.nan)
-    squared = [_squared_error(side) for side in (a, b)]
+    squared = [_squared_standard_error(side) for side in (a, b)]
     parts = sum(error**2 / (side.shape[-1] - 1) for error, side in zip(squared, (a, b), strict=True))
     error = squared[0] + squared[1]
     freedom = np.divide(error**2, parts, out=np.ones_like(error), where=error > 0)
@@ -229,7 +229,8 @@ def can_stop_early(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -
     measures their coverage.
     """
     _, low, high = early_stopping_ratio(before, after)
-    # Check both percentage points (as the summary shows) and the log ratio, or a loss would stop sooner than no change.
+    # Check the width both in percentage points, as the summary shows it, and on the log scale.
+    # With percentage points alone, a run that shows a loss would stop sooner than one that shows no change.
     half = np.maximum(high - low, np.log(high / low)) / 2
     return np.asarray((half <= within) & (np.shape(before)[-1] >= MIN_ROUNDS_TO_STOP))
 
@@ -243,17 +244,17 @@ def _mean_or_nan(sample: Vector) -> Vector:
     return np.asarray(sample.mean(axis=-1)) if sample.shape[-1] else np.full(sample.shape[:-1], np.nan)
 
 
-def _squared_error(sample: Vector) -> Vector:
+def _squared_standard_error(sample: Vector) -> Vector:
     """Return the squared standard error of the mean along the last axis."""
     return np.asarray(sample.var(axis=-1, ddof=1) / sample.shape[-1])
 
 
-def _half_width(sample: Vector, upper: float = _QUANTILE) -> Vector:
+def _t_interval_half_width(sample: Vector, upper: float = _QUANTILE) -> Vector:
     """Return the half-width of the t interval of the mean along the last axis; NaN below `MIN_ROUNDS` values."""
     n = sample.shape[-1]
     if n < MIN_ROUNDS:
         return np.full(sample.shape[:-1], np.nan)
-    return np.asarray(scipy.special.stdtrit(n - 1, upper) * np.sqrt(_squared_error(sample)))
+    return np.asarray(scipy.special.stdtrit(n - 1, upper) * np.sqrt(_squared_standard_error(sample)))
 
 
 def _nan_if_zero(half: Vector) -> Vector:

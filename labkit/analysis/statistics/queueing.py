@@ -43,10 +43,10 @@ def multi_server_rates(service_s: float, count: int, most: int) -> Vector:
 
 def combine_stations(one: Vector, other: Vector) -> Vector:
     """Return the rates of the single station that is equivalent to two in series. The inputs have equal length."""
-    return _pair_throughput(one, other, np.arange(1, len(one) + 1))
+    return _solve_two_station_throughput(one, other, np.arange(1, len(one) + 1))
 
 
-def _pair_throughput(one: Vector, other: Vector, requests: npt.NDArray[np.int64]) -> Vector:
+def _solve_two_station_throughput(one: Vector, other: Vector, requests: npt.NDArray[np.int64]) -> Vector:
     """Return the throughput for each given number of requests that circulate between two stations."""
     in_one, in_other = (np.concatenate([[0.0], -np.cumsum(np.log(rates))]) for rates in (one, other))
     present, total = np.arange(len(one) + 1), np.stack([requests - 1, requests])[..., None]
@@ -122,7 +122,7 @@ class PoolModel(FitQuality):
 
     def rates(self, connections: int) -> Vector:
         """Return the requests per second with 1 … `connections` connections in use."""
-        return _pool_throughput(np.arange(1, connections + 1), self.busy_s, self.elsewhere_s, self.crowding)
+        return _predict_pool_throughput(np.arange(1, connections + 1), self.busy_s, self.elsewhere_s, self.crowding)
 
 
 def fit_pool_model(connections: Sequence[int], per_s: Sequence[float]) -> PoolModel:
@@ -132,17 +132,21 @@ def fit_pool_model(connections: Sequence[int], per_s: Sequence[float]) -> PoolMo
     """
     levels = np.unique(connections)
 
-    def law(at: Vector, *parameters: float) -> Vector:
-        return _pool_throughput(levels, *parameters)[np.searchsorted(levels, at)]
+    def predict_throughput(at: Vector, *parameters: float) -> Vector:
+        return _predict_pool_throughput(levels, *parameters)[np.searchsorted(levels, at)]
 
     quickest_s = 1 / max(per_s)
     start = {"busy_s": (quickest_s, quickest_s), "elsewhere_s": (quickest_s, quickest_s), "crowding": (1e-3, 1e-2)}
-    (busy_s, elsewhere_s, crowding), quality = fit_curve(law, start, connections, per_s)
+    (busy_s, elsewhere_s, crowding), quality = fit_curve(predict_throughput, start, connections, per_s)
     return PoolModel(busy_s, elsewhere_s, crowding, **vars(quality))
 
 
-def _pool_throughput(in_use: npt.NDArray[np.int64], busy_s: float, elsewhere_s: float, crowding: float) -> Vector:
+def _predict_pool_throughput(
+    in_use: npt.NDArray[np.int64], busy_s: float, elsewhere_s: float, crowding: float
+) -> Vector:
     """Return the model's requests per second for each given number of connections in use."""
     max_in_use = int(in_use.max())
     crowded = multi_server_rates(busy_s, 1, max_in_use) / (1 + crowding * np.arange(max_in_use))
-    return _pair_throughput(crowded, multi_server_rates(max(elsewhere_s, 1e-12), max_in_use, max_in_use), in_use)
+    return _solve_two_station_throughput(
+        crowded, multi_server_rates(max(elsewhere_s, 1e-12), max_in_use, max_in_use), in_use
+    )

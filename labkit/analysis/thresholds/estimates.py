@@ -46,15 +46,15 @@ def exact_estimate(value: float) -> Estimate:
     return Estimate(value, value, value)
 
 
-def _too_few(value: float, unit: str = "rounds", low: float = 0.0, high: float = math.inf) -> Estimate:
+def _make_unbounded_estimate(value: float, unit: str = "rounds", low: float = 0.0, high: float = math.inf) -> Estimate:
     return Estimate(value, low, high, f"a confidence interval needs {MIN_ROUNDS} {unit}")
 
 
 def mean(value: float, rounds: Values, unit: str = "rounds") -> Estimate:
-    """Return the pooled `value` with the interval of the rounds' mean, stretched if the two differ."""
+    """Return the pooled `value` with the confidence interval of the rounds' mean, widened if that mean differs."""
     known = [result for result in rounds if math.isfinite(result)]
     if len(known) < MIN_ROUNDS:
-        return _too_few(value, unit)
+        return _make_unbounded_estimate(value, unit)
     middle, low, high = map(float, intervals.mean(known))
     if math.isnan(low):
         return Estimate(value, 0.0, math.inf, f"the {unit} are identical, so their noise is unknown")
@@ -89,7 +89,7 @@ def percentile(
     """
     (value,) = pooled([percent])
     if sum(count > 0 for count in counts) < MIN_ROUNDS or math.isnan(value):
-        return _too_few(value)
+        return _make_unbounded_estimate(value)
     estimate = mean(value, rounds)
     low, high = (value, value) if estimate.why and slower else (estimate.low, estimate.high)
     if percent >= 90 and value > 0:
@@ -110,13 +110,13 @@ def proportion(found: Sequence[int], counts: Sequence[int]) -> Estimate:
         return Estimate(math.nan, 0.0, 1.0, "there were no requests")
     value = sum(found) / sum(counts)
     low, high = intervals.clustered_proportion_interval(found, counts)
-    return _too_few(value, high=1.0) if math.isnan(low) else Estimate(value, low, high)
+    return _make_unbounded_estimate(value, high=1.0) if math.isnan(low) else Estimate(value, low, high)
 
 
 def _ratio_to_change(limits: intervals.Interval, enough: bool, unit: str) -> Estimate:
     middle, low, high = (float(limit) - 1 for limit in limits)
     if not enough:
-        return _too_few(middle, unit, -1.0)
+        return _make_unbounded_estimate(middle, unit, -1.0)
     if math.isnan(low):
         return Estimate(middle, -1.0, math.inf, f"the {unit} are identical, or one has no value")
     return Estimate(middle, low, high)
@@ -135,7 +135,7 @@ def unpaired_change(before: Values, after: Values, unit: str) -> Estimate:
 
 
 def change_with_few_runs(before: Sequence[Values], after: Sequence[Values]) -> Estimate:
-    """Estimate after ÷ before − 1 from each run's rounds, when a side has too few runs to estimate run-to-run noise.
+    """Estimate after ÷ before − 1 from each run's rounds, when there are too few runs to estimate run-to-run noise.
 
     That noise is assumed to be the largest of the noise between rounds, the noise observed between runs, and
     `MIN_RUN_NOISE`.
@@ -148,7 +148,7 @@ def change_with_few_runs(before: Sequence[Values], after: Sequence[Values]) -> E
     levels = [np.array([rounds.mean() for rounds in side]) for side in sides]
     middle = float(levels[1].mean() - levels[0].mean())
     if min(map(len, runs)) < MIN_ROUNDS:
-        return _too_few(math.expm1(middle), low=-1.0)
+        return _make_unbounded_estimate(math.expm1(middle), low=-1.0)
     freedom = sum(len(rounds) - 1 for rounds in runs)
     within = sum(rounds.var() * len(rounds) for rounds in runs) / freedom
     between = max(within, MIN_RUN_NOISE**2, *(side.var(ddof=1) for side in levels if len(side) > 1))

@@ -26,7 +26,7 @@ from labkit.results.store import Run
 T = TypeVar("T")
 Side = Sequence[Run]
 Measurement = tuple[str, Estimate, str]
-"""(title of the subject, estimate, remark)."""
+"""The title of the measured load or kind of trial, the estimate, and a remark."""
 
 
 def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict:
@@ -51,7 +51,7 @@ def evaluate_thresholds(
             raise error
     if problems := find_inapplicable(thresholds, runs, against):
         raise BadInput(problems, subject="thresholds")
-    excused = {run: _waived_problems(thresholds, run) for run in all_runs}
+    excused = {run: _find_waived_problems(thresholds, run) for run in all_runs}
     invalid: list[str] = []
     allowed: list[str] = []
     for run in all_runs:
@@ -67,9 +67,9 @@ def evaluate_thresholds(
     if allowed:
         notes.append(f"Your threshold on errors replaces labkit's limit of {100 * ERROR_LIMIT:g} %.")
         notes.append("Latencies are those of the requests that succeeded.")
-    notes += _rare_event_notes(rows, runs)
+    notes += _describe_rare_event_risk(rows, runs)
     if not subjects.has_trials(runs[0].experiment):
-        notes += _warnings(thresholds, runs, against)
+        notes += _collect_warnings(thresholds, runs, against)
     name = compare.label_of(runs) or ",".join(run.id for run in runs)
     return ThresholdReport(runs[0].experiment, name, tuple(rows), tuple(invalid), tuple(notes), strict, tuple(allowed))
 
@@ -79,7 +79,7 @@ def find_inapplicable(thresholds: Sequence[Threshold], runs: Side, against: Side
     experiment = runs[0].experiment
     if not subjects.has_trials(experiment) and not subjects.has_loads(experiment):
         return subjects.find_inapplicable(thresholds, experiment, None, None)
-    candidates, baselines = _subjects_of(runs), _subjects_of(against)
+    candidates, baselines = _list_measured_subjects(runs), _list_measured_subjects(against)
     if against:
         return subjects.find_inapplicable(
             thresholds,
@@ -91,7 +91,7 @@ def find_inapplicable(thresholds: Sequence[Threshold], runs: Side, against: Side
     return subjects.find_inapplicable(thresholds, experiment, candidates, list(_match_arms(runs, candidates)))
 
 
-def _subjects_of(side: Side) -> list[Subject]:
+def _list_measured_subjects(side: Side) -> list[Subject]:
     by_run = (
         measurements.trials_by_subject(run)
         if subjects.has_trials(run.experiment)
@@ -110,7 +110,7 @@ def _collect_by_subject(of_run: Callable[[Run], Mapping[Subject, T]], side: Side
 
 
 def _match_subjects(candidates: Sequence[Subject], baselines: Sequence[Subject]) -> dict[Subject, Subject]:
-    """Map each candidate subject to its baseline. If each side has only one, they are paired even if names differ."""
+    """Map each candidate subject to its baseline. One candidate and one baseline match even if names differ."""
     if len(candidates) == len(baselines) == 1:
         return {candidates[0]: baselines[0]}
     return {subject: subject for subject in candidates if subject in baselines}
@@ -138,7 +138,7 @@ def _measure_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[
     for subject in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
         title, blocks = subject.title(list(candidates)), candidates[subject]
         if threshold.of != "change":
-            estimate = measurements.estimate_load_metric(threshold, _observation_units(blocks))
+            estimate = measurements.estimate_load_metric(threshold, _choose_observation_units(blocks))
             if threshold.metric != "errors" and estimate.is_too_wide and decide_verdict(threshold, estimate) != "held":
                 estimate = estimate._replace(high=math.inf, why="the rounds differ too much for an upper limit")
             yield title, _widen_if_unproven(threshold, estimate, blocks), ""
@@ -156,7 +156,7 @@ def _measure_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[
 
 
 def _widen_if_unproven(threshold: Threshold, estimate: Estimate, of_runs: Sequence[Blocks]) -> Estimate:
-    """Make the interval unbounded if an imported log cannot prove the metric. Logged errors still break a limit."""
+    """Make the interval unbounded if an imported log lacks data for the metric. Keep the lower bound on errors."""
     metric = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
     why = next(filter(None, (block.facts.why_undecided(metric) for run in of_runs for block in run)), "")
     if not why:
@@ -166,7 +166,7 @@ def _widen_if_unproven(threshold: Threshold, estimate: Estimate, of_runs: Sequen
     return estimate._replace(low=-1.0 if threshold.of == "change" else 0.0, high=math.inf, why=why)
 
 
-def _observation_units(of_runs: Sequence[Blocks]) -> Sequence[Blocks]:
+def _choose_observation_units(of_runs: Sequence[Blocks]) -> Sequence[Blocks]:
     """Return the units of observation: whole runs if there are enough of them, otherwise their rounds."""
     return (
         of_runs
@@ -205,14 +205,14 @@ def _build_result(
     if verdict == "held" and not is_valid and threshold.metric not in ("lost", "losing"):
         verdict, why = "cannot tell", "the run is not valid"
     elif verdict != "cannot tell" and threshold.of == "change" and against:
-        # Other programs can only slow a run down, so they matter only if they disturbed the slower side.
+        # Other programs can only slow a run down, so they matter only if they disturbed the slower runs.
         is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
         if any(map(frames.disturbed_blocks, runs if is_worse else against)):
             verdict, why = "cannot tell", "other programs slowed baseline or candidate, and may be the cause"
     return ThresholdResult(threshold, title, verdict, estimate.value, estimate.low, estimate.high, why or remark)
 
 
-def _waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]:
+def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]:
     """Return the run's error-rate problems that are waived because the user's thresholds allow that many errors."""
     limits = [limit for limit in thresholds if limit.metric == "errors" and limit.comparison.startswith("<")]
     if not limits or not subjects.has_loads(run.experiment):
@@ -227,8 +227,8 @@ def _waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]:
     return {why for load, why in error_rate_problems(run).items() if load not in not_waived}
 
 
-def _rare_event_notes(rows: Sequence[ThresholdResult], runs: Side) -> list[str]:
-    """Return a note on how often an event that these rounds or trials never saw could still occur, if relevant."""
+def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: Side) -> list[str]:
+    """Return a note with the upper confidence bound on the rate of violations that no round or trial showed."""
     held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
     if subjects.has_trials(runs[0].experiment):
         tried = min(sum(map(len, item)) for item in _collect_by_subject(measurements.trials_by_subject, runs).values())
@@ -247,11 +247,11 @@ def _rare_event_notes(rows: Sequence[ThresholdResult], runs: Side) -> list[str]:
     ] * is_relevant
 
 
-def _warnings(thresholds: Sequence[Threshold], runs: Side, against: Side) -> list[str]:
+def _collect_warnings(thresholds: Sequence[Threshold], runs: Side, against: Side) -> list[str]:
     notes = []
     if against and (mixed := compare.mixed(against, runs)):
         notes.append(f"Runs within A or B differ in {', '.join(mixed)}: they are not repetitions.")
-    candidates, baselines = _subjects_of(runs), _subjects_of(against)
+    candidates, baselines = _list_measured_subjects(runs), _list_measured_subjects(against)
     if left_out := [
         item.title(baselines) for item in baselines if item not in _match_subjects(candidates, baselines).values()
     ]:

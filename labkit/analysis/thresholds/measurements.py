@@ -43,11 +43,11 @@ def blocks_by_subject(run: Run) -> dict[Subject, list[MeasuredBlock]]:
 def trials_by_subject(run: Run) -> dict[Subject, list[AuditedBlock]]:
     """Group the run's trials by manager and preset (if any), mode, level and fault."""
 
-    def subject(trial: AuditedBlock) -> Subject:
+    def identify_subject(trial: AuditedBlock) -> Subject:
         manager = (trial.manager, trial.preset) if isinstance(trial, ManagedBlock) else ()
         return Subject((*manager, trial.mode, trial.level, trial.fault))
 
-    return group_by(run.trials, subject)
+    return group_by(run.trials, identify_subject)
 
 
 def blocks_by_round(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
@@ -59,7 +59,7 @@ def pooled_value(threshold: Threshold, blocks: Blocks) -> float:
     if threshold.metric == "requests/s":
         return sum(block.answers for block in blocks) / sum(block.measured_s for block in blocks)
     if threshold.metric == "percentile":
-        return _percentiles(blocks, [threshold.percent])[0]
+        return _compute_latency_percentiles(blocks, [threshold.percent])[0]
     if not (successes := sum(block.right for block in blocks)):
         return math.nan
     if threshold.metric == "max":
@@ -119,7 +119,7 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
     if threshold.metric == "mean":
         return estimates.mean(value, unit_values)
 
-    def slower(ms: float) -> list[int]:
+    def count_slower_requests(ms: float) -> list[int]:
         return [
             sum(int((rows.successful_ms("latency") > ms).sum()) for b in unit for rows in b.rows()) for unit in units
         ]
@@ -132,12 +132,12 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         threshold.percent,
         unit_values,
         counts,
-        lambda wanted: _percentiles(all_blocks, wanted),
-        slower if has_rows else None,
+        lambda wanted: _compute_latency_percentiles(all_blocks, wanted),
+        count_slower_requests if has_rows else None,
     )
 
 
-def _percentiles(blocks: Blocks, percents: Sequence[float]) -> list[float]:
+def _compute_latency_percentiles(blocks: Blocks, percents: Sequence[float]) -> list[float]:
     return measured_blocks.pooled_percentiles(blocks, {"latency": percents})["latency"]
 
 
@@ -159,12 +159,12 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
         a, b = ([pooled_value(threshold, run) for run in side] for side in (before, after))
         return estimates.unpaired_change(a, b, "runs")
     return estimates.change_with_few_runs(
-        *([_round_values(threshold, run) for run in side] for side in (before, after))
+        *([_compute_metric_per_round(threshold, run) for run in side] for side in (before, after))
     )
 
 
-def _round_values(threshold: Threshold, run: Blocks) -> list[float]:
-    """Return the metric of each round. Segments of one recording are spread out to vary like independent rounds."""
+def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
+    """Return the metric of each round. For segments of one recording, inflate the variance for autocorrelation."""
     values, factor = [pooled_value(threshold, item) for item in blocks_by_round(run).values()], run[0].facts.widening
     if factor == 1 or not all(item > 0 for item in values):
         return values
@@ -183,7 +183,7 @@ def estimate_trial_metric(threshold: Threshold, audited: Sequence[AuditedBlock])
     values = (
         outage_durations_ms(audited)
         if threshold.metric in ("outage", "mean outage")
-        else [_lost_rows(trial) for trial in audited]
+        else [_count_lost_rows(trial) for trial in audited]
     )
     known = [value for value in values if not math.isnan(value)]
     unknown = len(values) - len(known)
@@ -206,6 +206,6 @@ def estimate_trial_metric(threshold: Threshold, audited: Sequence[AuditedBlock])
     return Estimate(value, 0.0, math.inf, why) if unknown else estimates.mean(value, known, "trials")
 
 
-def _lost_rows(trial: AuditedBlock) -> float:
+def _count_lost_rows(trial: AuditedBlock) -> float:
     lost = trial.counts.lost if trial.counts else 0
     return math.nan if not lost and (trial.verdict == "unknown" or trial.counts is None) else lost

@@ -48,7 +48,7 @@ class Threshold:
     text: str
     names: tuple[str, ...]  # lower-case names that select the subjects; empty selects all
     metric: Metric
-    percent: float  # which percentile, if the metric is one
+    percent: float  # For a percentile metric, this is its rank, such as 99.
     comparison: str
     limit: float
     of: Literal["value", "share", "change"]

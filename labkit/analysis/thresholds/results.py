@@ -43,12 +43,15 @@ class ThresholdResult:
             return UNKNOWN
         if self.value == math.inf:
             return "never ended"
-        value, unit = self._format(self.value, round)
+        value, unit = self._format_with_unit(self.value, round)
         if self.threshold.is_exact or self.high == math.inf or (self.low, self.high) == (0, 1):
             return value + unit
-        return f"{value}{unit} ({self._format(self.low, math.floor)[0]} … {self._format(self.high, math.ceil)[0]})"
+        return (
+            f"{value}{unit} ({self._format_with_unit(self.low, math.floor)[0]} … "
+            f"{self._format_with_unit(self.high, math.ceil)[0]})"
+        )
 
-    def _format(self, number: float, rounding: formatting.Rounding) -> tuple[str, str]:
+    def _format_with_unit(self, number: float, rounding: formatting.Rounding) -> tuple[str, str]:
         of, metric = self.threshold.of, self.threshold.metric
         if of != "value":
             plain = 0.0 if abs(number) < 1e-7 else 100 * number
@@ -153,23 +156,23 @@ class ThresholdReport:
         kinds = Counter(kind for _, kind, _ in cases)
         counts = {"tests": str(len(cases)), "failures": str(kinds["failure"]), "errors": "0"}
         root = ElementTree.Element("testsuites", counts)
-        attributes = {"name": _xml_safe(f"labkit {self.name}"), "skipped": str(kinds["skipped"])}
+        attributes = {"name": _sanitize_for_xml(f"labkit {self.name}"), "skipped": str(kinds["skipped"])}
         suite = ElementTree.SubElement(root, "testsuite", attributes | counts)
         for name, kind, message in cases:
             case = ElementTree.SubElement(
-                suite, "testcase", classname=f"labkit.{self.experiment}", name=_xml_safe(name)
+                suite, "testcase", classname=f"labkit.{self.experiment}", name=_sanitize_for_xml(name)
             )
             if message:
                 element = ElementTree.SubElement(
-                    case, kind or "system-out", {"message": _xml_safe(message)} if kind else {}
+                    case, kind or "system-out", {"message": _sanitize_for_xml(message)} if kind else {}
                 )
-                element.text = _xml_safe("\n".join([message, *self.notes]))
+                element.text = _sanitize_for_xml("\n".join([message, *self.notes]))
         ElementTree.indent(root)
         (file := Path(path)).parent.mkdir(parents=True, exist_ok=True)
         files.write_atomically(file, ElementTree.tostring(root, "utf-8", xml_declaration=True) + b"\n", durable=False)
         return file
 
 
-def _xml_safe(text: str) -> str:
+def _sanitize_for_xml(text: str) -> str:
     """Replace characters that XML does not allow."""
     return _INVALID_IN_XML.sub("\ufffd", escape_controls(text))

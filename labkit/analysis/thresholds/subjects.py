@@ -64,7 +64,7 @@ def find_inapplicable(
     yet.
     """
 
-    def lacks_change(threshold: Threshold) -> bool:
+    def lacks_baseline(threshold: Threshold) -> bool:
         return (
             threshold.of == "change"
             and compared is not None
@@ -72,7 +72,7 @@ def find_inapplicable(
         )
 
     problems = (
-        (threshold, _explain_mismatch(threshold, experiment, subjects) or uncompared * lacks_change(threshold))
+        (threshold, _explain_mismatch(threshold, experiment, subjects) or uncompared * lacks_baseline(threshold))
         for threshold in thresholds
     )
     return [format_problem(threshold.text, problem) for threshold, problem in problems if problem]
